@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPa
 use tenfour_ops::NotReady;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::transfer::{
-    Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored,
+    Authorize, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored,
     WriteError,
 };
 use tenfour_ops::{AdminHandles, Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
@@ -64,12 +64,12 @@ impl Backend for Gateway {
 
     async fn admit_completion(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
     ) -> Result<(), WriteError> {
         let (headers, precondition) = Default::default();
         self.admit(
-            authoriser,
+            authorizer,
             &Destination::Object {
                 key: key.clone(),
                 headers,
@@ -80,9 +80,9 @@ impl Backend for Gateway {
         .await
     }
 
-    async fn wait_for_time(&self, authoriser: &dyn Authorise, key: &ObjectKey, at_ms: u64) -> bool {
+    async fn wait_for_time(&self, authorizer: &dyn Authorize, key: &ObjectKey, at_ms: u64) -> bool {
         let metadata = self.metadata();
-        let Ok(bucket) = authoriser.check(&metadata.config()) else {
+        let Ok(bucket) = authorizer.check(&metadata.config()) else {
             return false;
         };
         metadata
@@ -90,40 +90,40 @@ impl Backend for Gateway {
             .await
     }
 
-    async fn try_update(
+    async fn put(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
-        self.admit(authoriser, &to, source.size()).await?;
-        Gateway::try_update(self, authoriser, to, source).await
+        self.admit(authorizer, &to, source.size()).await?;
+        Gateway::put(self, authorizer, to, source).await
     }
 
     async fn get(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        self.get_version(authoriser, key, version, requested)
+        self.get_version(authorizer, key, version, requested)
             .await
             .map(OpenObject::boxed)
     }
 
     async fn commit(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
-        Ok(Gateway::commit(self, authoriser, key, command).await?)
+        Ok(Gateway::commit(self, authorizer, key, command).await?)
     }
 
     async fn query(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError> {
@@ -134,7 +134,7 @@ impl Backend for Gateway {
             };
             (group, query(bucket))
         };
-        Ok(self.index_query(authoriser, make_query).await?)
+        Ok(self.index_query(authorizer, make_query).await?)
     }
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {

@@ -1,4 +1,4 @@
-//! Sends commands and queries to an index group, ensuring that each is authorised against a
+//! Sends commands and queries to an index group, ensuring that each is authorized against a
 //! configuration (buckets and users) at least as new as the response.
 //!
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
@@ -16,7 +16,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
 use tenfour_ops::trace;
-use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket};
+use tenfour_ops::transfer::{AccessError, Authorize, OpenBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId,
@@ -83,27 +83,27 @@ impl QueryError {
     }
 }
 
-/// The configuration version that authorised a request, and the request's bucket.
+/// The configuration version that authorized a request, and the request's bucket.
 #[derive(Clone)]
-pub(crate) struct Authorised {
+pub(crate) struct Authorized {
     pub(crate) config: ConfigVersion,
     pub(crate) bucket: OpenBucket,
 }
 
 impl Gateway {
     /// Commits one command to the index group of `key`. `command` is called again, with a new id,
-    /// if the authorisation turns out to be stale.
+    /// if the authorization turns out to be stale.
     pub async fn commit<F>(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         command: F,
     ) -> Result<IndexDone, CommitError>
     where
         F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        let authorised = self.authorise(authoriser).await?;
-        self.commit_stripes(authoriser, authorised, key, None, Vec::new(), command)
+        let authorized = self.authorize(authorizer).await?;
+        self.commit_stripes(authorizer, authorized, key, None, Vec::new(), command)
             .await
             .map(|(_, done)| done)
     }
@@ -112,8 +112,8 @@ impl Gateway {
     /// Fails if the bucket was recreated and is no longer `expected_bucket`.
     pub(crate) async fn commit_stripes<F>(
         &self,
-        authoriser: &dyn Authorise,
-        mut authorised: Authorised,
+        authorizer: &dyn Authorize,
+        mut authorized: Authorized,
         key: &ObjectKey,
         expected_bucket: Option<BucketId>,
         mut stripes: Vec<StripeTicket>,
@@ -123,19 +123,19 @@ impl Gateway {
         F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         for _ in 0..ROUNDS_MAX {
-            if expected_bucket.is_some_and(|bucket| bucket != authorised.bucket.id) {
+            if expected_bucket.is_some_and(|bucket| bucket != authorized.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
             }
             let ticket = self.lease().command();
             let id = ticket.id();
-            let command = command(&authorised.bucket, id);
-            let group = self.metadata().group_of(authorised.bucket.id, key);
+            let command = command(&authorized.bucket, id);
+            let group = self.metadata().group_of(authorized.bucket.id, key);
             let envelope = Envelope {
                 id,
-                config: authorised.config,
+                config: authorized.config,
                 command,
             };
-            let object = (authorised.bucket.id, key.clone());
+            let object = (authorized.bucket.id, key.clone());
             let pending = PendingCommand {
                 gateway: self.clone(),
                 group,
@@ -150,14 +150,14 @@ impl Gateway {
                     returned_stripes,
                 ) => {
                     stripes = returned_stripes;
-                    authorised = self.authorise_again(authoriser, current).await?;
+                    authorized = self.authorize_again(authorizer, current).await?;
                 }
                 (
                     Err(CommitError::Rejected(IndexRejection::QuotaExceeded(more))),
                     returned_stripes,
                 ) => {
                     stripes = returned_stripes;
-                    self.rebalance_quota(&authorised.bucket, group, more)
+                    self.rebalance_quota(&authorized.bucket, group, more)
                         .await?;
                 }
                 (Err(error), _) => return Err(error),
@@ -168,17 +168,17 @@ impl Gateway {
         ))
     }
 
-    /// Queries an index group. The request is authorised against a configuration at least as new as
+    /// Queries an index group. The request is authorized against a configuration at least as new as
     /// the response.
     pub async fn index_query<F>(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         query: F,
     ) -> Result<IndexResponse, QueryError>
     where
         F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
-        self.query_at(authoriser, query)
+        self.query_at(authorizer, query)
             .await
             .map(|(_, response, _)| response.response)
     }
@@ -186,29 +186,29 @@ impl Gateway {
     /// Like `index_query`, but also returns the ticket that keeps the result's data readable.
     pub(crate) async fn query_at<F>(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         query: F,
-    ) -> Result<(Authorised, IndexResponseAt, ReadTicket), QueryError>
+    ) -> Result<(Authorized, IndexResponseAt, ReadTicket), QueryError>
     where
         F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
         let unreachable = |error: MetadataError| QueryError::Metadata(error.to_string());
-        let mut authorised = self.authorise(authoriser).await?;
+        let mut authorized = self.authorize(authorizer).await?;
         for _ in 0..ROUNDS_MAX {
-            let (group, request) = query(&authorised.bucket);
+            let (group, request) = query(&authorized.bucket);
             let result = self
                 .single_flight
                 .query(&self.lease(), group, request)
                 .await;
             let (response, ticket) = result.map_err(unreachable)?;
-            if response.config <= authorised.config || is_planted(Bug::StalePermissions) {
-                return Ok((authorised, response, ticket));
+            if response.config <= authorized.config || is_planted(Bug::StalePermissions) {
+                return Ok((authorized, response, ticket));
             }
-            let bucket = authorised.bucket.id;
-            authorised = self.authorise_again(authoriser, response.config).await?;
+            let bucket = authorized.bucket.id;
+            authorized = self.authorize_again(authorizer, response.config).await?;
             // The bucket was not recreated, so the response is still valid.
-            if authorised.bucket.id == bucket && response.config <= authorised.config {
-                return Ok((authorised, response, ticket));
+            if authorized.bucket.id == bucket && response.config <= authorized.config {
+                return Ok((authorized, response, ticket));
             }
         }
         Err(QueryError::Metadata(
@@ -216,36 +216,36 @@ impl Gateway {
         ))
     }
 
-    /// Authorises against the cached configuration, and against the latest one if that fails.
-    pub(crate) async fn authorise(
+    /// Authorizes against the cached configuration, and against the latest one if that fails.
+    pub(crate) async fn authorize(
         &self,
-        authoriser: &dyn Authorise,
-    ) -> Result<Authorised, QueryError> {
-        match check(authoriser, &self.metadata().config()) {
-            Ok(authorised) => Ok(authorised),
-            Err(_) => self.authorise_again(authoriser, ConfigVersion(0)).await,
+        authorizer: &dyn Authorize,
+    ) -> Result<Authorized, QueryError> {
+        match check(authorizer, &self.metadata().config()) {
+            Ok(authorized) => Ok(authorized),
+            Err(_) => self.authorize_again(authorizer, ConfigVersion(0)).await,
         }
     }
 
-    /// Authorises against a configuration of at least `min_version`. Version 0 forces a refresh.
-    async fn authorise_again(
+    /// Authorizes against a configuration of at least `min_version`. Version 0 forces a refresh.
+    async fn authorize_again(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         min_version: ConfigVersion,
-    ) -> Result<Authorised, QueryError> {
+    ) -> Result<Authorized, QueryError> {
         let mut config = self.metadata().config();
         if min_version == ConfigVersion(0) || config.version < min_version {
             let refreshed = self.metadata().refresh_config().await;
             config = refreshed.map_err(|error| QueryError::Metadata(error.to_string()))?;
         }
-        Ok(check(authoriser, &config)?)
+        Ok(check(authorizer, &config)?)
     }
 }
 
-fn check(authoriser: &dyn Authorise, config: &Arc<Config>) -> Result<Authorised, AccessError> {
-    Ok(Authorised {
+fn check(authorizer: &dyn Authorize, config: &Arc<Config>) -> Result<Authorized, AccessError> {
+    Ok(Authorized {
         config: config.version,
-        bucket: OpenBucket::new(authoriser.check(config)?, config).for_request(authoriser, config),
+        bucket: OpenBucket::new(authorizer.check(config)?, config).for_request(authorizer, config),
     })
 }
 

@@ -29,7 +29,7 @@ use tenfour_metadata_client::api::index::IndexResponseAt;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segment};
 use tenfour_ops::counters::count;
 use tenfour_ops::trace;
-use tenfour_ops::transfer::{Authorise, OpenBucket, OpenObject, ReadError, ReadRange, Sink};
+use tenfour_ops::transfer::{Authorize, OpenBucket, OpenObject, ReadError, ReadRange, Sink};
 use tenfour_ops::transport::Transports;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
@@ -45,23 +45,23 @@ impl Gateway {
     /// Opens the current version of an object for reading.
     pub async fn get(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         requested: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
-        self.get_version(authoriser, key, None, requested).await
+        self.get_version(authorizer, key, None, requested).await
     }
 
     /// Opens a version of an object for reading; `None` selects the current one.
     pub async fn get_version(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
         // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of
-        //    the key's group. Authorise against a bucket and user configuration at least as new as
+        //    the key's group. Authorize against a bucket and user configuration at least as new as
         //    the response. The version stays readable while the ticket is held, even if the object
         //    is replaced.
         let queried_versions = AtomicBool::new(false);
@@ -92,11 +92,11 @@ impl Gateway {
             };
             (group, query)
         };
-        let (authorised, response, ticket) = loop {
+        let (authorized, response, ticket) = loop {
             let lookup = self
                 .counters()
                 .lookup
-                .measure(self.query_at(authoriser, build_query));
+                .measure(self.query_at(authorizer, build_query));
             let found = trace::timed("look up", lookup).await?;
             // The response may reveal that the bucket is versioned. The query did not return a
             // version id in that case, so repeat it.
@@ -104,7 +104,7 @@ impl Gateway {
                 break found;
             }
         };
-        let has_versions = authorised.bucket.has_versions();
+        let has_versions = authorized.bucket.has_versions();
         // An unversioned bucket has only the null version.
         let view = view_of(response)?
             .filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
@@ -144,7 +144,7 @@ impl Gateway {
         }
         let mut body = ObjectReader {
             gateway: self.clone(),
-            object: ObjectVersion::new(self, &authorised, key, (manifest.version, id)),
+            object: ObjectVersion::new(self, &authorized, key, (manifest.version, id)),
             segments: segments.into(),
             delivered: first,
             position: first,

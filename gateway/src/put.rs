@@ -16,7 +16,7 @@ mod encrypted;
 mod planner;
 mod small;
 
-use crate::commit::{Authorised, CommitError, QueryError};
+use crate::commit::{Authorized, CommitError, QueryError};
 use crate::etag::{EtagOptions, HashError, StripeSubmitter};
 use crate::failpoints;
 use crate::fanout::{DurableStripe, FanoutError, fan_out};
@@ -43,7 +43,7 @@ use tenfour_ops::counters::count;
 use tenfour_ops::now_ms;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
-    AccessError, Authorise, Destination, OpenBucket, Source, Stored, Summary, WriteError,
+    AccessError, Authorize, Destination, OpenBucket, Source, Stored, Summary, WriteError,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_rdma::Buffer;
@@ -57,9 +57,9 @@ impl Gateway {
     /// Stores an object or a part. On success it is durable and visible; on failure nothing is,
     /// unless the error says that the outcome is unknown. Dropping the future leaves only garbage,
     /// which is collected.
-    pub async fn try_update(
+    pub async fn put(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
@@ -69,10 +69,10 @@ impl Gateway {
             admitted.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
         }
 
-        // 0. Authorise against this gateway's cached configuration. The commit (step 7) is rejected
+        // 0. Authorize against this gateway's cached configuration. The commit (step 7) is rejected
         //    if it was stale. A crash here leaves nothing.
-        let authorised = self.authorise(authoriser).await?;
-        let group = self.metadata().group_of(authorised.bucket.id, to.key());
+        let authorized = self.authorize(authorizer).await?;
+        let group = self.metadata().group_of(authorized.bucket.id, to.key());
 
         let (summary, durable) = self.write_stripes(group, source).await?;
 
@@ -80,7 +80,7 @@ impl Gateway {
         //    PUT takes effect here. A crash before the commit is sent leaves what step 6 left;
         //    after that, the object is either complete or absent, and the client does not know
         //    which.
-        self.commit_put(authoriser, authorised, &to, summary, durable)
+        self.commit_put(authorizer, authorized, &to, summary, durable)
             .await
     }
 
@@ -190,8 +190,8 @@ impl Gateway {
 
     async fn commit_put(
         &self,
-        authoriser: &dyn Authorise,
-        authorised: Authorised,
+        authorizer: &dyn Authorize,
+        authorized: Authorized,
         to: &Destination,
         summary: Summary,
         durable: DurableData,
@@ -204,8 +204,8 @@ impl Gateway {
             batch: _batch,
         } = durable;
         let modified_ms = now_ms();
-        let bucket = authorised.bucket.id;
-        // Taken from the bucket against which the command was last authorised.
+        let bucket = authorized.bucket.id;
+        // Taken from the bucket against which the command was last authorized.
         let has_versions = AtomicBool::new(false);
         let command = |bucket: &OpenBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -220,8 +220,8 @@ impl Gateway {
         };
         let committed = self
             .commit_stripes(
-                authoriser,
-                authorised,
+                authorizer,
+                authorized,
                 to.key(),
                 Some(bucket),
                 tickets,

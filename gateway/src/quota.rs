@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::cluster::Quota;
 use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Config, IndexQuery, IndexResponse};
 use tenfour_metadata_client::{MetadataError, QuotaCheck};
-use tenfour_ops::transfer::{AccessError, Authorise, Destination, OpenBucket, WriteError};
+use tenfour_ops::transfer::{AccessError, Authorize, Destination, OpenBucket, WriteError};
 use tenfour_types::{
     BucketId, BucketName, MetaGroupId, ObjectKey, Scaled as _, UploadId, VersionRef, Versioning,
 };
@@ -54,7 +54,7 @@ fn limits_content(quota: Quota) -> bool {
 
 /// The write being checked.
 struct PendingWrite<'a> {
-    authoriser: &'a dyn Authorise,
+    authorizer: &'a dyn Authorize,
     to: &'a Destination,
     bucket: &'a OpenBucket,
     /// A part is checked as one object, but counts as one only when its upload is completed.
@@ -66,12 +66,12 @@ impl Gateway {
     /// configuration in case the quota has changed.
     pub(crate) async fn admit(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         to: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
         let cached_version = self.metadata().config().version;
-        let result = self.admit_cached(authoriser, to, bytes).await;
+        let result = self.admit_cached(authorizer, to, bytes).await;
         let is_rejected = matches!(
             result,
             Err(WriteError::Access(AccessError::QuotaExceeded(_)))
@@ -83,24 +83,24 @@ impl Gateway {
                 .await
                 .is_ok_and(|config| config.version > cached_version)
         {
-            return self.admit_cached(authoriser, to, bytes).await;
+            return self.admit_cached(authorizer, to, bytes).await;
         }
         result
     }
 
     async fn admit_cached(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         to: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
-        // Fast path: most buckets have no quota, and authorisation is not free.
-        if !is_limited(&self.metadata().config(), authoriser.bucket_name()) {
+        // Fast path: most buckets have no quota, and authorization is not free.
+        if !is_limited(&self.metadata().config(), authorizer.bucket_name()) {
             return Ok(());
         }
-        let bucket = &self.authorise(authoriser).await?.bucket;
+        let bucket = &self.authorize(authorizer).await?.bucket;
         let check = PendingWrite {
-            authoriser,
+            authorizer,
             to,
             bucket,
             needs: Usage::object(bytes),
@@ -221,14 +221,14 @@ impl Gateway {
         let object = match check.bucket.settings.versioning {
             Versioning::Enabled => Usage::default(),
             Versioning::Off | Versioning::Suspended => {
-                self.null_version_usage(check.authoriser, key).await?
+                self.null_version_usage(check.authorizer, key).await?
             }
         };
         let Some((upload, number)) = part else {
             return Ok(object);
         };
         let bytes = self
-            .part_bytes(check.authoriser, key, upload, number)
+            .part_bytes(check.authorizer, key, upload, number)
             .await?;
         Ok(Usage {
             objects: object.objects,
@@ -238,10 +238,10 @@ impl Gateway {
 
     async fn null_version_usage(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
     ) -> Result<Usage, QueryError> {
-        let response = self.index_query(authoriser, |bucket| {
+        let response = self.index_query(authorizer, |bucket| {
             let (bucket, version, key) = (bucket.id, Some(VersionRef::Null), key.clone());
             let group = self.metadata().group_of(bucket, &key);
             (
@@ -263,12 +263,12 @@ impl Gateway {
 
     async fn part_bytes(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         upload: UploadId,
         number: u32,
     ) -> Result<u64, QueryError> {
-        let response = self.index_query(authoriser, |bucket| {
+        let response = self.index_query(authorizer, |bucket| {
             let (bucket, key) = (bucket.id, key.clone());
             let group = self.metadata().group_of(bucket, &key);
             (

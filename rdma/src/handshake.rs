@@ -383,7 +383,7 @@ mod tests {
             "a TLS application data record"
         );
         let mut plaintext = [0; 18];
-        let received = opener.fetch_keys(&mut plaintext, |into| {
+        let received = opener.read(&mut plaintext, |into| {
             into[..record.len()].copy_from_slice(&record);
             Ok(record.len())
         });
@@ -436,7 +436,7 @@ mod tests {
                 sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
                 assert!(record.starts_with(&4u32.to_le_bytes()));
                 opener
-                    .fetch_keys(&mut plaintext, |into| {
+                    .read(&mut plaintext, |into| {
                         io::Read::read(&mut &record[..], into)
                     })
                     .unwrap();

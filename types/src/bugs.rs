@@ -44,7 +44,7 @@ pub enum Bug {
     MarkerLost,
     /// Lifecycle deletes by key, even if the expired version has been replaced.
     ExpireByName,
-    /// A gateway keeps authorising with its cached buckets and users after learning that they are
+    /// A gateway keeps authorizing with its cached buckets and users after learning that they are
     /// stale.
     StalePermissions,
     /// A gateway keeps using the first policy that it read for a bucket.

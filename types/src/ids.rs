@@ -54,7 +54,7 @@ number_id!(
     BucketId(u64), "b"
 );
 number_id!(
-    /// The version of the buckets and users that requests are authorised against. Fences carry it
+    /// The version of the buckets and users that requests are authorized against. Fences carry it
     /// to every metadata group.
     ConfigVersion(u64), "c"
 );

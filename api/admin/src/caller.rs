@@ -1,4 +1,4 @@
-//! Condition keys that describe the caller, and authorisation against the caller's policies.
+//! Condition keys that describe the caller, and authorization against the caller's policies.
 
 use crate::call::Call;
 use crate::response::ApiError;
@@ -70,8 +70,8 @@ pub fn evaluate_identity(
     )
 }
 
-/// Authorises the call, and records the decision for the audit log. Fails with `AccessDenied`.
-pub fn authorise(
+/// Authorizes the call, and records the decision for the audit log. Fails with `AccessDenied`.
+pub fn authorize(
     call: &Call,
     identity: &Identity,
     action: &str,

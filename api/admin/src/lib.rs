@@ -38,7 +38,7 @@ use tenfour_s3::HttpConfig;
 use tenfour_s3::body::memory::MemoryBudget;
 use tenfour_s3::errors::Rejection;
 use tenfour_s3::query::Query;
-use tenfour_s3::request::credentials::ConnectedUsers;
+use tenfour_s3::request::credentials::Users;
 use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::request::{host, session};
 use tokio::sync::Mutex;
@@ -49,7 +49,7 @@ const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 /// Handles IAM, STS and admin API calls.
 struct Api {
     backend: Arc<dyn Backend>,
-    users: ConnectedUsers,
+    users: Users,
     key_usage: KeyUsageRecorder,
     memory: MemoryBudget,
     issuers: Issuers,
@@ -61,7 +61,7 @@ struct Api {
 impl Api {
     pub fn new(key_usage: KeyUsageRecorder, config: &HttpConfig, issuers: Issuers) -> Self {
         let backend = key_usage.backend().clone();
-        let users = ConnectedUsers::new(backend.clone());
+        let users = Users::new(backend.clone());
         let memory = MemoryBudget::new(MEMORY_BUDGET_BYTES);
         Self {
             backend,

@@ -4,7 +4,7 @@ use crate::buckets::account;
 use crate::rejection::Rejection;
 use crate::requester::{AccessRequest, PUBLIC_ACCESS, PublicAccess, Requester, directory};
 use crate::stored_acls::{ACL, OWNERSHIP, are_enabled, object_acl, ownership};
-use crate::transfer::Authorise as _;
+use crate::transfer::Authorize as _;
 use crate::{Backend, attributes};
 use std::sync::Arc;
 use tenfour_access::Acl;
@@ -119,13 +119,13 @@ pub async fn init_bucket(
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
     // Authorize this first, because the audit log names a request by its first action.
-    requester.authorise(&config, "s3:CreateBucket", &resource)?;
+    requester.authorize(&config, "s3:CreateBucket", &resource)?;
     let sets = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),
         (!requested.is_default(true), "s3:PutBucketAcl"),
     ];
     for (_, action) in sets.iter().filter(|(is_requested, _)| *is_requested) {
-        requester.authorise(&config, action, &resource)?;
+        requester.authorize(&config, action, &resource)?;
     }
     let defaults = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
     let ownership = ownership.unwrap_or(defaults.object_ownership);

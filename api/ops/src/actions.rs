@@ -157,7 +157,7 @@ fn for_configuration_operation(operation: &str) -> Option<Actions> {
 
 /// Whether authorization waits until the request body or the copy source has been read, because
 /// conditions may depend on it.
-pub fn is_authorised_after_body(operation: &str) -> bool {
+pub fn is_authorized_after_body(operation: &str) -> bool {
     matches!(
         operation,
         "PostObject"

@@ -1,7 +1,7 @@
 //! Bucket operations: create, list, look up, configure and delete.
 
 use crate::requester::{AccessRequest, Requester, root};
-use crate::transfer::{AccessError, Authorise as _, OpenBucket};
+use crate::transfer::{AccessError, Authorize as _, OpenBucket};
 use crate::upload_listing::{self, UploadsRequest};
 use crate::{Backend, IndexGroup, OpError, listing, now_ms, upload};
 use futures::future::join_all;
@@ -39,12 +39,12 @@ pub async fn list(
 ) -> Result<(User, Vec<Bucket>), OpError> {
     if requester.is_anonymous() {
         // No configuration allows this anonymously, so reject it without a refresh.
-        requester.authorise(&backend.config(), "s3:ListAllMyBuckets", "*")?;
+        requester.authorize(&backend.config(), "s3:ListAllMyBuckets", "*")?;
     }
     let config = backend.refresh_config().await?;
     let user = account(
         &config,
-        &*requester.authorise(&config, "s3:ListAllMyBuckets", "*")?,
+        &*requester.authorize(&config, "s3:ListAllMyBuckets", "*")?,
     )?;
     let buckets = if user.root {
         config.buckets.values().collect()
@@ -64,13 +64,13 @@ pub async fn create(
 ) -> Result<Bucket, OpError> {
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
-    let identity = requester.authorise(&config, "s3:CreateBucket", &resource)?;
+    let identity = requester.authorize(&config, "s3:CreateBucket", &resource)?;
     let with_lock = [
         "s3:PutBucketVersioning",
         "s3:PutBucketObjectLockConfiguration",
     ];
     for action in with_lock.iter().filter(|_| settings.object_lock.is_some()) {
-        requester.authorise(&config, action, &resource)?;
+        requester.authorize(&config, action, &resource)?;
     }
     let owner = account(&config, &identity)?.access_key;
     let created_ms = now_ms();

@@ -13,7 +13,7 @@ use crate::checksum::Hashers;
 use crate::condition_keys;
 use crate::conditions::{Conditions, Verdict};
 use crate::encryption::{ReadScope, WriteEncryption, unlock};
-use crate::reading::decrypt;
+use crate::reading::open;
 use crate::requester::AccessRequest;
 use crate::transfer::{
     ComputedDigests, Destination, ReadError, ReadRange, Sink, Source, SourceError, Stored, Summary,
@@ -56,7 +56,7 @@ impl CopyOrigin {
     /// Returns the source's current tags, or none if it cannot be read. The copy itself then
     /// reports the error.
     pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
-        let source = decrypt(
+        let source = open(
             backend,
             &self.access,
             &self.key,
@@ -139,7 +139,7 @@ async fn run<F>(
 where
     F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
 {
-    let opened = decrypt(
+    let opened = open(
         backend,
         &origin.access,
         &origin.key,
@@ -178,9 +178,9 @@ where
     let target = target(&object.manifest, &object.attributes)?;
     let mut source = Relay::new(object.body, end - first, target.checksum_kinds);
     source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
-    let authoriser = access.with_event_kind(EventKind::Copy);
+    let authorizer = access.with_event_kind(EventKind::Copy);
     match encryption
-        .store(backend, &authoriser, target.destination, &mut source)
+        .store(backend, &authorizer, target.destination, &mut source)
         .await
     {
         Ok(mut stored) => {

@@ -2,7 +2,7 @@
 //! path as real requests.
 
 use crate::requester::{RequestContext, Requester, Verdict, directory};
-use crate::transfer::{AccessError, Authorise as _};
+use crate::transfer::{AccessError, Authorize as _};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -107,7 +107,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
                 .map(drop)
         }
         None => requester
-            .authorise(config, &query.action, &query.resource)
+            .authorize(config, &query.action, &query.resource)
             .map(drop),
     };
     match (request_context.verdict(), result) {

@@ -5,7 +5,7 @@
 //! group like any object, so group 0, whose changes all gateways follow, is not involved.
 
 use crate::requester::Requester;
-use crate::transfer::{AccessError, Authorise, OpenBucket};
+use crate::transfer::{AccessError, Authorize, OpenBucket};
 use crate::{Backend, IndexGroup, OpError, now_ms};
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -136,7 +136,7 @@ impl KeyUsageRecorder {
         };
         if let Err(error) = self
             .backend
-            .commit(&KeyUsageAuthoriser, &key, &command)
+            .commit(&KeyUsageAuthorizer, &key, &command)
             .await
         {
             tracing::debug!(%error, "failed to record the last use of an access key; will retry");
@@ -153,7 +153,7 @@ pub async fn last_use(backend: &dyn Backend, access_key: &str) -> Result<Option<
         return Ok(None);
     };
     let response = backend
-        .query(&KeyUsageAuthoriser, IndexGroup::ForKey(&key), &|_| {
+        .query(&KeyUsageAuthorizer, IndexGroup::ForKey(&key), &|_| {
             last_use_query(&key)
         })
         .await?;
@@ -190,9 +190,9 @@ pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
 }
 
 /// Grants access to the internal usage bucket only.
-struct KeyUsageAuthoriser;
+struct KeyUsageAuthorizer;
 
-impl Authorise for KeyUsageAuthoriser {
+impl Authorize for KeyUsageAuthorizer {
     fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
         let name = BucketName::new("access-keys").map_err(|_| AccessError::NoSuchBucket)?;
         Ok(Bucket {

@@ -6,7 +6,7 @@
 //! [`transfer`], the types that cross it. [`requester`] authorizes requests.
 //!
 //! Invariant: nothing is answered by a version of buckets and users that is older than the answer's
-//! own: every command and query is authorised again when a newer version turns up ([`Backend`] does
+//! own: every command and query is authorized again when a newer version turns up ([`Backend`] does
 //! so for what goes to the index groups).
 
 pub mod acls;
@@ -50,7 +50,7 @@ pub use not_ready::NotReady;
 
 use crate::counters::Counters;
 use crate::transfer::{
-    AccessError, Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source,
+    AccessError, Authorize, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source,
     Stored, WriteError,
 };
 use encryption::EncryptionRules;
@@ -111,7 +111,7 @@ pub trait Backend: Send + Sync + 'static {
     /// as they were uploaded.
     async fn admit_completion(
         &self,
-        _authoriser: &dyn Authorise,
+        _authorizer: &dyn Authorize,
         _key: &ObjectKey,
     ) -> Result<(), WriteError> {
         Ok(())
@@ -120,23 +120,23 @@ pub trait Backend: Send + Sync + 'static {
     /// whether it did.
     async fn wait_for_time(
         &self,
-        _authoriser: &dyn Authorise,
+        _authorizer: &dyn Authorize,
         _key: &ObjectKey,
         _at_ms: u64,
     ) -> bool {
         false
     }
     /// Stores an object or a part.
-    async fn try_update(
+    async fn put(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError>;
     /// Reads an object, or one of its versions.
     async fn get(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         version: Option<VersionRef>,
         requested: ReadRange,
@@ -145,7 +145,7 @@ pub trait Backend: Send + Sync + 'static {
     /// `command` is called again with a new id.
     async fn commit(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError>;
@@ -153,7 +153,7 @@ pub trait Backend: Send + Sync + 'static {
     /// group's.
     async fn query(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError>;

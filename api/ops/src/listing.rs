@@ -1,7 +1,7 @@
 //! Paginated listings of keys and versions, and their continuation tokens.
 
 use crate::requester::AccessRequest;
-use crate::transfer::Authorise as _;
+use crate::transfer::Authorize as _;
 use crate::{Backend, OpError};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -52,7 +52,7 @@ pub async fn page(
             limit,
         })
     };
-    list_authorised(backend, access, limit, list).await
+    list_authorized(backend, access, limit, list).await
 }
 
 /// Lists one page of versions, starting after `after`. `page.after` is ignored.
@@ -80,10 +80,10 @@ pub async fn versions(
         };
         backend.list_versions(request)
     };
-    list_authorised(backend, access, limit, list).await
+    list_authorized(backend, access, limit, list).await
 }
 
-async fn list_authorised<P, F>(
+async fn list_authorized<P, F>(
     backend: &dyn Backend,
     access: &AccessRequest,
     limit: u32,
@@ -111,7 +111,7 @@ where
         }
     }
     Err(OpError::Metadata(
-        "failed to authorise the listing: too many concurrent changes to buckets and users".into(),
+        "failed to authorize the listing: too many concurrent changes to buckets and users".into(),
     ))
 }
 

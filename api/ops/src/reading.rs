@@ -7,7 +7,7 @@ use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, Verdict};
 use crate::encryption::{ReadScope, unlock};
 use crate::requester::{AccessRequest, LookupAccess};
-use crate::transfer::{AccessError, Authorise as _, OpenBucket, OpenObject, ReadError, ReadRange};
+use crate::transfer::{AccessError, Authorize as _, OpenBucket, OpenObject, ReadError, ReadRange};
 use crate::{Backend, IndexGroup, OpError};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl ReadRequest {
         access: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
-        self.decrypt(backend, access, key, (self.range, ReadRange::All))
+        self.open(backend, access, key, (self.range, ReadRange::All))
             .await
     }
 
@@ -95,12 +95,12 @@ impl ReadRequest {
         } else {
             ReadRange::Head
         };
-        self.decrypt(backend, access, key, (to_read, ReadRange::Head))
+        self.open(backend, access, key, (to_read, ReadRange::Head))
             .await
     }
 
     /// Opens the range `to_read.0`, or `to_read.1` if `If-Range` does not match.
-    async fn decrypt(
+    async fn open(
         &self,
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -118,7 +118,7 @@ impl ReadRequest {
                 ObjectMetadata::from_open_object(object).visible_to(access, &backend.config()),
             )
         };
-        match decrypt(backend, access, key, self.version, to_read.0).await {
+        match open(backend, access, key, self.version, to_read.0).await {
             Ok(mut object) => {
                 unlock(backend, access, &mut object, customer, scope).await?;
                 if self.is_not_modified(&object.manifest)? {
@@ -130,7 +130,7 @@ impl ReadRequest {
             }
             Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
                 let mut known =
-                    decrypt(backend, access, key, self.version, ReadRange::Head).await?;
+                    open(backend, access, key, self.version, ReadRange::Head).await?;
                 unlock(backend, access, &mut known, customer, ReadScope::Metadata).await?;
                 if self.is_not_modified(&known.manifest)? {
                     return Ok(not_modified(known));
@@ -141,7 +141,7 @@ impl ReadRequest {
             }
             Err(error) => return Err(error.into()),
         }
-        let mut object = decrypt(backend, access, key, self.version, to_read.1).await?;
+        let mut object = open(backend, access, key, self.version, to_read.1).await?;
         unlock(backend, access, &mut object, customer, scope).await?;
         if self.is_not_modified(&object.manifest)? {
             return Ok(not_modified(object));
@@ -167,7 +167,7 @@ impl ReadRequest {
 
 /// Authorizes a read and opens the object. A requester that may not list the bucket gets access
 /// denied for missing keys.
-pub async fn decrypt(
+pub async fn open(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
@@ -203,7 +203,7 @@ pub async fn decrypt(
 
 /// Authorizes a request before its body is read, looking up the object if the decision depends on
 /// it. The returned request includes that object state.
-pub async fn authorise_early(
+pub async fn authorize_early(
     backend: &dyn Backend,
     access: AccessRequest,
     key: Option<&ObjectKey>,
@@ -239,7 +239,7 @@ pub async fn with_conditional_access(
     }
     // The audit log names a request by the action that is authorized first.
     access.resolve_bucket(backend).await?;
-    let read = authorise_early(
+    let read = authorize_early(
         backend,
         access.for_actions(&[GET_OBJECT], Some(key.as_str())),
         Some(key),

@@ -291,7 +291,7 @@ impl Requester {
 
     /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the
     /// identity. Users with an owner id are allowed unless a policy denies it.
-    pub fn authorise(
+    pub fn authorize(
         &self,
         config: &Config,
         action: &str,
@@ -313,7 +313,7 @@ impl Requester {
 
     /// Authorizes the use of an encryption key by policies alone: owning buckets grants no right to
     /// it. Only denials are audited, since the request's own action is the read or write.
-    pub fn authorise_key_use(
+    pub fn authorize_key_use(
         &self,
         config: &Config,
         action: &str,
@@ -458,7 +458,7 @@ fn identity_rules(identity: &Identity) -> ApplicablePolicies<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transfer::Authorise as _;
+    use crate::transfer::Authorize as _;
     use tenfour_metadata_client::api::{Bucket, BucketState};
     use tenfour_types::BucketId;
 

@@ -3,7 +3,7 @@
 use crate::actions::BYPASS_GOVERNANCE;
 use crate::rejection::Rejection;
 use crate::requester::{AccessRequest, LookupAccess};
-use crate::transfer::{AccessError, Authorise as _, ReadRange};
+use crate::transfer::{AccessError, Authorize as _, ReadRange};
 use crate::{Backend, OpError, amend, attributes, now_ms, reading};
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::AttributeChange;
@@ -44,7 +44,7 @@ pub async fn require_object_lock(
     ))
 }
 
-/// Returns the request to authorise, and whether it bypasses governance retention. Without the
+/// Returns the request to authorize, and whether it bypasses governance retention. Without the
 /// permission, the request proceeds without the bypass. With it, the permission becomes required,
 /// so revoking it mid-request fails the request.
 pub fn with_governance_bypass(
@@ -72,7 +72,7 @@ pub async fn set(
     // The metadata service accepts any stricter retention. COMPLIANCE takes away the bypass for
     // good, so S3 requires the bypass for it.
     if !bypass_governance && retention.is_some_and(|new| new.mode == RetentionMode::Compliance) {
-        let found = reading::decrypt(backend, &access, key, version, ReadRange::Head).await?;
+        let found = reading::open(backend, &access, key, version, ReadRange::Head).await?;
         let is_governed =
             |old: Retention| old.mode == RetentionMode::Governance && old.until_ms > now_ms();
         if found.attributes.retention.is_some_and(is_governed) {

@@ -17,13 +17,13 @@ use tenfour_types::{
 };
 use thiserror::Error;
 
-/// Authorises a request against a given configuration (buckets and users). It is called again
+/// Authorizes a request against a given configuration (buckets and users). It is called again
 /// whenever that configuration turns out to be stale, so a permission is never used after its
 /// revocation has been acknowledged.
-pub trait Authorise: Send + Sync {
+pub trait Authorize: Send + Sync {
     /// Returns the request's bucket, if access is allowed.
     fn check(&self, config: &Config) -> Result<Bucket, AccessError>;
-    /// Returns the bucket's name, if it is known before authorisation.
+    /// Returns the bucket's name, if it is known before authorization.
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
@@ -51,7 +51,7 @@ pub struct EventOrigin {
     pub event_kind: EventKind,
 }
 
-/// A bucket that a request has been authorised to use, with its settings from the same
+/// A bucket that a request has been authorized to use, with its settings from the same
 /// configuration version.
 #[derive(Clone, Debug)]
 pub struct OpenBucket {
@@ -84,16 +84,16 @@ impl OpenBucket {
     }
 
     /// Adds the request's writer and event origin, if the bucket needs them.
-    pub fn for_request(mut self, authoriser: &dyn Authorise, config: &Config) -> Self {
+    pub fn for_request(mut self, authorizer: &dyn Authorize, config: &Config) -> Self {
         self.writer = stored_acls::are_enabled(&self.settings)
-            .then(|| authoriser.writer(config))
+            .then(|| authorizer.writer(config))
             .flatten()
             .map(Arc::from);
         self.event_origin = self
             .settings
             .documents
             .contains_key(DOCUMENT)
-            .then(|| Arc::new(authoriser.event_origin()));
+            .then(|| Arc::new(authorizer.event_origin()));
         self
     }
 

@@ -4,7 +4,7 @@ use crate::checksum::{from_parts, multipart_etag, name};
 use crate::encryption::request_headers::KEY_ID;
 use crate::encryption::{WriteEncryption, response_headers};
 use crate::requester::{AccessRequest, LookupAccess};
-use crate::transfer::{Authorise, OpenBucket, WriteError};
+use crate::transfer::{Authorize, OpenBucket, WriteError};
 use crate::{Backend, IndexGroup, OpError, attributes, condition_keys, now_ms, reading};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -59,10 +59,10 @@ pub async fn create(
             created_ms,
         }
     };
-    let authoriser = write_encryption.guard(access);
-    let done = backend.commit(&authoriser, key, &command).await;
+    let authorizer = write_encryption.guard(access);
+    let done = backend.commit(&authorizer, key, &command).await;
     done.map_err(|error| {
-        if authoriser.has_changed() {
+        if authorizer.has_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error
@@ -76,7 +76,7 @@ pub async fn create(
 /// Returns one page of an upload's parts.
 pub async fn parts(
     backend: &dyn Backend,
-    authoriser: &dyn Authorise,
+    authorizer: &dyn Authorize,
     key: &ObjectKey,
     upload: UploadId,
     after: u32,
@@ -90,7 +90,7 @@ pub async fn parts(
         limit,
     };
     match backend
-        .query(authoriser, IndexGroup::ForKey(key), &query)
+        .query(authorizer, IndexGroup::ForKey(key), &query)
         .await?
     {
         IndexResponse::Parts(view) => view.ok_or(OpError::NoSuchUpload),
@@ -209,7 +209,7 @@ pub struct Completed {
 
 /// Completes an upload. If its encryption key is rejected, the upload is left unchanged. Repeating
 /// a completion succeeds.
-pub async fn wait_for_move(
+pub async fn complete(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
@@ -233,7 +233,7 @@ pub async fn wait_for_move(
     let (headers, attributes) = attributes::split(manifest.headers.clone());
     let write_encryption =
         WriteEncryption::for_completion(backend, access, attributes.encryption.as_deref()).await?;
-    // Taken from the bucket against which the command was last authorised.
+    // Taken from the bucket against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
     let command = |bucket: &OpenBucket, version: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -262,10 +262,10 @@ pub async fn wait_for_move(
             },
         }
     };
-    let authoriser = write_encryption.guard(access);
-    let done = backend.commit(&authoriser, key, &command).await;
+    let authorizer = write_encryption.guard(access);
+    let done = backend.commit(&authorizer, key, &command).await;
     let done = done.map_err(|error| {
-        if authoriser.has_changed() {
+        if authorizer.has_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error

@@ -27,7 +27,7 @@ use tenfour_types::native::{self, Operation, Request, Response, ToClient, Versio
 use tokio::sync::{Semaphore, mpsc};
 
 /// State shared by all sessions of a server.
-pub(super) struct GroupNetwork {
+pub(super) struct ServerState {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) key_usage: KeyUsageRecorder,
     pub(super) users: ConnectedUsers,
@@ -39,7 +39,7 @@ pub(super) struct GroupNetwork {
 
 /// State shared by the tasks of one session.
 pub(super) struct SessionContext {
-    pub(super) shared: Arc<GroupNetwork>,
+    pub(super) shared: Arc<ServerState>,
     pub(super) requester: Requester,
     pub(super) outgoing: Outgoing,
     pub(super) allocator: ClientAllocator,
@@ -78,7 +78,7 @@ pub(super) struct RequestState {
 pub(super) struct AuditInfo {
     method: &'static str,
     path: String,
-    /// Collects the authorisation decisions.
+    /// Collects the authorization decisions.
     pub(super) arrival: Option<RequestContext>,
     audit_unavailable: bool,
 }

@@ -38,7 +38,7 @@ pub(super) fn access_request(
 }
 
 /// Adds the actions and condition keys of the equivalent HTTP operation, so that both are
-/// authorised identically.
+/// authorized identically.
 pub(super) fn for_operation(
     access: &AccessRequest,
     operation: &str,

@@ -1,6 +1,6 @@
 //! The RDMA listener: limits connections, assigns memory to each client, and runs the sessions.
 
-use crate::context::GroupNetwork;
+use crate::context::ServerState;
 use crate::login::{Authenticator, LoginError};
 use crate::memory::{ClientMemory, Memory, user_share_units};
 use crate::session::{Session, wait_for_stop};
@@ -42,7 +42,7 @@ impl RdmaServerError {
 
 /// Serves S3 over RDMA.
 pub struct RdmaServer {
-    shared: Arc<GroupNetwork>,
+    shared: Arc<ServerState>,
     authenticator: Arc<Authenticator>,
     memory: Arc<Memory>,
     listeners: Vec<Listener>,
@@ -93,7 +93,7 @@ impl RdmaServer {
             .await
             .map_err(|(_, error)| error)?;
         let authenticator = Arc::new(Authenticator::new(backend.clone(), &config.region));
-        let shared = Arc::new(GroupNetwork {
+        let shared = Arc::new(ServerState {
             key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
             users: ConnectedUsers::new(user_share_units(memory.shared.pool())),
@@ -210,7 +210,7 @@ async fn accept(mut listener: Listener, sender: mpsc::Sender<Incoming>) {
 
 /// A client that has not logged in yet.
 struct PendingClient {
-    shared: Arc<GroupNetwork>,
+    shared: Arc<ServerState>,
     authenticator: Arc<Authenticator>,
     encryption: WireEncryption,
     client_memory: ClientMemory,

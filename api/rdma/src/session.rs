@@ -5,7 +5,7 @@
 //! response, since its sender is either not the authenticated client or is broken.
 
 use crate::channel::Outgoing;
-use crate::context::{FinalWrite, GroupNetwork, RequestState, SessionContext, SlotRequest};
+use crate::context::{FinalWrite, ServerState, RequestState, SessionContext, SlotRequest};
 use crate::follow_up::{FollowUp, FollowUpKind};
 use crate::login::{Client, expired};
 use crate::memory::{ClientAllocator, ClientMemory};
@@ -90,7 +90,7 @@ impl Session {
     /// Sends the welcome message. Returns `None` if the client has disconnected, or its user has
     /// too many connections.
     pub(super) async fn start(
-        shared: Arc<GroupNetwork>,
+        shared: Arc<ServerState>,
         connection: Connection,
         client: Client,
         keys: SessionKeys,
@@ -187,7 +187,7 @@ impl Session {
                 // session, so check the newest.
                 Ok(()) = config.changed() => {
                     config.mark_unchanged();
-                    self.check_still_authorised(&self.context.shared.backend.config())
+                    self.check_still_authorized(&self.context.shared.backend.config())
                 }
                 () = &mut age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
                 () = &mut expiry => Err(SessionEnd::Terminated(expired())),
@@ -208,7 +208,7 @@ impl Session {
     }
 
     /// Ends the session if its credentials are no longer valid.
-    fn check_still_authorised(&self, config: &Config) -> Result<(), SessionEnd> {
+    fn check_still_authorized(&self, config: &Config) -> Result<(), SessionEnd> {
         self.client
             .check_still_valid(config)
             .map_err(|error| SessionEnd::Terminated(error.into()))

@@ -167,7 +167,7 @@ impl SessionContext {
             size: params.size,
         };
         let done =
-            upload::wait_for_move(&*self.shared.backend, access, &key, upload, &completion).await?;
+            upload::complete(&*self.shared.backend, access, &key, upload, &completion).await?;
         let upload::Completed {
             etag,
             checksum,

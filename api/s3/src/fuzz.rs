@@ -429,7 +429,7 @@ mod tests {
         replay("gateway_request", request, &seeds);
         assert!(
             request(b"GET /data/k\nhost: a\n"),
-            "anonymous reads are admitted, and authorised later"
+            "anonymous reads are admitted, and authorized later"
         );
         for unsigned in [
             "DELETE /data\nhost: a\n",

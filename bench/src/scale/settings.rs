@@ -22,7 +22,7 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, GroupSnapshot, UsedIds};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_ops::requester::{POLICY, Requester, directory};
-use tenfour_ops::transfer::Authorise as _;
+use tenfour_ops::transfer::Authorize as _;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, Scaled};
 

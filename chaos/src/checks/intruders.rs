@@ -139,7 +139,7 @@ impl Intruder {
             read_status(&mut stream).await
         };
         match timeout(TIMEOUT, request).await {
-            // A 404 is a violation too: an unauthorised client must not learn whether the object
+            // A 404 is a violation too: an unauthorized client must not learn whether the object
             // exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
                 let text = format!("{method} {key} {description} returned status {status}");

@@ -51,7 +51,7 @@ const REMEDY: &str = "create a new one with `tenfour admin token create`";
 pub enum InvalidToken {
     /// The cluster has no such token.
     #[error("the token was revoked, or expired long ago: {}", REMEDY)]
-    UnknownFormat,
+    Unknown,
     /// It expired at this time, in milliseconds since 1970.
     #[error("the token expired {} ago: {}", age(*.0), REMEDY)]
     Expired(u64),
@@ -63,7 +63,7 @@ pub enum InvalidToken {
 /// Checks that token `id` is valid and permits `roles`.
 pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), InvalidToken> {
     let Some(token) = all(config).remove(&id) else {
-        return Err(InvalidToken::UnknownFormat);
+        return Err(InvalidToken::Unknown);
     };
     if token.until_ms <= now_ms {
         return Err(InvalidToken::Expired(token.until_ms));

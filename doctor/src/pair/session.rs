@@ -110,7 +110,7 @@ impl DoctorSession {
             let stream = &self.stream;
             match self
                 .opener
-                .fetch_keys(&mut chunk, |into| stream.try_read(into))
+                .read(&mut chunk, |into| stream.try_read(into))
             {
                 Ok(0) => return Ok(None),
                 Ok(bytes) => self

@@ -1,6 +1,6 @@
 //! Identifies the object version being read, and builds metadata queries for it.
 
-use crate::commit::Authorised;
+use crate::commit::Authorized;
 use crate::gateway::Gateway;
 use tenfour_metadata_client::api::IndexQuery;
 use tenfour_types::{BucketId, CommandId, MetaGroupId, ObjectKey, VersionId, VersionRef};
@@ -18,12 +18,12 @@ pub(super) struct ObjectVersion {
 impl ObjectVersion {
     pub(super) fn new(
         gateway: &Gateway,
-        authorised: &Authorised,
+        authorized: &Authorized,
         key: &ObjectKey,
         (version, id): (CommandId, VersionId),
     ) -> Self {
-        let bucket = authorised.bucket.id;
-        let id = authorised.bucket.has_versions().then_some(id);
+        let bucket = authorized.bucket.id;
+        let id = authorized.bucket.has_versions().then_some(id);
         Self {
             group: gateway.metadata().group_of(bucket, key),
             bucket,

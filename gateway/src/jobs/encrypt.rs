@@ -204,9 +204,9 @@ impl Gateway {
         let encryption = encrypting
             .encryption()
             .ok_or_else(|| OpError::unexpected("a data key request"))?;
-        let authoriser = encrypting.guard(access);
-        let authorised = self.authorise(&authoriser).await.map_err(ReadError::from)?;
-        let bucket = authorised.bucket.id;
+        let authorizer = encrypting.guard(access);
+        let authorized = self.authorize(&authorizer).await.map_err(ReadError::from)?;
+        let bucket = authorized.bucket.id;
         let group = self.metadata().group_of(bucket, &key);
         let (mut written, mut offset) = (DurableData::default(), 0);
         for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
@@ -251,8 +251,8 @@ impl Gateway {
             copy: copy.clone(),
         };
         self.commit_stripes(
-            &authoriser,
-            authorised,
+            &authorizer,
+            authorized,
             &key,
             Some(bucket),
             tickets,

@@ -26,7 +26,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_ops::counters::count;
 use tenfour_ops::transfer::{
-    AccessError, Authorise, OpenBucket, ReadError, ReadRange, Sink as _, WriteError,
+    AccessError, Authorize, OpenBucket, ReadError, ReadRange, Sink as _, WriteError,
 };
 use tenfour_types::level::REPACKING;
 use tenfour_types::{BucketId, ChecksumKind, MetaGroupId, VersionRef};
@@ -74,10 +74,10 @@ enum RepackError {
     Changed,
 }
 
-/// Authorises the cluster's own access to one bucket.
+/// Authorizes the cluster's own access to one bucket.
 struct InternalAccess(BucketId);
 
-impl Authorise for InternalAccess {
+impl Authorize for InternalAccess {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         config
             .bucket_by_id(self.0)
@@ -209,10 +209,10 @@ impl Gateway {
     }
 
     async fn read_object(&self, object: &Repackable) -> Result<SmallObject, RepackError> {
-        let authoriser = InternalAccess(object.bucket);
+        let authorizer = InternalAccess(object.bucket);
         let mut reading = self
             .get_version(
-                &authoriser,
+                &authorizer,
                 &object.key,
                 Some(version_of(object)),
                 ReadRange::All,
@@ -271,8 +271,8 @@ impl Gateway {
             batch: _held,
             ..
         } = handle.done().await?;
-        let authoriser = InternalAccess(object.bucket);
-        let authorised = self.authorise(&authoriser).await?;
+        let authorizer = InternalAccess(object.bucket);
+        let authorized = self.authorize(&authorizer).await?;
         let command = |bucket: &OpenBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
             key: object.key.clone(),
@@ -283,8 +283,8 @@ impl Gateway {
         };
         let bucket = Some(object.bucket);
         self.commit_stripes(
-            &authoriser,
-            authorised,
+            &authorizer,
+            authorized,
             &object.key,
             bucket,
             vec![ticket],

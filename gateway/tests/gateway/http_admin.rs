@@ -158,7 +158,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     );
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
 
-    // An authorised user is warned of the cost, and can then force the operation.
+    // An authorized user is warned of the cost, and can then force the operation.
     allow(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         expect_error(address, ALICE, "GET", "cluster", "").await.0,

@@ -129,7 +129,7 @@ async fn invalid_range_is_ignored() {
                 );
             }
         }
-        // An invalid range bypasses neither the signature check nor authorisation.
+        // An invalid range bypasses neither the signature check nor authorization.
         let wrong = Call::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
         let rejected = wrong.send(world.address).await;
         assert_eq!(rejected.code(), "SignatureDoesNotMatch");

@@ -446,7 +446,7 @@ fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io:
     let Some(opener) = opener else {
         return link.stream.try_read(into);
     };
-    let read = opener.fetch_keys(into, |records| link.stream.try_read(records));
+    let read = opener.read(into, |records| link.stream.try_read(records));
     if let Err(error) = &read
         && error.kind() == io::ErrorKind::InvalidData
     {

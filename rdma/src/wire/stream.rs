@@ -97,7 +97,7 @@ impl Opener {
     }
 
     /// Like [`Opener::read_with`], but copies the plaintext to `into`.
-    pub fn fetch_keys(
+    pub fn read(
         &mut self,
         into: &mut [u8],
         create_snapshot_file: impl FnMut(&mut [u8]) -> io::Result<usize>,

@@ -122,7 +122,7 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
 }
 
 async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<Value, AdminError> {
-    // Authorise against the latest configuration, so that a revoked permission takes effect at
+    // Authorize against the latest configuration, so that a revoked permission takes effect at
     // once.
     let config = api.backend.refresh_config().await?;
     let (requester, _) = call.signer()?;
@@ -131,7 +131,7 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
         .map_err(|_| signature::unknown_key())?;
     if let Some(action) = route.action() {
         let context = caller::context(call, &directory(&config), &identity.principal);
-        caller::authorise(call, &identity, action, CLUSTER_ARN, &context)?;
+        caller::authorize(call, &identity, action, CLUSTER_ARN, &context)?;
     }
     let handles = || api.backend.admin_handles().ok_or_else(no_cluster);
     Ok(match route {

@@ -1,7 +1,7 @@
 //! The IAM API: users, groups, roles and policies.
 //!
 //! Each operation is a function of one version of the [`Directory`](tenfour_access::Directory): it
-//! either reads from it or returns changes. The caller is authorised first, and [`change`] commits
+//! either reads from it or returns changes. The caller is authorized first, and [`change`] commits
 //! the changes.
 
 mod accounts;
@@ -62,9 +62,9 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     };
     let fresh = GeneratedValues::new();
     let operation = |view: &CallContext<'_>| {
-        authorise(view, *target, &view.resource(*target))?;
+        authorize(view, *target, &view.resource(*target))?;
         if let Some(renamed) = view.renamed_arn() {
-            authorise(view, *target, &renamed)?;
+            authorize(view, *target, &renamed)?;
         }
         match handler {
             Handler::Read(read) => Ok((None, read(view)?)),
@@ -81,11 +81,11 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     Ok(response)
 }
 
-/// Authorises the call against the caller's own policies. Root is allowed implicitly; other
+/// Authorizes the call against the caller's own policies. Root is allowed implicitly; other
 /// principals need an explicit allow.
-fn authorise(view: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
+fn authorize(view: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
     let action = format!("iam:{}", view.call.action);
-    caller::authorise(
+    caller::authorize(
         view.call,
         view.identity,
         &action,

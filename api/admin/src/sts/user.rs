@@ -101,17 +101,17 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
         policies(&config, &call.parameters)?,
         tags.session_tags(&[])?,
     );
-    if let Err(denial) = caller::authorise(call, &identity, ACTION, &arn, &request) {
+    if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &request) {
         // A user that can own buckets needs no policy to delegate part of its own rights. It
         // chooses the name, so the name must not grant any more.
-        if policies.is_empty() || requester.authorise(&config, ACTION, &arn).is_err() {
+        if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }
         context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
     }
     // Session tags override the user's own, so they always need a policy.
     if !tags.all.is_empty() {
-        caller::authorise(call, &identity, "sts:TagSession", &arn, &request)?;
+        caller::authorize(call, &identity, "sts:TagSession", &arn, &request)?;
     }
     let secret_digest = keys.digest(requester.secret_key());
     let of = SessionSubject::Federated {

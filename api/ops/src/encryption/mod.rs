@@ -19,7 +19,7 @@ use crate::attributes;
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    AccessError, Authorise, Destination, OpenObject, Source, Stored, WriteError,
+    AccessError, Authorize, Destination, OpenObject, Source, Stored, WriteError,
 };
 use crate::{Backend, OpError};
 use bucket_default::Rule;
@@ -64,7 +64,7 @@ impl WriteEncryption {
         let mut write_encryption = Self::generate(backend, access.bucket(), requested).await?;
         if let Some((_, encryption)) = &write_encryption.data_key {
             let key_use =
-                KeyUse::authorise(backend, access, encryption, permission::WRITE_ACTIONS).await?;
+                KeyUse::authorize(backend, access, encryption, permission::WRITE_ACTIONS).await?;
             write_encryption.key_use = Some(key_use);
         }
         Ok(write_encryption)
@@ -160,7 +160,7 @@ impl WriteEncryption {
             Err(error) => Err(error.into()),
             Ok(key) => {
                 let key_use = Some(
-                    KeyUse::authorise(backend, access, &encryption, permission::MULTIPART_ACTIONS)
+                    KeyUse::authorize(backend, access, &encryption, permission::MULTIPART_ACTIONS)
                         .await?,
                 );
                 // The context was already returned when the upload was created.
@@ -195,7 +195,7 @@ impl WriteEncryption {
             .unwrap_data_key(&backend.config(), encryption, None)
             .await?;
         let key_use = Some(
-            KeyUse::authorise(backend, access, encryption, permission::MULTIPART_ACTIONS).await?,
+            KeyUse::authorize(backend, access, encryption, permission::MULTIPART_ACTIONS).await?,
         );
         Ok(Self {
             data_key: Some((key, encryption.clone())),
@@ -224,12 +224,12 @@ impl WriteEncryption {
             .collect()
     }
 
-    /// Wraps `authoriser`, so that the write also requires an unchanged bucket default and a usable
+    /// Wraps `authorizer`, so that the write also requires an unchanged bucket default and a usable
     /// key.
-    pub fn guard<'a>(&'a self, authoriser: &'a dyn Authorise) -> EncryptionGuard<'a> {
+    pub fn guard<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
         EncryptionGuard::new(
-            authoriser,
+            authorizer,
             self.applied_default.as_ref(),
             self.key_use.as_ref().zip(encryption),
         )
@@ -255,16 +255,16 @@ impl WriteEncryption {
     pub async fn store(
         &self,
         backend: &dyn Backend,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
-        let authoriser = self.guard(authoriser);
+        let authorizer = self.guard(authorizer);
         let stored = backend
-            .try_update(&authoriser, to, &mut self.seal(source))
+            .put(&authorizer, to, &mut self.seal(source))
             .await;
         stored.map_err(|error| {
-            if authoriser.has_changed() {
+            if authorizer.has_changed() {
                 WriteError::EncryptionChanged
             } else {
                 error

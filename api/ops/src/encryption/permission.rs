@@ -60,7 +60,7 @@ fn decide(
     match keys.restricted_key_arn(config, encryption) {
         Some(key) => actions
             .iter()
-            .try_for_each(|action| requester.authorise_key_use(config, action, &key)),
+            .try_for_each(|action| requester.authorize_key_use(config, action, &key)),
         None => Ok(()),
     }
 }
@@ -75,7 +75,7 @@ pub(super) struct KeyUse {
 
 impl KeyUse {
     /// Authorizes the use, and records it for later checks.
-    pub(super) async fn authorise(
+    pub(super) async fn authorize(
         backend: &dyn Backend,
         access: &AccessRequest,
         encryption: &Encryption,

@@ -3,7 +3,7 @@
 use super::bucket_default::Rule;
 use super::permission::KeyUse;
 use crate::transfer::{
-    AccessError, Authorise, ComputedDigests, EventOrigin, Source, SourceError, Summary,
+    AccessError, Authorize, ComputedDigests, EventOrigin, Source, SourceError, Summary,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
@@ -61,7 +61,7 @@ impl Source for KeyedSource<'_> {
 /// gateway with a stale configuration could store plaintext after a new default was acknowledged.
 /// Also rechecks that the key is usable, and permitted to the writer.
 pub struct EncryptionGuard<'a> {
-    inner: &'a dyn Authorise,
+    inner: &'a dyn Authorize,
     applied_default: Option<&'a Option<Rule>>,
     key: Option<(&'a KeyUse, &'a Encryption)>,
     has_changed: AtomicBool,
@@ -69,7 +69,7 @@ pub struct EncryptionGuard<'a> {
 
 impl<'a> EncryptionGuard<'a> {
     pub(super) fn new(
-        inner: &'a dyn Authorise,
+        inner: &'a dyn Authorize,
         applied_default: Option<&'a Option<Rule>>,
         key: Option<(&'a KeyUse, &'a Encryption)>,
     ) -> Self {
@@ -87,7 +87,7 @@ impl<'a> EncryptionGuard<'a> {
     }
 }
 
-impl Authorise for EncryptionGuard<'_> {
+impl Authorize for EncryptionGuard<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         self.has_changed.store(false, Ordering::Relaxed);
         let bucket = self.inner.check(config)?;
@@ -131,7 +131,7 @@ mod tests {
 
     struct AllowAll;
 
-    impl Authorise for AllowAll {
+    impl Authorize for AllowAll {
         fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
             let name = BucketName::new("photos").unwrap();
             Ok(Bucket {

@@ -1,11 +1,11 @@
-//! Authorises requests for a bucket and its objects.
+//! Authorizes requests for a bucket and its objects.
 
 use super::bucket_policies::{BucketPolicies, PublicAccess, uses_object_tags};
 use super::{AccessQuery, RequestContext, Requester, identity_rules, overwrite};
 use crate::actions::{self, PUT_OBJECT, applies_to_existing_object, is_allowed_for_initiator};
 use crate::condition_keys::ConditionValue;
 use crate::stored_acls;
-use crate::transfer::{AccessError, Authorise, EventOrigin};
+use crate::transfer::{AccessError, Authorize, EventOrigin};
 use crate::{Backend, OpError};
 use parking_lot::Mutex;
 use std::borrow::Cow;
@@ -224,7 +224,7 @@ impl AccessRequest {
         }
     }
 
-    /// Authorises against the cached configuration, and retries with a fresh one on failure. For
+    /// Authorizes against the cached configuration, and retries with a fresh one on failure. For
     /// anonymous requests, it was already refreshed.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
@@ -480,7 +480,7 @@ fn identity_policies_use_tags(config: &Config) -> bool {
     config.derive(update).0 > 0
 }
 
-impl Authorise for AccessRequest {
+impl Authorize for AccessRequest {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let (identity, bucket) = self.resolve(config)?;
         if let Some(prerequisite) = &self.details.prerequisite {
@@ -527,7 +527,7 @@ impl Authorise for AccessRequest {
     }
 }
 
-/// Authorises only the lookup on which a decision depends. Its result must not reach the client
+/// Authorizes only the lookup on which a decision depends. Its result must not reach the client
 /// before the real decision.
 pub struct LookupAccess<'a>(pub &'a AccessRequest);
 
@@ -543,7 +543,7 @@ impl LookupAccess<'_> {
     }
 }
 
-impl Authorise for LookupAccess<'_> {
+impl Authorize for LookupAccess<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         self.0.resolve(config).map(|(_, bucket)| bucket)
     }

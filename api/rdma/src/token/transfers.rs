@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 const LINGER: Duration = Duration::from_secs(2);
 
 impl TokenService {
-    /// Prepares a transfer for a user who has already been authorised.
+    /// Prepares a transfer for a user who has already been authorized.
     pub async fn prepare(&self, owner: &str, prepare: Prepare) -> Result<Connected, TransferError> {
         let open = self.open_device().await?;
         let max_bytes = user_share_bytes(open.domain.pool()) as u64;

@@ -1,7 +1,7 @@
 //! Cross-origin resource sharing (CORS) for buckets: handles preflight requests, and adds the
 //! headers that let a page read responses.
 //!
-//! CORS grants no access. Every request is still authorised as usual.
+//! CORS grants no access. Every request is still authorized as usual.
 
 mod rules;
 
@@ -121,7 +121,7 @@ impl Cors {
                 reply(self.rules(&bucket))
             }
             // Fall back to the cached rules. This is safe, because the actual request is still
-            // authorised.
+            // authorized.
             Err(error) => cached.map_err(|_| error.into()),
         }
     }

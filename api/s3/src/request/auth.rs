@@ -1,4 +1,4 @@
-//! The authorisation check that runs before an operation's body is read.
+//! The authorization check that runs before an operation's body is read.
 
 pub mod conditions;
 
@@ -17,7 +17,7 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
 use tenfour_types::{BucketName, ObjectKey, VersionRef};
 
-/// Authorises a request as far as possible before its body is read, and rejects unsupported
+/// Authorizes a request as far as possible before its body is read, and rejects unsupported
 /// features. Stores the [`Requester`] and the [`AccessRequest`] in the request's extensions.
 pub struct AccessCheck {
     backend: Arc<dyn Backend>,
@@ -41,7 +41,7 @@ impl AccessCheck {
         }
     }
 
-    /// Authorises with the cached configuration, refreshing it if that denies access.
+    /// Authorizes with the cached configuration, refreshing it if that denies access.
     async fn decide_with_refresh(
         &self,
         access: AccessRequest,
@@ -67,10 +67,10 @@ impl AccessCheck {
         target: &Target<'_>,
     ) -> Result<AccessRequest, OpError> {
         LookupAccess(&access).resolve_bucket(&*self.backend).await?;
-        if actions::is_authorised_after_body(target.operation) {
+        if actions::is_authorized_after_body(target.operation) {
             return Ok(access);
         }
-        reading::authorise_early(&*self.backend, access, target.key.as_ref(), target.version).await
+        reading::authorize_early(&*self.backend, access, target.key.as_ref(), target.version).await
     }
 }
 

@@ -17,12 +17,12 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError};
 
 /// Gives the S3 library the secret keys of users.
-pub struct ConnectedUsers {
+pub struct Users {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
 }
 
-impl ConnectedUsers {
+impl Users {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self {
             refresher: ConfigRefresher::new(backend.clone()),
@@ -50,7 +50,7 @@ fn secret(config: &Config, access_key: &str) -> Option<SecretKey> {
 }
 
 #[async_trait::async_trait]
-impl S3Auth for ConnectedUsers {
+impl S3Auth for Users {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         if let Some(secret) = secret(&self.backend.config(), access_key) {
             return Ok(secret);

@@ -4,7 +4,7 @@
 //! SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore requires that
 //! every `x-amz-*` header is signed, that there is at most one signature and of an allowed kind,
 //! and that the body's length is known and bounded. Unsigned requests may at most read, upload
-//! whole objects and delete objects. Authorisation happens later; the inputs for its conditions are
+//! whole objects and delete objects. Authorization happens later; the inputs for its conditions are
 //! captured here, as the client sent them.
 
 use super::auth;

@@ -24,7 +24,7 @@ pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
     Ok(stored)
 }
 
-/// Returns a header's values for authorisation, joined as they would be stored. Invalid UTF-8 is
+/// Returns a header's values for authorization, joined as they would be stored. Invalid UTF-8 is
 /// replaced, so that the header still counts as present.
 pub fn joined(headers: &HeaderMap, name: &str) -> Option<String> {
     let mut values = headers

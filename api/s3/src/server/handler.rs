@@ -15,7 +15,7 @@ use crate::body::payload::RawBody;
 use crate::body::progress::BodyProgress;
 use crate::cors::Cors;
 use crate::errors::{self, Rejection, s3};
-use crate::request::credentials::ConnectedUsers;
+use crate::request::credentials::Users;
 use crate::request::guard::{self, Admitted, XML_TAGS_MAX};
 use crate::request::host::{self, DomainError, MisaddressedRequests};
 use crate::request::normalize::{self, Normalized, document};
@@ -76,7 +76,7 @@ pub struct Handler {
     verifier: S3Service,
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
     misaddressed: MisaddressedRequests,
-    users: ConnectedUsers,
+    users: Users,
     api: Box<dyn ApiRoutes>,
     cors: Cors,
     /// Set if this handler serves the console's listener.
@@ -125,7 +125,7 @@ impl Handler {
             control: control.build(),
             verifier: verifier.build(),
             misaddressed,
-            users: ConnectedUsers::new(backend.clone()),
+            users: Users::new(backend.clone()),
             api: routes.api(key_usage, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console(config),

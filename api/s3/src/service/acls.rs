@@ -16,10 +16,10 @@ use tenfour_access::acl::{Grant, Grantee, Permission};
 use tenfour_access::acl_request::{AclError, RequestedAcl, parse_grantee};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::AttributeChange;
-use tenfour_ops::reading::decrypt;
+use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::stored_acls::{ACL, bucket_acl, object_acl};
-use tenfour_ops::transfer::{Authorise as _, ReadRange};
+use tenfour_ops::transfer::{Authorize as _, ReadRange};
 use tenfour_ops::{acls, amend, buckets};
 use tenfour_types::Headers;
 
@@ -68,7 +68,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+        let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(s3)?;
         let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
@@ -91,7 +91,7 @@ impl Operations {
         let (requested, named_owner) =
             requested_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(s3)?;
-        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+        let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(s3)?;
         let acl = acls::for_object(&*self.backend, &access, &requested, &object.attributes)

@@ -12,7 +12,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_ops::attributes::STANDARD;
 use tenfour_ops::encryption::{ReadScope, unlock};
 use tenfour_ops::reading;
-use tenfour_ops::reading::decrypt;
+use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{OpenObject, ReadRange};
 use tenfour_types::{Manifest, ObjectKey, VersionId};
@@ -51,7 +51,7 @@ impl Operations {
             limit: translate::list_limit(input.max_parts, "max-parts").map_err(s3)?,
         };
         let customer = self.customer_key_for_read(&request)?;
-        let mut object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+        let mut object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(s3)?;
         // The part list includes checksums.

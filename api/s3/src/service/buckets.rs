@@ -159,7 +159,7 @@ impl Operations {
         if settings.documents.contains_key(TAGGING) {
             let config = self.backend.refresh_config().await.map_err(s3)?;
             caller
-                .authorise(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}"))
+                .authorize(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}"))
                 .map_err(s3)?;
         }
         match buckets::create(&*self.backend, &caller, name.clone(), settings).await {

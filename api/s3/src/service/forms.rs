@@ -57,7 +57,7 @@ impl Operations {
         let access = upload_access(&access_request(&request, bucket)?, key, &sent)
             .with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
-            // Authorise from the cache, so that anonymous forms cannot put load on the metadata
+            // Authorize from the cache, so that anonymous forms cannot put load on the metadata
             // service.
             access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         }

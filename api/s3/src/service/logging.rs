@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::actions::PUT_OBJECT;
 use tenfour_ops::audit::buckets::{DOCUMENT, LogKeyFormat, LogTarget};
 use tenfour_ops::requester::{AccessRequest, LogDelivery};
-use tenfour_ops::transfer::Authorise as _;
+use tenfour_ops::transfer::Authorize as _;
 use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
 
 /// Leaves space in the key for the timestamp that follows the prefix.

@@ -26,7 +26,7 @@ use tenfour_ops::delete::{self, Deleted, Deletion};
 use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
 use tenfour_ops::encryption::{WriteEncryption, bucket_default};
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{AccessError, Authorise as _, Destination, ReadRange};
+use tenfour_ops::transfer::{AccessError, Authorize as _, Destination, ReadRange};
 use tenfour_ops::{OpError, actions, attributes, condition_keys, reading, retention};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, Manifest};

@@ -123,7 +123,7 @@ pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a
         .and_then(|value| value.to_str().ok())
 }
 
-/// Returns the access request that was authorised before the body was read, or builds one for
+/// Returns the access request that was authorized before the body was read, or builds one for
 /// `bucket`.
 pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
     if let Some(access) = request

@@ -14,7 +14,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::acl_request::{AclError, Ownership};
 use tenfour_ops::buckets;
 use tenfour_ops::stored_acls::{OWNERSHIP, bucket_acl, ownership};
-use tenfour_ops::transfer::Authorise as _;
+use tenfour_ops::transfer::Authorize as _;
 
 /// Parses the `x-amz-object-ownership` header of CreateBucket.
 pub(super) fn parse_ownership(name: Option<&str>) -> Result<Option<Ownership>, Rejection> {

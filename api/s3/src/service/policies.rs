@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 use tenfour_ops::requester::{POLICY, PublicAccess, StoredPolicy, directory};
 use tenfour_ops::stored_acls;
-use tenfour_ops::transfer::Authorise as _;
+use tenfour_ops::transfer::Authorize as _;
 
 /// Maximum size of a bucket policy (the S3 limit).
 const POLICY_BYTES_MAX: usize = 20 << 10;

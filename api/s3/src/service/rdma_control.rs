@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use tenfour_api_rdma::token::{ExpectedChecksums, NegotiatedTransfer, TokenService, TransferError};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
-use tenfour_ops::reading::{authorise_early, decrypt};
+use tenfour_ops::reading::{authorize_early, open};
 use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{Destination, ReadError, ReadRange};
 use tenfour_ops::{Backend, actions, condition_keys, upload};
@@ -194,13 +194,13 @@ impl ControlRoute {
         let target = TransferTarget::from_prepare(&prepare)?;
         let access = target.access_request(requester, prepare.op)?;
         let access =
-            authorise_early(&*self.backend, access, Some(&target.key), target.version).await?;
+            authorize_early(&*self.backend, access, Some(&target.key), target.version).await?;
         if let Some(reason) = self.tokens.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
         match (prepare.op, target.part) {
             (Op::Get, _) => {
-                let mut object = decrypt(
+                let mut object = open(
                     &*self.backend,
                     &access,
                     &target.key,
@@ -267,7 +267,7 @@ impl ControlRoute {
     ) -> Result<(HeaderMap, String), Rejection> {
         let Prepare { bytes, offset, .. } = *transfer.prepare();
         let requested = ReadRange::From(offset, Some(offset + bytes));
-        let mut object = decrypt(
+        let mut object = open(
             &*self.backend,
             access,
             &target.key,

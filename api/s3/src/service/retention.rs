@@ -16,7 +16,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::{BucketChange, DefaultRetention, ObjectLock};
 use tenfour_metadata_client::api::index::AttributeChange;
-use tenfour_ops::reading::decrypt;
+use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, attributes, buckets, condition_keys, dates, retention};
@@ -165,7 +165,7 @@ impl Operations {
             .map_err(s3)?;
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let object = decrypt(&*self.backend, access, &key, version, ReadRange::Head)
+        let object = open(&*self.backend, access, &key, version, ReadRange::Head)
             .await
             .map_err(s3)?;
         Ok(object.attributes)

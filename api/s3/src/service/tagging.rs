@@ -14,7 +14,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_ops::attributes::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX, check_tags};
-use tenfour_ops::reading::decrypt;
+use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, buckets, condition_keys};
@@ -30,7 +30,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let found = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+        let found = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(s3)?;
         let tag = |(name, value)| Tag {

@@ -236,7 +236,7 @@ impl Operations {
         let this = self.clone();
         let mut completing = Box::pin(async move {
             let mut completed =
-                upload::wait_for_move(&*this.backend, &access, &key, id, &completion)
+                upload::complete(&*this.backend, &access, &key, id, &completion)
                     .await
                     .map_err(s3)?;
             if completed.checksum.is_none() {

@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
 use tenfour_ops::counters::Counters;
 use tenfour_ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
-use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket};
+use tenfour_ops::transfer::{AccessError, Authorize, OpenBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
@@ -23,7 +23,7 @@ pub(super) struct BucketWithRules {
     pub(super) rules: Arc<Lifecycle>,
 }
 
-impl Authorise for BucketWithRules {
+impl Authorize for BucketWithRules {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let bucket = config
             .buckets

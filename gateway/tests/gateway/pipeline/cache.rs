@@ -75,7 +75,7 @@ async fn cache_hit_needs_no_node_and_is_reported() {
     }
     let large = pattern(9, 12 << 20);
     gateway
-        .try_update(
+        .put(
             &Root,
             object("large"),
             &mut crate::support::harness::Body::new(large.clone()),

@@ -95,7 +95,7 @@ impl Upload {
         };
         let pool = self.gateway.pool().addresses();
         self.gateway
-            .try_update(
+            .put(
                 &Root,
                 to,
                 &mut EncryptedBody(body, self.data_key.clone(), pool),

@@ -691,9 +691,9 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
     let before = commits();
     let mut body = Body::new(pattern(2, 100_000));
     body.pause = Some(Duration::from_millis(1));
-    let mut putting = Box::pin(gateway.try_update(&Root, object("object"), &mut body));
+    let mut putting = Box::pin(gateway.put(&Root, object("object"), &mut body));
     assert!((&mut putting).now_or_never().is_none());
-    // The PUT was authorised before this configuration change, so its commit is rejected.
+    // The PUT was authorized before this configuration change, so its commit is rejected.
     let name = BucketName::new("another").unwrap();
     cluster
         .command(ClusterCommand::CreateBucket {

@@ -135,11 +135,11 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
             source
         };
         gateway
-            .try_update(&Root, object("object"), &mut with_md5(md5(&body)))
+            .put(&Root, object("object"), &mut with_md5(md5(&body)))
             .await
             .unwrap();
         let wrong = gateway
-            .try_update(&Root, object("object"), &mut with_md5([0; 16]))
+            .put(&Root, object("object"), &mut with_md5([0; 16]))
             .await;
         assert!(
             matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
@@ -299,7 +299,7 @@ async fn failed_uploads_are_not_visible() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let cut = gateway
-        .try_update(
+        .put(
             &Root,
             object("cut"),
             &mut Body::new(pattern(1, 11 * MIB)).truncated(1),
@@ -311,13 +311,13 @@ async fn failed_uploads_are_not_visible() {
     );
     let mut wrong = Body::new(pattern(1, 5000));
     wrong.finish_result = Err(SourceError::Md5Mismatch);
-    let wrong = gateway.try_update(&Root, object("wrong"), &mut wrong).await;
+    let wrong = gateway.put(&Root, object("wrong"), &mut wrong).await;
     assert!(
         matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
         "{wrong:?}"
     );
     let large = gateway
-        .try_update(
+        .put(
             &Root,
             object("large"),
             &mut Body::new(Vec::new()).truncated(6 << 30),
@@ -331,12 +331,12 @@ async fn failed_uploads_are_not_visible() {
     };
     assert!(
         gateway
-            .try_update(&Root, if_absent.clone(), &mut Body::new(pattern(3, 10)))
+            .put(&Root, if_absent.clone(), &mut Body::new(pattern(3, 10)))
             .await
             .is_ok()
     );
     let conflict = gateway
-        .try_update(&Root, if_absent, &mut Body::new(pattern(4, 10)))
+        .put(&Root, if_absent, &mut Body::new(pattern(4, 10)))
         .await;
     assert!(
         matches!(conflict, Err(WriteError::PreconditionFailed)),
@@ -391,7 +391,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             number,
         };
         let stored = gateway
-            .try_update(&Root, to, &mut Body::new(body.clone()))
+            .put(&Root, to, &mut Body::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
@@ -406,7 +406,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
         number: 1,
     };
     let rejected = gateway
-        .try_update(&Root, lost, &mut Body::new(pattern(1, 10)))
+        .put(&Root, lost, &mut Body::new(pattern(1, 10)))
         .await;
     assert!(
         matches!(rejected, Err(WriteError::NoSuchUpload)),
@@ -489,7 +489,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
             let mut body = Body::new(pattern(number, 11 * MIB));
             body.pause = Some(Duration::from_millis(100));
             gateway
-                .try_update(&Root, object(&format!("slow-{number}")), &mut body)
+                .put(&Root, object(&format!("slow-{number}")), &mut body)
                 .await
         })
     });

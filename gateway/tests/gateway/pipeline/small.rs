@@ -25,7 +25,7 @@ async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
         let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
         tokio::spawn(async move {
             gateway
-                .try_update(&Root, object(&key), &mut Body::new(body))
+                .put(&Root, object(&key), &mut Body::new(body))
                 .await
                 .unwrap()
         })
@@ -130,7 +130,7 @@ async fn failing_or_slow_clients_do_not_block_others() {
         async move {
             let mut body = Body::new(pattern(1, 4096));
             body.pause = Some(Duration::from_secs(20));
-            gateway.try_update(&Root, object("slow"), &mut body).await
+            gateway.put(&Root, object("slow"), &mut body).await
         }
     });
     let started = Instant::now();
@@ -151,12 +151,12 @@ async fn failing_or_slow_clients_do_not_block_others() {
     let mut disconnected = Body::new(pattern(5, 4096));
     let ((), rejected, cut, wrong, _) = tokio::join!(
         put_all(&gateway, &objects),
-        gateway.try_update(&Root, if_exists, &mut rejected),
-        gateway.try_update(&Root, object("cut"), &mut cut),
-        gateway.try_update(&Root, object("wrong"), &mut wrong),
+        gateway.put(&Root, if_exists, &mut rejected),
+        gateway.put(&Root, object("cut"), &mut cut),
+        gateway.put(&Root, object("wrong"), &mut wrong),
         timeout(
             Duration::from_micros(300),
-            gateway.try_update(&Root, object("gone"), &mut disconnected)
+            gateway.put(&Root, object("gone"), &mut disconnected)
         ),
     );
     assert!(
@@ -292,7 +292,7 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
             body.pause = Some(Duration::from_secs(600));
             tokio::spawn(async move {
                 gateway
-                    .try_update(&Root, object(&format!("slow-{number}")), &mut body)
+                    .put(&Root, object(&format!("slow-{number}")), &mut body)
                     .await
             })
         })

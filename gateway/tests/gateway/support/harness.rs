@@ -17,7 +17,7 @@ use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{Node, NodeConfig, TargetConfig};
 use tenfour_ops::transfer::{
-    AccessError, Authorise, ComputedDigests, Destination, ReadError, ReadRange, Sink, Source,
+    AccessError, Authorize, ComputedDigests, Destination, ReadError, ReadRange, Sink, Source,
     SourceError, Stored, Summary, WriteError,
 };
 use tenfour_placement::ClusterMap;
@@ -301,10 +301,10 @@ impl Cluster {
     }
 }
 
-/// An authoriser that allows everything in the test bucket.
+/// An authorizer that allows everything in the test bucket.
 pub struct Root;
 
-impl Authorise for Root {
+impl Authorize for Root {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let bucket = config.buckets.get(&BucketName::new("bucket").unwrap());
         bucket.cloned().ok_or(AccessError::NoSuchBucket)
@@ -398,7 +398,7 @@ pub fn object(key: &str) -> Destination {
 
 pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<Stored, WriteError> {
     gateway
-        .try_update(&Root, object(key), &mut Body::new(bytes))
+        .put(&Root, object(key), &mut Body::new(bytes))
         .await
 }
 

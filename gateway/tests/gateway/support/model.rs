@@ -21,7 +21,7 @@ use tenfour_metadata_client::api::{
 use tenfour_ops::attributes::split;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::transfer::{
-    Authorise, ComputedDigests, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Sink,
+    Authorize, ComputedDigests, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Sink,
     Source, SourceError, Stored, WriteError,
 };
 use tenfour_ops::transport::Transports;
@@ -443,10 +443,10 @@ impl Model {
 
     fn bucket(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
     ) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
         let config = self.state.lock().config.clone();
-        authoriser.check(&config)
+        authorizer.check(&config)
     }
 }
 
@@ -510,13 +510,13 @@ impl Backend for Model {
         Ok(config)
     }
 
-    async fn try_update(
+    async fn put(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
-        let bucket = self.bucket(authoriser)?;
+        let bucket = self.bucket(authorizer)?;
         let mut bytes = Vec::new();
         let mut buffer = vec![0; 300_000];
         while (bytes.len() as u64) < source.size() {
@@ -550,12 +550,12 @@ impl Backend for Model {
 
     async fn get(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         key: &ObjectKey,
         _: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let bucket = self.bucket(authoriser)?;
+        let bucket = self.bucket(authorizer)?;
         let object = self
             .state
             .lock()
@@ -586,11 +586,11 @@ impl Backend for Model {
 
     async fn commit(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         _: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
-        let bucket = self.bucket(authoriser)?;
+        let bucket = self.bucket(authorizer)?;
         let done = self.apply(&self.open(bucket), command)?;
         if matches!(done, IndexDone::Deleted { .. }) {
             self.hang().await;
@@ -600,11 +600,11 @@ impl Backend for Model {
 
     async fn query(
         &self,
-        authoriser: &dyn Authorise,
+        authorizer: &dyn Authorize,
         _: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError> {
-        let bucket = self.bucket(authoriser)?;
+        let bucket = self.bucket(authorizer)?;
         let state = self.state.lock();
         match query(&self.open(bucket)) {
             IndexQuery::Uploads {

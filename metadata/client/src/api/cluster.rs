@@ -1,6 +1,6 @@
 //! Commands and queries of group 0, which holds the cluster map, buckets, users and leases.
 //!
-//! A change that requests are authorised against (a bucket, a user) raises the [`ConfigVersion`],
+//! A change that requests are authorized against (a bucket, a user) raises the [`ConfigVersion`],
 //! and is acknowledged only after every index group has committed its fence. A gateway that
 //! compares the version in an index group's response with its own therefore notices every change
 //! acknowledged before its request started, without querying group 0.

@@ -246,7 +246,7 @@ pub struct DisplacedShard {
 /// A decision of group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fence {
-    /// Buckets or users changed. Commands authorised under an earlier version must be authorised
+    /// Buckets or users changed. Commands authorized under an earlier version must be authorized
     /// again.
     Config(ConfigVersion),
     /// A new map epoch. Shards written under an earlier one get overrides if their slot has moved.

@@ -37,9 +37,9 @@ use tenfour_types::{CommandId, ConfigVersion};
 pub struct Envelope<C> {
     /// The reply is stored under this id until the lease's watermark passes it.
     pub id: CommandId,
-    /// The config version under which the sender authorised the command. An index group that is
+    /// The config version under which the sender authorized the command. An index group that is
     /// fenced to a later one rejects it with [`IndexRejection::StaleConfig`], and the sender
-    /// authorises it again.
+    /// authorizes it again.
     pub config: ConfigVersion,
     /// What to do.
     pub command: C,

@@ -263,7 +263,7 @@ enum FreezeError {
     #[error("{0}")]
     Rejected(String),
     #[error("the replica is busy")]
-    ActiveRequest,
+    Busy,
 }
 
 /// Asks one replica to freeze a group.
@@ -282,7 +282,7 @@ async fn start_export(
         Kind::NotLeader => Err(FreezeError::NoLeader(group)),
         _ => Err(response
             .decode()
-            .map_or(FreezeError::ActiveRequest, FreezeError::Rejected)),
+            .map_or(FreezeError::Busy, FreezeError::Rejected)),
     }
 }
 

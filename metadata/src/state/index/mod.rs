@@ -1,7 +1,7 @@
 //! State machine of the index groups.
 //!
 //! Every client command passes the same admission check: its lease is live, it has not been decided
-//! before, and it was authorised against the latest buckets and users. It is then run, and its
+//! before, and it was authorized against the latest buckets and users. It is then run, and its
 //! reply is recorded under its id atomically with its changes, so a retry gets the same reply and
 //! changes nothing.
 //!

@@ -6,7 +6,7 @@ use crate::dates::date;
 use crate::encryption::WriteEncryption;
 use crate::requester::LogDelivery;
 use crate::transfer::{
-    AccessError, Authorise, ComputedDigests, Destination, Source, SourceError, Summary, WriteError,
+    AccessError, Authorize, ComputedDigests, Destination, Source, SourceError, Summary, WriteError,
 };
 use crate::{Backend, OpError, now_ms};
 use std::time::Duration;
@@ -154,7 +154,7 @@ struct LogDeliveryAuthorizer<'a> {
     key: ObjectKey,
 }
 
-impl Authorise for LogDeliveryAuthorizer<'_> {
+impl Authorize for LogDeliveryAuthorizer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let target = config.buckets.get(&self.target);
         let target = target.ok_or(AccessError::NoSuchBucket)?;

@@ -188,7 +188,7 @@ impl S3Route for Normalized {
         extensions.get::<Changes>().is_some()
     }
 
-    /// Allows anonymous requests too: the inner service authorises every request.
+    /// Allows anonymous requests too: the inner service authorizes every request.
     async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
         Ok(())
     }

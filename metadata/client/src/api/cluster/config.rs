@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tenfour_types::{BucketId, BucketName, ConfigVersion, MetaGroupId, SharedMap};
 
-/// The configuration that every request is authorised against.
+/// The configuration that every request is authorized against.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Config {
     /// Rises with every change.

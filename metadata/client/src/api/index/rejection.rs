@@ -31,9 +31,9 @@ pub enum IndexRejection {
         /// The oldest accepted epoch.
         oldest: Epoch,
     },
-    /// Buckets or users changed since the command was authorised: refresh the config, authorise
+    /// Buckets or users changed since the command was authorized: refresh the config, authorize
     /// again, send under a new id.
-    #[error("the command was authorised with an outdated version of buckets and users")]
+    #[error("the command was authorized with an outdated version of buckets and users")]
     StaleConfig {
         /// The group's version.
         current: ConfigVersion,

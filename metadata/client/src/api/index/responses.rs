@@ -16,7 +16,7 @@ use tenfour_types::{
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IndexResponseAt {
     /// The config version that the group is fenced to. If it is newer than the caller's, the caller
-    /// must authorise again.
+    /// must authorize again.
     pub config: ConfigVersion,
     /// Log index of the state that was read, which is the unit of a reader's floor.
     pub applied: u64,
