@@ -154,7 +154,7 @@ impl RequestedAcl {
             acl.grants.push(Grant {
                 grantee,
                 permission,
-            })
+            });
         };
         match name {
             // `aws-exec-read` grants access to EC2, which does not exist here.
@@ -165,7 +165,7 @@ impl RequestedAcl {
                 grant(Grantee::Group(Group::AllUsers), Permission::Write);
             }
             "authenticated-read" => {
-                grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read)
+                grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read);
             }
             "log-delivery-write" if target == AclTarget::Bucket => {
                 grant(Grantee::Group(Group::LogDelivery), Permission::Write);

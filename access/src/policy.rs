@@ -90,7 +90,7 @@ impl Policy {
         for (name, value) in elements {
             match (name.as_str(), value) {
                 ("Version", Json::String(version)) if version == "2012-10-17" => {
-                    has_variables = true
+                    has_variables = true;
                 }
                 ("Version", Json::String(version)) if version == "2008-10-17" => {}
                 ("Version", _) => {

@@ -321,7 +321,7 @@ async fn write(
 ) -> Result<WrittenStripe, FanoutError> {
     let mut hashing = None;
     let started = |stripe: &AddressedStripe| {
-        hashing = submitter.map(|submitter| submitter.submit(number, stripe))
+        hashing = submitter.map(|submitter| submitter.submit(number, stripe));
     };
     let writing = shared
         .counters

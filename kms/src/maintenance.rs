@@ -87,11 +87,11 @@ impl KeyManager {
             Ok(true) => {
                 tracing::warn!(
                     "permanently deleted the encryption keys whose waiting period has ended"
-                )
+                );
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to delete the encryption keys whose waiting period has ended; will \
-                     retry")
+                     retry");
             }
         }
     }

@@ -260,7 +260,7 @@ impl Node {
         self.listeners.stop().await;
         let inner = self.inner;
         let closed = tokio::task::spawn_blocking(move || {
-            inner.targets().values().for_each(|target| target.close())
+            inner.targets().values().for_each(|target| target.close());
         });
         if closed.await.is_err() {
             tracing::error!("panicked while closing the disks");

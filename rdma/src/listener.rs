@@ -49,10 +49,10 @@ impl Domain {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if !required => {
-                    tracing::info!(%endpoint, %error, "skipping an optional listen endpoint")
+                    tracing::info!(%endpoint, %error, "skipping an optional listen endpoint");
                 }
                 Err(error) if error.is_address_unavailable() => {
-                    unavailable.push((endpoint.clone(), error))
+                    unavailable.push((endpoint.clone(), error));
                 }
                 Err(error) => return Err((endpoint.clone(), error)),
             }

@@ -595,15 +595,15 @@ mod tests {
         type Fault = fn(&mut Health);
         let faults: [(State, Fault); 8] = [
             (State::Critical, |health| {
-                health.unavailable_groups.push(MetaGroupId(1))
+                health.unavailable_groups.push(MetaGroupId(1));
             }),
             (State::Critical, |health| health.metadata = replicas(2)),
             (State::Critical, |health| {
-                health.status.holders_silent_ms = [(LeaseId(1), 3_600_000)].into()
+                health.status.holders_silent_ms = [(LeaseId(1), 3_600_000)].into();
             }),
             (State::Warning, |health| health.status.leases.clear()),
             (State::Warning, |health| {
-                health.stripes = StripeRedundancy::default()
+                health.stripes = StripeRedundancy::default();
             }),
             (State::Warning, |health| {
                 health.status.repair.insert(

@@ -63,10 +63,10 @@ impl Directory {
                     );
                 }
                 Some((OidcProvider::KIND, name)) => {
-                    next.providers.set(name.to_owned(), parse(text))
+                    next.providers.set(name.to_owned(), parse(text));
                 }
                 _ if document == key::<Account>("settings") => {
-                    next.account = parse(text).unwrap_or_default()
+                    next.account = parse(text).unwrap_or_default();
                 }
                 _ => {}
             }

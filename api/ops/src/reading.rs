@@ -129,8 +129,7 @@ impl ReadRequest {
                 }
             }
             Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
-                let mut known =
-                    open(backend, access, key, self.version, ReadRange::Head).await?;
+                let mut known = open(backend, access, key, self.version, ReadRange::Head).await?;
                 unlock(backend, access, &mut known, customer, ReadScope::Metadata).await?;
                 if self.is_not_modified(&known.manifest)? {
                     return Ok(not_modified(known));

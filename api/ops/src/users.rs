@@ -53,7 +53,7 @@ impl ConfigRefresher {
                 return Ok(self.backend.config());
             }
             Some(RefreshAttempt { started, .. }) => {
-                tokio::time::sleep_until(*started + MIN_REFRESH_INTERVAL).await
+                tokio::time::sleep_until(*started + MIN_REFRESH_INTERVAL).await;
             }
             None => {}
         }

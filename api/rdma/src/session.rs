@@ -5,7 +5,7 @@
 //! response, since its sender is either not the authenticated client or is broken.
 
 use crate::channel::Outgoing;
-use crate::context::{FinalWrite, ServerState, RequestState, SessionContext, SlotRequest};
+use crate::context::{FinalWrite, RequestState, ServerState, SessionContext, SlotRequest};
 use crate::follow_up::{FollowUp, FollowUpKind};
 use crate::login::{Client, expired};
 use crate::memory::{ClientAllocator, ClientMemory};

@@ -98,7 +98,7 @@ pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sende
             match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "failed to refresh users from the metadata service")
+                    tracing::debug!(%error, "failed to refresh users from the metadata service");
                 }
                 Err(_) => tracing::debug!("timed out refreshing users from the metadata service"),
             }

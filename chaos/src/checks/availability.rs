@@ -183,7 +183,7 @@ async fn retry_until(
         let action = make_action(worker);
         match worker.perform(key, action.clone()).await {
             Outcome::Failed(_) | Outcome::Unknown(_) if Instant::now() < deadline => {
-                sleep(RETRY_DELAY).await
+                sleep(RETRY_DELAY).await;
             }
             Outcome::Failed(reason) | Outcome::Unknown(reason) => {
                 let text = format!(

@@ -94,11 +94,11 @@ impl Intruder {
                 0 => self.abort_upload().await,
                 1 => {
                     self.send_unauthorized("with a wrong secret", "a-wrong-secret", Duration::ZERO)
-                        .await
+                        .await;
                 }
                 _ => {
                     self.send_unauthorized("with an expired URL", KEYS.1, STALE_AFTER)
-                        .await
+                        .await;
                 }
             }
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;

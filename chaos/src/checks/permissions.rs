@@ -17,7 +17,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
                 buckets.entry(&record.key).or_default().0.push(record);
             }
             Action::Use | Action::Visit(_) => {
-                buckets.entry(&record.key).or_default().1.push(record)
+                buckets.entry(&record.key).or_default().1.push(record);
             }
             _ => {}
         }

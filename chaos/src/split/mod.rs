@@ -273,7 +273,7 @@ fn print(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) 
         line(
             &format!("  in metadata group {}", group.0),
             count.to_string(),
-        )
+        );
     });
     line("stored the objects", seconds(fill_time));
     progress

@@ -62,7 +62,7 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
             }
             // Not acknowledged: the request may time out on a busy machine.
             Err(ClientError::Status { status, text }) if status.as_u16() == 503 => {
-                println!("{key}: {text}")
+                println!("{key}: {text}");
             }
             Err(error) => panic!("{key}: {error}"),
         }

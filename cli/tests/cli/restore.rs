@@ -362,7 +362,7 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
         up.client(0, "first")
             .create_bucket()
             .await
-            .expect("a bucket")
+            .expect("a bucket");
     });
     up.stop();
 }

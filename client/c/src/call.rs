@@ -141,7 +141,7 @@ impl Completion {
                     done(
                         context,
                         outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL),
-                    )
+                    );
                 };
                 // The callback may block, and may make further calls.
                 drop(tokio::task::spawn_blocking(move || tell(&client, completion)).await);

@@ -122,7 +122,7 @@ impl Client {
         let Some(runtime) = runtime else { return };
         self.cancel_all_but(0);
         runtime.block_on(async {
-            drop(timeout(SHUTDOWN_TIMEOUT.scaled(), self.sdk.disconnect()).await)
+            drop(timeout(SHUTDOWN_TIMEOUT.scaled(), self.sdk.disconnect()).await);
         });
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     }

@@ -471,7 +471,7 @@ impl NativeClient {
         py.detach(|| {
             calls
                 .and_then(Arc::into_inner)
-                .map_or((), ClientCore::close)
+                .map_or((), ClientCore::close);
         });
     }
 }

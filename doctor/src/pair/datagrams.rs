@@ -85,9 +85,9 @@ pub async fn probe_path_mtu(
     while lost - passed > 1 {
         let middle = passed.midpoint(lost);
         if is_echoed(&socket, token, middle - headers).await {
-            passed = middle
+            passed = middle;
         } else {
-            lost = middle
+            lost = middle;
         }
     }
     Ok(Some(passed))

@@ -58,7 +58,7 @@ pub(super) async fn accept_loop(
         match result.context("timed out").and_then(|result| result) {
             Ok(()) => notice(&format!("{} finished measuring the path", from.ip())),
             Err(error) => {
-                report_error(&format!("the session with {} failed: {error:#}", from.ip()))
+                report_error(&format!("the session with {} failed: {error:#}", from.ip()));
             }
         }
     }

@@ -108,16 +108,13 @@ impl DoctorSession {
                 bail!("the peer's message is too long");
             }
             let stream = &self.stream;
-            match self
-                .opener
-                .read(&mut chunk, |into| stream.try_read(into))
-            {
+            match self.opener.read(&mut chunk, |into| stream.try_read(into)) {
                 Ok(0) => return Ok(None),
                 Ok(bytes) => self
                     .buffer
                     .extend_from_slice(chunk.get(..bytes).unwrap_or_default()),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.stream.readable().await?
+                    self.stream.readable().await?;
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -132,7 +132,7 @@ impl Gateway {
             match self.encrypt_version(access, mode, entry).await {
                 Err(error) if is_gone(&error) => return Ok(false),
                 Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => {
-                    sleep(backoff).await
+                    sleep(backoff).await;
                 }
                 outcome => return outcome,
             }

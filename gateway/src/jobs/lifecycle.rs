@@ -112,10 +112,10 @@ impl LifecycleScanner {
             match self.scan_if_due(group, &mut stall).await {
                 Ok(()) => {}
                 Err(RoundError::TakenOver) => {
-                    tracing::debug!(%group, "another gateway has taken over the lifecycle scan")
+                    tracing::debug!(%group, "another gateway has taken over the lifecycle scan");
                 }
                 Err(error) => {
-                    tracing::warn!(%group, %error, "lifecycle scan failed; expired objects will be removed later")
+                    tracing::warn!(%group, %error, "lifecycle scan failed; expired objects will be removed later");
                 }
             }
         }

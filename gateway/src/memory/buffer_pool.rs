@@ -88,9 +88,9 @@ impl Drop for PooledBuffer {
         if (idle.len() + 1) * pool.buffer_bytes <= IDLE_BYTES_MAX {
             let memory = std::mem::take(&mut self.memory);
             if self.is_cross_thread {
-                idle.push_front(memory)
+                idle.push_front(memory);
             } else {
-                idle.push_back(memory)
+                idle.push_back(memory);
             }
         }
     }

@@ -96,7 +96,7 @@ impl Outstanding {
             late.node |= Some(pending.since) >= self.last_response;
             match kind {
                 RequestKind::Store(target) | RequestKind::Fetch(target) => {
-                    late.targets.push(*target)
+                    late.targets.push(*target);
                 }
                 RequestKind::Node => {}
             }

@@ -84,7 +84,7 @@ impl Setup {
 
     async fn encrypt(&self, bucket: &str, scope: &Scope) -> Progress {
         let (access, report) = (root_access(bucket), |_: &_, _: &_, error: Option<_>| {
-            assert!(error.is_none(), "{error:?}")
+            assert!(error.is_none(), "{error:?}");
         });
         self.gateway
             .encrypt_bucket(&access, scope, report)

@@ -270,7 +270,7 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     std::fs::create_dir(&logs).unwrap();
     let audit = log(&logs.join("audit.log"), OnFailure::Refuse);
     let listener = RdmaFront::open(native_front::model().await, |config| {
-        config.audit = audit.clone()
+        config.audit = audit.clone();
     })
     .await;
     let mut raw = RawClient::log_in(&listener.shm, native_front::ALICE)

@@ -63,7 +63,7 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
         match reader.read_event().map_err(|error| error.to_string())? {
             Event::Start(_) => text.clear(),
             Event::End(tag) if tag.name().as_ref() == b"Key" => {
-                keys.push(std::mem::take(&mut text))
+                keys.push(std::mem::take(&mut text));
             }
             Event::Text(chunk) => {
                 for character in chunk.xml10_content().unwrap().chars() {

@@ -109,7 +109,7 @@ async fn client_fails_over_from_stopping_gateway() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model().await;
     let first = RdmaFront::open(model.clone(), |config| {
-        config.shutdown_timeout = Duration::from_secs(3600)
+        config.shutdown_timeout = Duration::from_secs(3600);
     })
     .await;
     let second = RdmaFront::open(model.clone(), |_| {}).await;

@@ -373,7 +373,7 @@ async fn conditions_checksums_and_headers_match_s3() {
                 options
                     .headers
                     .0
-                    .push(("x-amz-meta-a".into(), "x".repeat(3000)))
+                    .push(("x-amz-meta-a".into(), "x".repeat(3000)));
             }),
             "MetadataTooLarge",
         ),

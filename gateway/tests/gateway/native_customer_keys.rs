@@ -225,7 +225,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_requires_encrypted_connection() {
     let listener = RdmaFront::open(model().await, |config| {
-        config.encryption = WireEncryption::Never
+        config.encryption = WireEncryption::Never;
     })
     .await;
     for provider in PROVIDERS {

@@ -323,7 +323,7 @@ async fn out_of_sequence_frame_ends_session() {
 async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |config| {
-        config.idle_timeout = Duration::from_millis(300)
+        config.idle_timeout = Duration::from_millis(300);
     })
     .await;
     for provider in PROVIDERS {
@@ -894,7 +894,7 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
                 // In the middle of a PUT.
                 1 => {
                     raw.send_request(1, request("half", put(b"?", 4 << 20, TransferMode::Push)))
-                        .await
+                        .await;
                 }
                 // With a request in flight.
                 2 => raw.send_request(1, request("k", head())).await,

@@ -173,7 +173,7 @@ impl Device for HostDevice {
                         stripes,
                         (&raw const *batch).cast(),
                         plan.as_ptr().cast(),
-                    )
+                    );
                 };
             }
         }

@@ -142,7 +142,7 @@ impl Worker {
                 // completes.
                 unsafe {
                     lane.stream
-                        .copy_out(lane.staged.as_mut_ptr(), from, chunk.len())?
+                        .copy_out(lane.staged.as_mut_ptr(), from, chunk.len())?;
                 };
                 lane.finish()?;
                 chunk.copy_from_slice(&lane.staged[..chunk.len()]);
@@ -202,7 +202,7 @@ impl Worker {
                 // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe {
                     lane.stream
-                        .copy_out(lane.staged.as_mut_ptr(), values, bytes)?
+                        .copy_out(lane.staged.as_mut_ptr(), values, bytes)?;
                 };
                 lane.finish()?;
                 found.extend(lane.staged[..bytes].as_chunks::<VALUE_BYTES>().0);
@@ -290,7 +290,7 @@ unsafe fn launch_levels(
                     first: 0,
                     count,
                 },
-            )?
+            )?;
         };
         (done, next) = (next, done);
     }

@@ -69,7 +69,7 @@ pub fn encode_at_many_lengths_from_many_threads() {
             scope.spawn(move || {
                 lengths
                     .iter()
-                    .for_each(|bytes| encode(gpu, &stripe(*bytes, thread)))
+                    .for_each(|bytes| encode(gpu, &stripe(*bytes, thread)));
             });
         }
     });

@@ -181,7 +181,7 @@ impl<'a> Credentials<'a> {
             let value = value.trim().trim_matches('"');
             match name.trim() {
                 "access_key" | "aws_access_key_id" => {
-                    profiles.entry(section).or_default().access_key = value
+                    profiles.entry(section).or_default().access_key = value;
                 }
                 "secret_key" | "aws_secret_access_key" => {
                     profiles.entry(section).or_default().secret_key = value;

@@ -130,7 +130,7 @@ impl Client {
                     reason = format!(
                         "no response within {} s",
                         self.attempt_timeout.scaled().as_secs_f32()
-                    )
+                    );
                 }
             }
             if attempt < ATTEMPTS_MAX {

@@ -255,7 +255,7 @@ impl Client {
         match response {
             AppendEntriesResponse::Success => self.acknowledged = self.acknowledged.max(last),
             AppendEntriesResponse::PartialSuccess(upto) => {
-                self.acknowledged = self.acknowledged.max(*upto)
+                self.acknowledged = self.acknowledged.max(*upto);
             }
             AppendEntriesResponse::Conflict if prev <= self.acknowledged => tracing::warn!(
                 group = self.shared.group,
@@ -658,10 +658,10 @@ mod tests {
                     let mut out = Vec::new();
                     match kind {
                         Kind::Status => {
-                            Frame::write(&mut out, id, Kind::Done, group, &status(0)).unwrap()
+                            Frame::write(&mut out, id, Kind::Done, group, &status(0)).unwrap();
                         }
                         Kind::SnapshotBegin => {
-                            Frame::write(&mut out, id, Kind::Done, group, &7u64).unwrap()
+                            Frame::write(&mut out, id, Kind::Done, group, &7u64).unwrap();
                         }
                         Kind::SnapshotEnd => {
                             connections

@@ -128,7 +128,7 @@ pub(super) fn respond(
         ReplyTo::Connection { outbox, id } => {
             match &outcome {
                 Ok(CommandReply::Index(reply)) => {
-                    enqueue_response(&outbox, id, group, reply, &RequestError::OutcomeUnknown)
+                    enqueue_response(&outbox, id, group, reply, &RequestError::OutcomeUnknown);
                 }
                 Ok(CommandReply::Cluster(reply, _)) => {
                     enqueue_response(&outbox, id, group, reply, &RequestError::OutcomeUnknown);

@@ -295,10 +295,10 @@ impl Database {
             match *name {
                 VOTE => loaded.vote = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
                 PURGED => {
-                    loaded.purged = Some(postcard::from_bytes(rest).map_err(|_| malformed())?)
+                    loaded.purged = Some(postcard::from_bytes(rest).map_err(|_| malformed())?);
                 }
                 LEFT => {
-                    loaded.departure = Some(postcard::from_bytes(rest).map_err(|_| malformed())?)
+                    loaded.departure = Some(postcard::from_bytes(rest).map_err(|_| malformed())?);
                 }
                 _ => return Err(malformed()),
             }

@@ -235,7 +235,7 @@ impl Cluster {
     pub fn throttle(&self, id: u64, bytes_per_second: u64) {
         self.wires_to(id).for_each(|wire| {
             wire.bytes_per_second
-                .store(bytes_per_second, Ordering::Relaxed)
+                .store(bytes_per_second, Ordering::Relaxed);
         });
     }
 

@@ -86,7 +86,7 @@ impl Worker {
             match outcome {
                 #[cfg(feature = "planted-bugs")]
                 StripeState::Undecided if by_clock::is_expired(copy.key.stripe) => {
-                    classified.garbage.push(*copy)
+                    classified.garbage.push(*copy);
                 }
                 StripeState::Undecided => classified.open += 1,
                 StripeState::Unknown => classified.unknown += 1,

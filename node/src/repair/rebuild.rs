@@ -84,7 +84,7 @@ impl Job {
                         .lock()
                         .contains(&shard_to_repair.target) =>
                 {
-                    missing.push(shard_to_repair)
+                    missing.push(shard_to_repair);
                 }
                 LocalCopy::Missing | LocalCopy::Unknown => failed.push(shard_to_repair),
             }
@@ -147,7 +147,7 @@ impl Job {
                             Some(record) => {
                                 context
                                     .store(shard_to_repair, record, &mut repaired, &mut failed)
-                                    .await
+                                    .await;
                             }
                             None => {
                                 tracing::warn!(stripe = %row.id, %error, shard = ?shard_to_repair, "failed to repair a stripe; will retry");

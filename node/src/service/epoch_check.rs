@@ -201,7 +201,7 @@ mod tests {
             "no slot is known to have moved"
         );
         advance_epoch(&epoch_check, &mut map, |map| {
-            map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down
+            map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
         });
         advance_epoch(&epoch_check, &mut map, |map| {
             map.targets.get_mut(&TargetId(7)).unwrap().state = TargetState::Poisoned;
@@ -252,7 +252,7 @@ mod tests {
         epoch_check.set_map(&Arc::new(map.clone()));
         assert!(epoch_check.serves(OURS));
         advance_epoch(&epoch_check, &mut map, |map| {
-            map.targets.get_mut(&OURS).unwrap().state = TargetState::Out
+            map.targets.get_mut(&OURS).unwrap().state = TargetState::Out;
         });
         assert_eq!(
             (epoch_check.admit(OURS, Epoch(5)), epoch_check.serves(OURS)),

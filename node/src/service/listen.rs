@@ -221,7 +221,7 @@ async fn serve(
         Ok(memory) => {
             Session::new(inner, connection, reserved, !hello.will_store)
                 .run(memory, stopped)
-                .await
+                .await;
         }
         Err(error) => {
             tracing::warn!(%error, "failed to allocate staging slots for a peer");

@@ -127,7 +127,7 @@ impl Session {
                 tracing::warn!(connection = self.connection.id(), end = %error, "closing a connection");
             }
             Err(error) => {
-                tracing::debug!(connection = self.connection.id(), end = %error, "connection closed")
+                tracing::debug!(connection = self.connection.id(), end = %error, "connection closed");
             }
             Ok(()) => {}
         }

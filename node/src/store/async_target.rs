@@ -56,7 +56,7 @@ impl<M: RecordMemory> Target<M> {
     ) -> Result<Fetched<M>, ShardError> {
         let (sender, receiver) = oneshot::channel();
         let forward = |result: Result<_, (M, ShardError)>| {
-            drop(sender.send(result.map_err(|(_, error)| error)))
+            drop(sender.send(result.map_err(|(_, error)| error)));
         };
         self.fetch_with(options, range, memory, Box::new(forward));
         receiver.await.unwrap_or(Err(ShardError::TargetOut))

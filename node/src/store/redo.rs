@@ -43,7 +43,7 @@ impl Redo {
                 };
                 match index.get(&key)? {
                     Some(newest) if newest.sequence >= row.sequence => {
-                        redo.newest = Some((key, newest))
+                        redo.newest = Some((key, newest));
                     }
                     older => (redo.added, redo.replaced) = (Some((key, row)), older),
                 }

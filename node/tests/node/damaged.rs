@@ -22,7 +22,7 @@ pub fn retry_while_busy<T>(
                 assert!(
                     started.elapsed() < REBUILD_TIMEOUT,
                     "the target stayed busy"
-                )
+                );
             }
             response => return response,
         }
@@ -68,9 +68,9 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files(&path))
+            found.extend(files(&path));
         } else {
-            found.push(path)
+            found.push(path);
         }
     }
     found.sort();

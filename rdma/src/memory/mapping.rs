@@ -109,7 +109,7 @@ impl Mapping {
                 self.base.as_ptr().cast(),
                 self.bytes,
                 Advice::LinuxPopulateWrite,
-            )?
+            )?;
         };
         Ok(())
     }

@@ -62,7 +62,7 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
         StopReason::Bye => link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None),
         StopReason::LocalFailure => {}
         StopReason::RejectedByPeer(error) => {
-            link.fail(ConnectionError::Operation(error), error, None)
+            link.fail(ConnectionError::Operation(error), error, None);
         }
         StopReason::RejectRequest(sequence, error) => {
             let last = Frame::Reject {

@@ -177,7 +177,7 @@ impl VerbsListener {
                 Event::Request(id, Some(greeting)) => match Cm::from_request(id) {
                     Ok(cm) => return Ok(ConnectRequest { cm, greeting }),
                     Err(error) => {
-                        tracing::warn!(%error, "failed to accept an RDMA connection request")
+                        tracing::warn!(%error, "failed to accept an RDMA connection request");
                     }
                 },
                 Event::Request(id, None) => id.reject(),
@@ -206,7 +206,7 @@ impl VerbsListener {
                 *self = listener;
             }
             Err(error) => {
-                tracing::debug!(%error, address = %self.address, "waiting for the RDMA device to return")
+                tracing::debug!(%error, address = %self.address, "waiting for the RDMA device to return");
             }
         }
     }

@@ -224,7 +224,7 @@ impl Opener {
                     Err(_) if self.received.is_empty() => break,
                     Err(_) => {
                         self.received.start +=
-                            feed(&mut connection, &self.buffer[self.received.clone()])?
+                            feed(&mut connection, &self.buffer[self.received.clone()])?;
                     }
                 }
             }

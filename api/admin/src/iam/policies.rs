@@ -140,7 +140,7 @@ pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
     let keys = view.call.parameters.list("TagKeys");
     let arn = view.required("PolicyArn")?;
     let changes = view.directory.tag_policy(arn, |known| {
-        known.retain(|key, _| !keys.contains(&key.as_str()))
+        known.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }

@@ -84,14 +84,14 @@ pub(super) fn thumbprints(view: &CallContext<'_>) -> ChangeResult {
 pub(super) fn add_client(view: &CallContext<'_>) -> ChangeResult {
     let client = view.required("ClientID")?;
     update(view, |provider| {
-        provider.client_ids.extend([client.to_owned()])
+        provider.client_ids.extend([client.to_owned()]);
     })
 }
 
 pub(super) fn remove_client(view: &CallContext<'_>) -> ChangeResult {
     let client = view.required("ClientID")?;
     update(view, |provider| {
-        provider.client_ids.retain(|known| known != client)
+        provider.client_ids.retain(|known| known != client);
     })
 }
 
@@ -103,6 +103,6 @@ pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
 pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
     let keys = view.call.parameters.list("TagKeys");
     update(view, |provider| {
-        provider.tags.retain(|key, _| !keys.contains(&key.as_str()))
+        provider.tags.retain(|key, _| !keys.contains(&key.as_str()));
     })
 }

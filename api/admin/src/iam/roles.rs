@@ -133,7 +133,7 @@ pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
     let keys = view.call.parameters.list("TagKeys");
     let name = view.required("RoleName")?;
     let changes = view.directory.tag_role(name, |known| {
-        known.retain(|key, _| !keys.contains(&key.as_str()))
+        known.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }

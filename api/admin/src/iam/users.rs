@@ -101,7 +101,7 @@ pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
     let keys = view.call.parameters.list("TagKeys");
     let name = view.required("UserName")?;
     let changes = view.directory.tag_user(name, |known| {
-        known.retain(|key, _| !keys.contains(&key.as_str()))
+        known.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }

@@ -260,9 +260,7 @@ impl WriteEncryption {
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         let authorizer = self.guard(authorizer);
-        let stored = backend
-            .put(&authorizer, to, &mut self.seal(source))
-            .await;
+        let stored = backend.put(&authorizer, to, &mut self.seal(source)).await;
         stored.map_err(|error| {
             if authorizer.has_changed() {
                 WriteError::EncryptionChanged

@@ -162,7 +162,7 @@ mod tests {
                 )
             };
             let carried = scope(current(), async move {
-                shard("second", Instant::now(), describe)
+                shard("second", Instant::now(), describe);
             });
             tokio::spawn(carried).await.unwrap();
         };

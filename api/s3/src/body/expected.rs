@@ -103,7 +103,7 @@ impl ExpectedDigests {
         match trailer {
             Some(Kind::Stored(kind)) => expected.trailer = Some(kind),
             Some(Kind::Transient(kind)) => {
-                expected.transient = Some(TransientChecksum { kind, value: None })
+                expected.transient = Some(TransientChecksum { kind, value: None });
             }
             None => {}
         }

@@ -228,7 +228,7 @@ mod tests {
                 .map(|error| error.code().to_owned())
         };
         let is = |name, value, expected: &str| {
-            assert_eq!(code(name, value).as_deref(), Some(expected), "{name}")
+            assert_eq!(code(name, value).as_deref(), Some(expected), "{name}");
         };
         is("x-amz-website-redirect-location", "/", "NotImplemented");
         is("x-amz-write-offset-bytes", "1", "NotImplemented");

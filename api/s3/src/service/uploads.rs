@@ -235,10 +235,9 @@ impl Operations {
         let completion = completion(&input)?;
         let this = self.clone();
         let mut completing = Box::pin(async move {
-            let mut completed =
-                upload::complete(&*this.backend, &access, &key, id, &completion)
-                    .await
-                    .map_err(s3)?;
+            let mut completed = upload::complete(&*this.backend, &access, &key, id, &completion)
+                .await
+                .map_err(s3)?;
             if completed.checksum.is_none() {
                 this.fill_from_object(&access, &key, &mut completed).await;
             }

@@ -133,7 +133,7 @@ impl Operations {
                     markers.push(marker(entry, key_encoding, &owner));
                 }
                 VersionListEntry::Version(entry) => {
-                    versions.push(version_to_dto(entry, key_encoding, &owner))
+                    versions.push(version_to_dto(entry, key_encoding, &owner));
                 }
                 VersionListEntry::CommonPrefix(prefix) => {
                     prefixes.push(CommonPrefix {

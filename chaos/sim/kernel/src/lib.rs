@@ -136,7 +136,7 @@ pub fn trace_note(text: &str) {
     with_world(|world| {
         world
             .trace
-            .line(world.now, "simulation", format_args!("{text}"))
+            .line(world.now, "simulation", format_args!("{text}"));
     });
 }
 

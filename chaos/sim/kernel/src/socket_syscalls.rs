@@ -46,7 +46,7 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         }
         libc::SYS_setsockopt if (b as i32, c as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) => {
             with_stream(descriptor, |stream| {
-                stream.keeps_alive = user::get::<i32>(d) == Some(1)
+                stream.keeps_alive = user::get::<i32>(d) == Some(1);
             })
         }
         libc::SYS_setsockopt => 0,

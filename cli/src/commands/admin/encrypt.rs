@@ -101,7 +101,7 @@ async fn rewrite(
                 eprintln!(
                     "{} (version {}): {failure}",
                     version.key, version.attributes.id
-                )
+                );
             });
         }
         bar.set_message(summary(progress));

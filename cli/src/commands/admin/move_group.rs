@@ -145,7 +145,7 @@ fn show(status: &MetadataStatus, locations: Option<&Locations>) {
             println!(
                 "groups move automatically to replicas that host fewer; disable this with \
                  --spread off"
-            )
+            );
         }
         false => println!("groups do not move automatically; enable this with --spread on"),
     }

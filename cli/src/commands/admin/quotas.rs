@@ -308,7 +308,7 @@ async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()>
         by_owner
             .entry(&report.bucket.owner)
             .or_default()
-            .push(report)
+            .push(report);
     });
     for (key, quota) in
         Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))

@@ -206,7 +206,7 @@ fn print_next_steps(shared: &SharedConfig, host: &Host, file: &Path) {
         .map(|process_config| process_config.get("replaces").cloned())
     {
         Ok(Some(old)) => {
-            println!("once it is running, its metadata replica replaces replica {old} as a voter")
+            println!("once it is running, its metadata replica replaces replica {old} as a voter");
         }
         Ok(None) => println!(
             "once it is running, make its metadata replica a voter:\n  tenfour admin replica add \

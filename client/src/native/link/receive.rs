@@ -51,7 +51,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
             ToClient::Welcome(_) => return Error::Untrusted("it sent a second welcome message"),
             ToClient::Closing(rejection) => return Error::Refused(rejection),
             ToClient::WriteHere { id, chunk, remote } => {
-                dispatch(core, id, Event::WriteHere(chunk, remote))
+                dispatch(core, id, Event::WriteHere(chunk, remote));
             }
             ToClient::Entries { id, entries } => dispatch(core, id, Event::Entries(entries)),
             ToClient::Versions { id, entries } => dispatch(core, id, Event::Versions(entries)),

@@ -343,7 +343,7 @@ async fn four_hung_nodes_do_not_block_requests() {
             let gateway = gateway.clone();
             let bytes = if number % 8 == 0 { 12 * MIB } else { 5000 };
             tokio::spawn(async move {
-                round_trip(&gateway, &format!("object-{number}"), number, bytes).await
+                round_trip(&gateway, &format!("object-{number}"), number, bytes).await;
             })
         })
         .collect();

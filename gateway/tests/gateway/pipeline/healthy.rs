@@ -467,7 +467,7 @@ async fn requests_exceeding_memory_all_finish() {
     let requests = (0..8).map(|number| {
         let gateway = gateway.clone();
         tokio::spawn(async move {
-            round_trip(&gateway, &format!("object-{number}"), number, 12 * MIB).await
+            round_trip(&gateway, &format!("object-{number}"), number, 12 * MIB).await;
         })
     });
     for request in requests.collect::<Vec<_>>() {

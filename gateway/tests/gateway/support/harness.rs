@@ -397,9 +397,7 @@ pub fn object(key: &str) -> Destination {
 }
 
 pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<Stored, WriteError> {
-    gateway
-        .put(&Root, object(key), &mut Body::new(bytes))
-        .await
+    gateway.put(&Root, object(key), &mut Body::new(bytes)).await
 }
 
 pub async fn read(

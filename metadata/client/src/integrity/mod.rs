@@ -175,7 +175,7 @@ mod tests {
             (0..500).for_each(|key| {
                 keyspace
                     .insert(format!("{key}"), format!("{round}"))
-                    .unwrap()
+                    .unwrap();
             });
             keyspace.rotate_memtable_and_wait().unwrap();
             drop((keyspace, database));

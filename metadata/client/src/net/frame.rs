@@ -297,7 +297,7 @@ impl FrameReader {
             match opener.read_with(|records| read_half.try_read(records), append) {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    read_half.readable().await?
+                    read_half.readable().await?;
                 }
                 Err(error) => return Err(error),
             }

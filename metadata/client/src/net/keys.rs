@@ -125,9 +125,9 @@ mod tests {
                     let body = vec![id as u8; 1 + id as usize * 50_000];
                     assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Done, 3, &body)));
                     if id % 3 == 0 {
-                        outbox.try_flush()
+                        outbox.try_flush();
                     } else {
-                        outbox.schedule_flush()
+                        outbox.schedule_flush();
                     }
                 }
             }

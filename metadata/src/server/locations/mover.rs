@@ -137,7 +137,7 @@ async fn take_step(
         Step::RollBack => {
             metadata
                 .change_voters_at(group, members.since, None, to)
-                .await?
+                .await?;
         }
         Step::Finish => {
             tracing::info!(%group, voters = ?members.voters, "finished the move of a metadata group");

@@ -236,7 +236,7 @@ impl Connection {
             }
             Kind::Greet => {
                 self.spawn(frame, |request| async move {
-                    request.respond(&greeting::greeting(&request.core))
+                    request.respond(&greeting::greeting(&request.core));
                 });
             }
             Kind::Cluster if group == 0 => {
@@ -250,7 +250,7 @@ impl Connection {
                 None => self.reject(id, group, "failed to decode the heartbeat"),
             },
             Kind::Watch if group == 0 => {
-                self.spawn(frame, |request| async move { watch(&request).await })
+                self.spawn(frame, |request| async move { watch(&request).await });
             }
             Kind::Status => self.spawn(frame, |request| async move { send_status(&request) }),
             Kind::Digest => self.spawn(frame, |request| async move { digest(&request).await }),
@@ -263,7 +263,7 @@ impl Connection {
                 self.spawn(
                     frame,
                     |request| async move { members::confirm(&request).await },
-                )
+                );
             }
             _ => self.reject(id, group, "unsupported request kind"),
         }

@@ -40,7 +40,7 @@ pub(in crate::server) async fn write_when_bootstrapped(
         }
     }
     let written = tokio::task::spawn_blocking(move || {
-        write_markers(&config.bootstrap_markers, config.cluster)
+        write_markers(&config.bootstrap_markers, config.cluster);
     });
     if let Err(error) = written.await {
         tracing::error!(%error, "failed to write the bootstrap markers");

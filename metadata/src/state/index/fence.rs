@@ -103,7 +103,7 @@ pub(super) fn apply(
             targets.iter().for_each(|target| {
                 group
                     .table
-                    .remove(Space::State, &keys::closed_target(*target))
+                    .remove(Space::State, &keys::closed_target(*target));
             });
         }
         Fence::Time(now_ms) => {

@@ -205,7 +205,7 @@ fn add(
     }
     match prior.newest {
         Some(newest) if !is_versioned && newest.row.attributes.id.is_null() => {
-            unlink(group, id, object, newest)?
+            unlink(group, id, object, newest)?;
         }
         Some(FoundVersion {
             row: newest,

@@ -231,19 +231,19 @@ fn inconsistent_commands_are_rejected() {
         ("another size", |manifest, _| manifest.size += 1),
         ("no stripe", |_, stripes| stripes.clear()),
         ("a stripe twice", |_, stripes| {
-            stripes.extend_from_within(..)
+            stripes.extend_from_within(..);
         }),
         ("a stripe of another group", |_, stripes| {
-            stripes[0].id.meta_group = MetaGroupId(2)
+            stripes[0].id.meta_group = MetaGroupId(2);
         }),
         ("a stripe of another lease", |_, stripes| {
-            stripes[0].id.lease = LeaseId(2)
+            stripes[0].id.lease = LeaseId(2);
         }),
         ("an unused stripe", |_, stripes| {
-            stripes.push(stripe(id(1, 50), 0, 5).0)
+            stripes.push(stripe(id(1, 50), 0, 5).0);
         }),
         ("an extent beyond its stripe", |_, stripes| {
-            stripes[0].data_bytes -= 1
+            stripes[0].data_bytes -= 1;
         }),
         ("parts of nothing", |manifest, _| {
             manifest.body = Body::Parts {

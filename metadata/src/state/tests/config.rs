@@ -282,7 +282,7 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
                     group_0,
                     &Quota::user_document("team"),
                     Some("bytes=1"),
-                ))
+                ));
             },
             1,
         ),
@@ -292,7 +292,7 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
             &|group_0| {
                 drop(group_0.run(ClusterCommand::RemoveUser {
                     access_key: "team".into(),
-                }))
+                }));
             },
             4,
         ),

@@ -61,7 +61,7 @@ impl<M: RecordMemory> AppendJob<M> {
             Self::Delete(_, callback) => callback(Err(error)),
             // The receiver may be gone.
             Self::Move(_, callback) | Self::Backfill(_, callback) => {
-                drop(callback.send(Err(error)))
+                drop(callback.send(Err(error)));
             }
         }
     }
@@ -333,7 +333,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 Ok(row) => tombstoned.push((*key, row)),
                 // Any remaining row points into a segment that was removed or reused.
                 Err(ShardError::NotFound | ShardError::Damaged) => {
-                    self.shared.index.apply([(*key, None)])
+                    self.shared.index.apply([(*key, None)]);
                 }
                 Err(error) => return Err(error),
             }

@@ -65,7 +65,7 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
         cluster.live_nodes.lock().unwrap().insert(15);
 
         disks.iter().for_each(|(_, disk)| {
-            crate::support::wait_until_idle_for(disk, Duration::from_millis(300))
+            crate::support::wait_until_idle_for(disk, Duration::from_millis(300));
         });
         disks[0].1.set_faults(Faults {
             flush_delay: Duration::from_secs(100),

@@ -89,7 +89,7 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
     drop(target);
     let torn = FIRST_RECORD as usize + record_bytes(bytes) + 4096;
     fixture.disk.damage(&file_name(0), |contents| {
-        contents[torn..torn + 4096].fill(0)
+        contents[torn..torn + 4096].fill(0);
     });
     // In the second pass, the torn copy is in a segment whose payloads are no longer verified at
     // startup.
@@ -135,7 +135,7 @@ fn unreadable_data_at_start_is_not_erased_or_overwritten() {
                 fetch(&target, number, bytes),
                 Ok(()),
                 "shard {number}, after shard {hit} was unreadable"
-            )
+            );
         });
     }
 }
@@ -147,7 +147,7 @@ fn only_requested_blocks_are_verified() {
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, bytes), Ok(()));
     fixture.disk.damage(&file_name(0), |contents| {
-        contents[FIRST_RECORD as usize + 50_000] ^= 1
+        contents[FIRST_RECORD as usize + 50_000] ^= 1;
     });
     let block = CRC_BLOCK_BYTES as u32;
     assert!(fetch_range(&target, key(1, bytes), 0, block).is_ok());
@@ -175,7 +175,7 @@ fn stale_and_misdirected_records_are_recognised() {
     // An intact record in the wrong place.
     let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
     fixture.disk.damage(&file_name(0), |contents| {
-        contents.copy_within(from..from + length, from + length)
+        contents.copy_within(from..from + length, from + length);
     });
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::Damaged));
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
@@ -192,7 +192,7 @@ fn misdirected_block_damages_only_the_record_it_hit() {
     let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
     let (source, hit) = (from + 8 * length, from + 2 * length);
     fixture.disk.damage(&file_name(0), |contents| {
-        contents.copy_within(source..source + 4096, hit)
+        contents.copy_within(source..source + 4096, hit);
     });
     fixture.cut_power(0, None);
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
@@ -416,7 +416,7 @@ fn missing_and_unreferenced_shards_are_marked() {
     );
 
     fixture.disk.damage(&file_name(0), |contents| {
-        contents[FIRST_RECORD as usize + 200] ^= 1
+        contents[FIRST_RECORD as usize + 200] ^= 1;
     });
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Damaged));
     assert_eq!(target.damaged(), [present]);
@@ -446,7 +446,7 @@ fn no_copy_is_trusted_when_damage_list_overflows() {
         });
     }
     fixture.disk.damage(&file_name(0), |contents| {
-        contents[FIRST_RECORD as usize + 200] ^= 1
+        contents[FIRST_RECORD as usize + 200] ^= 1;
     });
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Damaged));
     assert_eq!(store(&target, 1, SMALL), Ok(()));

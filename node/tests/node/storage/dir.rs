@@ -29,7 +29,7 @@ fn a_real_dir_removed_moved_or_replaced_is_noticed() {
             "removed" => remove_dir(&home),
             "moved" => std::fs::rename(&home, dir.path().join("elsewhere")).unwrap(),
             "linked" => {
-                std::fs::hard_link(home.join(SUPERBLOCK), dir.path().join("second name")).unwrap()
+                std::fs::hard_link(home.join(SUPERBLOCK), dir.path().join("second name")).unwrap();
             }
             _ => {
                 let copy = dir.path().join("copy");

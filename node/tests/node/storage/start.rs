@@ -327,7 +327,7 @@ fn damaged_checkpointed_header_is_rewritten() {
     let is_header_valid = || {
         let mut header = None;
         fixture.disk.damage(&file_name(0), |contents| {
-            header = SegmentHeader::from_bytes(contents)
+            header = SegmentHeader::from_bytes(contents);
         });
         header.is_some()
     };

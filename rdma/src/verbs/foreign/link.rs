@@ -325,7 +325,7 @@ impl Link {
         self.permits.add_permits(1);
         match (memory, waiter) {
             (OperationMemory::Buffer(buffer), Waiter::Buffer(waiter)) => {
-                drop(waiter.send(Ok(buffer)))
+                drop(waiter.send(Ok(buffer)));
             }
             (memory, Waiter::Unit(waiter)) => {
                 drop(memory);

@@ -90,7 +90,7 @@ impl VerbsLink {
         let is_data = !matches!(arrival, Arrival::Nothing);
         match arrival {
             Arrival::Complete(received) if self.pair.error().is_none() => {
-                self.pair.receives.push(received)
+                self.pair.receives.push(received);
             }
             Arrival::Bye(bye) => self.on_peer_bye(bye),
             Arrival::Complete(_) | Arrival::Fragment | Arrival::Nothing => {}
@@ -175,7 +175,7 @@ impl VerbsLink {
         match bye {
             Bye::Closed => self.fail(ConnectionError::PeerClosed, OperationError::Flushed),
             Bye::SenderError(error) => {
-                self.fail(ConnectionError::Rejected(error), OperationError::Flushed)
+                self.fail(ConnectionError::Rejected(error), OperationError::Flushed);
             }
             Bye::ReceiverError(error) => self.fail(ConnectionError::Operation(error), error),
         }

@@ -118,7 +118,7 @@ impl VerbsLink {
         match (method, &window.host) {
             (GrantMethod::Window, None) => {}
             (GrantMethod::Window, Some(host)) => {
-                window.host_registration = Some(device.host_registration(host)?)
+                window.host_registration = Some(device.host_registration(host)?);
             }
             (GrantMethod::WindowOnRegion, _) => {
                 let access = if is_writable {

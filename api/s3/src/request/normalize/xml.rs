@@ -56,7 +56,7 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
             Event::Text(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
             Event::CData(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
             Event::GeneralRef(name) => {
-                document.text(&resolve_entity(&name.decode().map_err(malformed)?)?)?
+                document.text(&resolve_entity(&name.decode().map_err(malformed)?)?)?;
             }
             Event::Decl(_) | Event::PI(_) | Event::Comment(_) | Event::DocType(_) => {}
             Event::Eof => return document.finish(),

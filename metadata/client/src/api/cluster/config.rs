@@ -108,7 +108,7 @@ impl Config {
         for entry in batch.entries {
             match entry {
                 ConfigEntry::Slots(slots, grouping) => {
-                    (self.slots, self.grouping) = (slots, grouping)
+                    (self.slots, self.grouping) = (slots, grouping);
                 }
                 ConfigEntry::Bucket(name, bucket) => self.buckets.set(name, bucket),
                 ConfigEntry::Settings(bucket, settings) => self.settings.set(bucket, settings),
