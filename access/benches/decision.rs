@@ -80,7 +80,11 @@ fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
         } else {
             other.replace('N', &format!("{policy}{number}"))
         };
-        let effect = if number % 5 == 0 { "Deny" } else { "Allow" };
+        let effect = if number.is_multiple_of(5) {
+            "Deny"
+        } else {
+            "Allow"
+        };
         let principal = if policy == 10 {
             r#""Principal": "*","#
         } else {

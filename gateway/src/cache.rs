@@ -132,7 +132,10 @@ impl Cache {
                 return Some(entry.bytes.slice(within));
             }
             count(&self.counters.cache_damaged);
-            tracing::warn!(stripe = %range.stripe, "cache entry is corrupted in memory; reading from the nodes instead");
+            tracing::warn!(
+                stripe = %range.stripe,
+                "cache entry is corrupted in memory; reading from the nodes instead"
+            );
             table.remove(&range);
         }
         None

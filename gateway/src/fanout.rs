@@ -351,7 +351,13 @@ impl<'a> Fanout<'a> {
             Ok(stored) => self.record_stored(index, target, stored),
             Err(NodeError::Rejected(ShardError::StaleEpoch)) => self.handle_stale_map(index, epoch),
             Err(failure) => {
-                tracing::debug!(stripe = %self.stripe.id(), %index, %target, %failure, "failed to store a shard");
+                tracing::debug!(
+                    stripe = %self.stripe.id(),
+                    %index,
+                    %target,
+                    %failure,
+                    "failed to store a shard"
+                );
                 self.failed.push(target);
                 if let NodeError::Rejected(error) = failure {
                     if error == ShardError::TargetFull {

@@ -347,7 +347,10 @@ impl Gateway {
             tracing::debug!(%error, "failed to publish the final watermark");
         }
         if let Err(error) = lease.end().await {
-            tracing::warn!(%error, "failed to end the lease; the next gateway with this name will end it");
+            tracing::warn!(
+                %error,
+                "failed to end the lease; the next gateway with this name will end it"
+            );
         }
         self.shared.nodes.stop().await;
     }

@@ -58,8 +58,12 @@ impl Readiness {
                 // The details include addresses, so log them instead of returning them to the
                 // caller.
                 if was_ready {
-                    tracing::warn!(%group, why = reason.to_string(), "this gateway is not ready: a group of the metadata service is not \
-                         responding");
+                    tracing::warn!(
+                        %group,
+                        why = reason.to_string(),
+                        "this gateway is not ready: a group of the metadata service is not \
+                         responding"
+                    );
                 }
                 Err(NotReady::Metadata(group))
             }

@@ -106,7 +106,11 @@ impl Shared {
                  the same name, each makes the other's writes fail: give each a unique `name`"
             );
         } else {
-            tracing::warn!(name, %lease, "the cluster has ended this gateway's lease; acquiring a new one");
+            tracing::warn!(
+                name,
+                %lease,
+                "the cluster has ended this gateway's lease; acquiring a new one"
+            );
         }
     }
 

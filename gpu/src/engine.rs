@@ -246,7 +246,10 @@ impl<S> Shared<S> {
         if state.failure.is_some() {
             return;
         }
-        tracing::error!(why = %reason, "disabled the GPU after an error; encoding runs on the CPU until the next restart");
+        tracing::error!(
+            why = %reason,
+            "disabled the GPU after an error; encoding runs on the CPU until the next restart"
+        );
         state.failure = Some(reason);
         for Queued { job, done } in state.queue.drain(..) {
             forget(job);

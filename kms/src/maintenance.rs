@@ -90,8 +90,11 @@ impl KeyManager {
                 );
             }
             Err(error) => {
-                tracing::warn!(%error, "failed to delete the encryption keys whose waiting period has ended; will \
-                     retry");
+                tracing::warn!(
+                    %error,
+                    "failed to delete the encryption keys whose waiting period has ended; will \
+                     retry"
+                );
             }
         }
     }

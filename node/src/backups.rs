@@ -134,7 +134,11 @@ async fn remove_obsolete<M: RecordMemory>(
         if !obsolete.is_empty() {
             let count = obsolete.len();
             if let Err(error) = target.delete_async(obsolete).await {
-                tracing::warn!(target_id = %target.id(), %error, "failed to remove an old metadata backup; will retry");
+                tracing::warn!(
+                    target_id = %target.id(),
+                    %error,
+                    "failed to remove an old metadata backup; will retry"
+                );
                 break;
             }
             removed += count;

@@ -227,7 +227,13 @@ impl Shared {
                 && read_only_since.get_or_insert_with(Instant::now).elapsed() < self.missing_for;
             is_transient = is_fixable || error.is_retryable();
             let is_lost = !target.create && !is_missing && !is_transient && error.is_loss();
-            tracing::error!(target_id = %target.id, %error, missing = is_missing, lost = is_lost, "failed to open a disk");
+            tracing::error!(
+                target_id = %target.id,
+                %error,
+                missing = is_missing,
+                lost = is_lost,
+                "failed to open a disk"
+            );
             let state = match &error {
                 StartError::Target {
                     source: source @ OpenError::WrongTarget { found, .. },
@@ -248,7 +254,11 @@ impl Shared {
             if !is_missing || !self.wait_for_disk(&target).await {
                 return;
             }
-            tracing::info!(target_id = %target.id, folder = %target.dir.display(), "a missing disk has appeared");
+            tracing::info!(
+                target_id = %target.id,
+                folder = %target.dir.display(),
+                "a missing disk has appeared"
+            );
         }
     }
 
@@ -277,7 +287,11 @@ impl Shared {
         let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
         let is_misplaced = |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
         if !self.inner.disk_states.borrow().values().any(is_misplaced) {
-            tracing::error!(target_id = %target.id, folder = %target.dir.display(), "marking a disk as lost: it is still missing");
+            tracing::error!(
+                target_id = %target.id,
+                folder = %target.dir.display(),
+                "marking a disk as lost: it is still missing"
+            );
             (self.on_poison)(target.id);
         }
     }
@@ -327,7 +341,9 @@ impl Shared {
                 Ok(opened) => return opened.map_err(|_| StartError::Panicked)?.map_err(failed),
                 Err(_) if !is_lost && progress.steps() == steps => {
                     tracing::error!(
-                        target_id = %target.id, folder = %target.dir.display(), silent_for = ?self.hung_after,
+                        target_id = %target.id,
+                        folder = %target.dir.display(),
+                        silent_for = ?self.hung_after,
                         "marking a disk as lost: it stopped responding while being opened"
                     );
                     is_lost = true;

@@ -269,7 +269,13 @@ impl RecoveryDisks {
                     }
                     Err(error) => {
                         let (index, target_id) = (copy.key.index, target.id().1);
-                        tracing::warn!(%stripe, %index, %target_id, %error, "failed to read a shard");
+                        tracing::warn!(
+                            %stripe,
+                            %index,
+                            %target_id,
+                            %error,
+                            "failed to read a shard"
+                        );
                     }
                 }
             }
@@ -304,7 +310,11 @@ fn copies_from(
                 return None;
             }
             let Page { copies, next } = target.copies(after, batch_size).unwrap_or_else(|error| {
-                tracing::error!(target_id = %target.id().1, %error, "failed to list a disk's shards; skipping the rest of the disk");
+                tracing::error!(
+                    target_id = %target.id().1,
+                    %error,
+                    "failed to list a disk's shards; skipping the rest of the disk"
+                );
                 Page::default()
             });
             (page, after, is_last) = (copies.into_iter(), next, next.is_none());

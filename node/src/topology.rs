@@ -81,7 +81,11 @@ async fn store(target: Arc<Target<Buffer>>, topology: Arc<Topology>) {
         .run_blocking(move |target| target.store_topology(topology))
         .await
     {
-        tracing::warn!(target_id = %target.id(), %error, "failed to store the cluster topology; will retry");
+        tracing::warn!(
+            target_id = %target.id(),
+            %error,
+            "failed to store the cluster topology; will retry"
+        );
         sleep(RETRY_DELAY.scaled()).await;
     }
 }

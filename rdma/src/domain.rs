@@ -96,7 +96,11 @@ impl Domain {
             .retain(|provider| !optional.contains(provider));
         match Self::open(config) {
             Err(error) if !rest.providers.is_empty() => {
-                tracing::warn!(%error, without = ?optional, "failed to open an optional fabric provider; continuing without it");
+                tracing::warn!(
+                    %error,
+                    without = ?optional,
+                    "failed to open an optional fabric provider; continuing without it"
+                );
                 Self::open(rest)
             }
             opened => opened,

@@ -64,8 +64,11 @@ impl Domain {
             {
                 return Err((endpoint, error));
             }
-            tracing::warn!(%endpoint, "not listening on this endpoint until the next restart: this host does not have \
-                 the address");
+            tracing::warn!(
+                %endpoint,
+                "not listening on this endpoint until the next restart: this host does not have \
+                 the address"
+            );
         }
         Ok(listeners)
     }

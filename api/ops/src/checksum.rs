@@ -77,14 +77,14 @@ pub struct Hasher {
 }
 
 enum State {
-    Crc(crc_fast::Digest),
+    Crc(Box<crc_fast::Digest>),
     Sha(Context),
 }
 
 impl Hasher {
     pub fn new(kind: ChecksumKind) -> Self {
         let state = match algorithm(kind) {
-            Some(algorithm) => State::Crc(crc_fast::Digest::new(algorithm)),
+            Some(algorithm) => State::Crc(Box::new(crc_fast::Digest::new(algorithm))),
             None if kind == ChecksumKind::Sha1 => {
                 State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY))
             }

@@ -156,7 +156,12 @@ impl Session {
                 send_close_notice(&self.context.outgoing, error).await;
             }
             end @ (SessionEnd::Protocol(_) | SessionEnd::Frame(_) | SessionEnd::Decode(_)) => {
-                tracing::warn!(connection = id, user = self.context.requester.access_key, %end, "closing a client's connection");
+                tracing::warn!(
+                    connection = id,
+                    user = self.context.requester.access_key,
+                    %end,
+                    "closing a client's connection"
+                );
             }
             end => tracing::debug!(connection = id, %end, "client session ended"),
         }

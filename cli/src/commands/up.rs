@@ -260,7 +260,7 @@ fn print_welcome(cluster: &LocalCluster) {
          data        {}\n\nTry it:\n\n  export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} \
          AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first}\n  aws s3 mb s3://photos\n  aws s3 \
          cp README.md s3://photos/\n  aws s3 ls --recursive s3://photos\n\n`tenfour status --data \
-         {}` shows its health; Ctrl-C stops it.",
+         {}` shows how it fares; Ctrl-C stops it.",
         cluster.metas.len(),
         cluster.nodes.len(),
         cluster.gateways.len(),

@@ -41,7 +41,7 @@ pub(super) struct ChecksumVerifier {
 }
 
 enum Hasher {
-    Crc(crc_fast::Digest),
+    Crc(Box<crc_fast::Digest>),
     Sha256(Context),
 }
 
@@ -52,7 +52,7 @@ impl ChecksumVerifier {
             .iter()
             .filter(|checksum| checksum.parts.is_none())
             .find_map(|checksum| {
-                let crc = |algorithm| Some(Hasher::Crc(crc_fast::Digest::new(algorithm)));
+                let crc = |algorithm| Some(Hasher::Crc(Box::new(crc_fast::Digest::new(algorithm))));
                 let hasher = match checksum.kind {
                     ChecksumKind::Crc32 => crc(CrcAlgorithm::Crc32IsoHdlc),
                     ChecksumKind::Crc32c => crc(CrcAlgorithm::Crc32Iscsi),

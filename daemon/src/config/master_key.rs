@@ -94,7 +94,10 @@ fn read(path: &Path) -> Result<MasterKeys> {
     let context = || format!("failed to read the master key {}", path.display());
     let mut file = File::open(path).with_context(context)?;
     if file.metadata().with_context(context)?.mode() & 0o007 != 0 {
-        tracing::warn!(file = %path.display(), "the master key file is world-readable: run chmod 600 on it");
+        tracing::warn!(
+            file = %path.display(),
+            "the master key file is world-readable: run chmod 600 on it"
+        );
     }
     // Preallocate the full size, because reallocating would leave copies of the keys in memory.
     let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX as usize));

@@ -73,15 +73,27 @@ impl Encoder {
         let pool = gateway.pool().clone();
         let addresses = pool.addresses();
         if let Err(error) = gpu.register(pool, addresses.start, addresses.len()) {
-            tracing::warn!(%error, "failed to register the pool with the GPU; stripes will be copied to it");
+            tracing::warn!(
+                %error,
+                "failed to register the pool with the GPU; stripes will be copied to it"
+            );
         }
         match gpu.measure() {
             Ok(costs) if !gpu.is_of_use() => {
-                tracing::info!(%gpu, %costs, "encoding on the CPU: the GPU is not cheaper for any operation, so it was \
-                     released");
+                tracing::info!(
+                    %gpu,
+                    %costs,
+                    "encoding on the CPU: the GPU is not cheaper for any operation, so it was \
+                     released"
+                );
             }
             Ok(costs) => {
-                tracing::info!(codec = self.codec.name(), %gpu, %costs, "encoding on the GPU and the CPU");
+                tracing::info!(
+                    codec = self.codec.name(),
+                    %gpu,
+                    %costs,
+                    "encoding on the GPU and the CPU"
+                );
             }
             Err(error) => tracing::warn!(%error, %gpu, "failed to benchmark the GPU"),
         }

@@ -108,7 +108,10 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
 /// leave copies on stacks and in library memory.
 fn exclude_memory_from_core_dumps() {
     if let Err(error) = std::fs::write("/proc/self/coredump_filter", CORE_DUMP_WITHOUT_MEMORY) {
-        tracing::warn!(%error, "failed to exclude memory from core dumps: they would contain encryption keys");
+        tracing::warn!(
+            %error,
+            "failed to exclude memory from core dumps: they would contain encryption keys"
+        );
     }
 }
 

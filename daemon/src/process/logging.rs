@@ -30,8 +30,12 @@ pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
                 // Log at `warn` and `error`, so that the outcome is visible at quiet log levels
                 // too.
                 Ok((path, level)) => {
-                    tracing::warn!(path = %path.display(), log_level = level, "reloaded the logging options; all other changes take effect at the next \
-                         start");
+                    tracing::warn!(
+                        path = %path.display(),
+                        log_level = level,
+                        "reloaded the logging options; all other changes take effect at the next \
+                         start"
+                    );
                 }
                 Err(error) => tracing::error!(
                     "failed to reload the logging options; keeping the current ones: {error:#}"

@@ -57,8 +57,12 @@ async fn run_replica(
     }
     if let Err(error) = create_private(&file.folder) {
         let dir = file.folder.display();
-        tracing::warn!(folder = %dir, %error, "failed to restrict access to the directory: other users may be able to read the \
-             secret keys in it");
+        tracing::warn!(
+            folder = %dir,
+            %error,
+            "failed to restrict access to the directory: other users may be able to read the \
+             secret keys in it"
+        );
     }
     let markers = bootstrap_markers(&path, &file.folder);
     // Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may

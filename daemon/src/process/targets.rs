@@ -159,7 +159,12 @@ async fn resolve<'a>(
     {
         Ok(ClusterDone::Target(id)) => match move_aside(&section.folder) {
             Ok(()) => {
-                tracing::warn!(%configured, %id, folder = %shown, "the directory's contents were lost; initialising it as a new disk");
+                tracing::warn!(
+                    %configured,
+                    %id,
+                    folder = %shown,
+                    "the directory's contents were lost; initialising it as a new disk"
+                );
                 Ok(target(id))
             }
             Err(error)

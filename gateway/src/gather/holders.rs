@@ -246,7 +246,13 @@ impl Gather {
             && !(self.is_moving(index) && error != ShardError::Damaged)
         {
             count(&self.shared.counters.bad_shards);
-            tracing::warn!(stripe = %self.row.id, %index, %target, %error, "bad shard; reading from other shards until it is repaired");
+            tracing::warn!(
+                stripe = %self.row.id,
+                %index,
+                %target,
+                %error,
+                "bad shard; reading from other shards until it is repaired"
+            );
         }
         self.mark_failed(FailedHolder {
             index,

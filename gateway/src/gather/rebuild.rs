@@ -95,7 +95,12 @@ impl Gather {
             .filter(|index| Some(*index) > last);
         let suspect = parity.find(|index| self.shards[index.get()].holds(range));
         let stripe = self.row.id;
-        tracing::error!(%stripe, index = %wrong, ?suspect, "reconstructed shard does not match its digest; retrying with other shards");
+        tracing::error!(
+            %stripe,
+            index = %wrong,
+            ?suspect,
+            "reconstructed shard does not match its digest; retrying with other shards"
+        );
         let suspect = suspect.ok_or_else(|| self.unavailable())?;
         self.fetched.retain(|chunk| chunk.index != suspect);
         self.shards[suspect.get()].clear_blocks();

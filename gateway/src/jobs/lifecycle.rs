@@ -115,7 +115,11 @@ impl LifecycleScanner {
                     tracing::debug!(%group, "another gateway has taken over the lifecycle scan");
                 }
                 Err(error) => {
-                    tracing::warn!(%group, %error, "lifecycle scan failed; expired objects will be removed later");
+                    tracing::warn!(
+                        %group,
+                        %error,
+                        "lifecycle scan failed; expired objects will be removed later"
+                    );
                 }
             }
         }

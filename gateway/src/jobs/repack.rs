@@ -101,7 +101,11 @@ impl Gateway {
                         .repack_if_assigned(group, !backup_interval.is_zero())
                         .await
                     {
-                        tracing::warn!(%group, %error, "failed to repack small objects; will retry");
+                        tracing::warn!(
+                            %group,
+                            %error,
+                            "failed to repack small objects; will retry"
+                        );
                     }
                 }
             }
@@ -131,7 +135,11 @@ impl Gateway {
         loop {
             let started = Instant::now();
             if self.is_nearly_full().await? {
-                tracing::warn!(%group, moved, "not repacking small objects while the disks are nearly full");
+                tracing::warn!(
+                    %group,
+                    moved,
+                    "not repacking small objects while the disks are nearly full"
+                );
                 return Ok(moved);
             }
             let query = IndexQuery::Repackable {
@@ -309,7 +317,11 @@ fn is_nearly_full(status: &ClusterStatus) -> bool {
 }
 
 fn log_skipped(object: &Repackable, error: &RepackError) {
-    tracing::debug!(key = object.key.as_str(), %error, "failed to repack a small object; leaving it in place");
+    tracing::debug!(
+        key = object.key.as_str(),
+        %error,
+        "failed to repack a small object; leaving it in place"
+    );
 }
 
 fn version_of(object: &Repackable) -> VersionRef {

@@ -268,8 +268,11 @@ impl Paths {
         match &connected {
             Ok(_) => self.logged_rejection = false,
             Err(ConnectError::Rejected) if !std::mem::replace(&mut self.logged_rejection, true) => {
-                tracing::warn!(node = %self.node, %endpoint, "the node rejected this gateway's connection; see the node's log for the \
-                     reason");
+                tracing::warn!(
+                    node = %self.node,
+                    %endpoint,
+                    "the node rejected this gateway's connection; see the node's log for the reason"
+                );
             }
             Err(_) => {}
         }
@@ -353,7 +356,12 @@ impl Paths {
         if reasons.is_empty() {
             tracing::info!(node = %self.node, %endpoint, "connected");
         } else {
-            tracing::warn!(node = %self.node, %endpoint, instead_of = reasons.join("; "), "connected over a fallback endpoint");
+            tracing::warn!(
+                node = %self.node,
+                %endpoint,
+                instead_of = reasons.join("; "),
+                "connected over a fallback endpoint"
+            );
         }
     }
 }

@@ -181,7 +181,11 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
                 }
             }
             Err(reason) => {
-                tracing::debug!(node = %peer.id, why = reason.to_string(), "failed to connect to the node");
+                tracing::debug!(
+                    node = %peer.id,
+                    why = reason.to_string(),
+                    "failed to connect to the node"
+                );
                 if peer.dormancy.leave() {
                     context.credits.wake_failed(peer.id);
                 }

@@ -53,6 +53,10 @@ async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<Shard
     };
     let intact = results.iter().filter(|result| result.is_ok()).count();
     if intact > 0 {
-        tracing::warn!(%node, shards = intact, "shards arrived damaged but are intact on disk; check memory and the network");
+        tracing::warn!(
+            %node,
+            shards = intact,
+            "shards arrived damaged but are intact on disk; check memory and the network"
+        );
     }
 }

@@ -141,7 +141,10 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
         Err(err) if super::probe::compiler_is_present() => err,
         loaded => return loaded,
     };
-    tracing::info!(refused = %err, "the driver rejected the bundled PTX; compiling the kernels from source");
+    tracing::info!(
+        refused = %err,
+        "the driver rejected the bundled PTX; compiling the kernels from source"
+    );
     let found = super::probe::device(device)?;
     let (major, minor) = found.compute_capability;
     let options = CompileOptions {

@@ -36,7 +36,11 @@ async fn shrink(core: &Core, database: &Database, id: MetaGroupId) {
             // Leave half of the time to clients.
             Ok(Ok(true)) => tokio::time::sleep(started.elapsed()).await,
             Ok(Err(error)) => {
-                tracing::warn!(group = %id, %error, "failed to reclaim the disk space of deleted rows");
+                tracing::warn!(
+                    group = %id,
+                    %error,
+                    "failed to reclaim the disk space of deleted rows"
+                );
                 return;
             }
             Ok(Ok(false)) | Err(_) => return,

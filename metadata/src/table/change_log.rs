@@ -66,8 +66,11 @@ impl ChangeLog {
                 // Start a new file, since nothing after a torn record would be read.
                 current.file = None;
                 if !std::mem::replace(&mut current.has_failed, true) {
-                    tracing::warn!(folder = %self.dir.display(), %error, "failed to record changed keys; the next metadata backup will be a full \
-                         one");
+                    tracing::warn!(
+                        folder = %self.dir.display(),
+                        %error,
+                        "failed to record changed keys; the next metadata backup will be a full one"
+                    );
                 }
             }
         }

@@ -126,7 +126,11 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
 /// Best effort: if the marker cannot be written, the damage is detected again after the next start.
 fn write_marker(path: &Path, text: &str) {
     if let Err(error) = fs::write(path, text) {
-        tracing::warn!(path = %path.display(), %error, "failed to write the marker for damaged tables");
+        tracing::warn!(
+            path = %path.display(),
+            %error,
+            "failed to write the marker for damaged tables"
+        );
     }
 }
 
@@ -134,6 +138,10 @@ fn remove(path: &Path) {
     if let Err(error) = fs::remove_file(path)
         && error.kind() != ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "failed to remove the marker for damaged tables");
+        tracing::warn!(
+            path = %path.display(),
+            %error,
+            "failed to remove the marker for damaged tables"
+        );
     }
 }

@@ -311,7 +311,11 @@ impl Generation {
         let database = match open_database(&path) {
             Err(fjall::Error::JournalRecovery(_)) => {
                 let torn_bytes = journal::truncate_torn_tail(&path)?;
-                tracing::warn!(path = %path.display(), torn_bytes, "truncated a torn journal tail; the Raft log will replay it");
+                tracing::warn!(
+                    path = %path.display(),
+                    torn_bytes,
+                    "truncated a torn journal tail; the Raft log will replay it"
+                );
                 open_database(&path)
             }
             opened => opened,
@@ -360,7 +364,10 @@ impl Generation {
         if !self.damage.is_suspect() {
             return Ok(());
         }
-        tracing::warn!(path = %self.remover.path.display(), "an earlier write to the tables failed; verifying them in full before use");
+        tracing::warn!(
+            path = %self.remover.path.display(),
+            "an earlier write to the tables failed; verifying them in full before use"
+        );
         for space in Space::ALL {
             let mut rows = self.keyspace(space).iter();
             loop {

@@ -81,7 +81,11 @@ impl Drop for Remover {
         }
         self.damage.clear();
         if let Err(error) = fs::remove_dir_all(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "failed to remove an old table generation; it stays until the next start");
+            tracing::warn!(
+                path = %self.path.display(),
+                %error,
+                "failed to remove an old table generation; it stays until the next start"
+            );
         }
     }
 }

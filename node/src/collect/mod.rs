@@ -185,7 +185,10 @@ impl Worker {
                 Some(Ok(Err(error))) => failed = Some(error),
                 Some(Err(error)) => failed = Some(error.into()),
                 None => {
-                    tracing::warn!(target_id = %id, "disk is not responding; garbage collection continues on the other disks");
+                    tracing::warn!(
+                        target_id = %id,
+                        "disk is not responding; garbage collection continues on the other disks"
+                    );
                     round_inputs.shards.remove(id);
                     stalled.insert(*id, sweep);
                 }

@@ -114,7 +114,10 @@ impl Sweep<'_> {
                 return Ok(self.block_collection(&bootstrap_mark));
             }
             _ if bootstrap_mark.adopts_all => {
-                tracing::warn!(target_id = %self.target.id(), "the disk now trusts a different metadata state, as an operator requested");
+                tracing::warn!(
+                    target_id = %self.target.id(),
+                    "the disk now trusts a different metadata state, as an operator requested"
+                );
             }
             _ => return Ok(self.block_collection(&bootstrap_mark)),
         }

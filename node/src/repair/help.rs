@@ -55,7 +55,10 @@ impl Helper {
         memory: Buffer,
     ) -> Result<Fetched<Buffer>, ShardError> {
         let pool = self.resources.acquire_for_helping().map_err(|error| {
-            tracing::warn!(%error, "failed to allocate memory to reconstruct shards for other nodes");
+            tracing::warn!(
+                %error,
+                "failed to allocate memory to reconstruct shards for other nodes"
+            );
             ShardError::Overloaded
         })?;
         let _reserved = pool

@@ -169,7 +169,10 @@ impl Worker {
             }
             if Instant::now() >= next_spread {
                 let spread = spread::run(&self).await.unwrap_or_else(|error| {
-                    tracing::warn!(%error, "failed to spread shards whose home disks are full; will retry");
+                    tracing::warn!(
+                        %error,
+                        "failed to spread shards whose home disks are full; will retry"
+                    );
                     0
                 });
                 let pause = if spread > 0 {

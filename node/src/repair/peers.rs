@@ -77,7 +77,12 @@ impl Peers {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),
                 Err(reason) => {
-                    tracing::info!(%node, %endpoint, why = reason.to_string(), "repair failed to connect to a node");
+                    tracing::info!(
+                        %node,
+                        %endpoint,
+                        why = reason.to_string(),
+                        "repair failed to connect to a node"
+                    );
                 }
             }
         }

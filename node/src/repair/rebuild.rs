@@ -150,7 +150,12 @@ impl Job {
                                     .await;
                             }
                             None => {
-                                tracing::warn!(stripe = %row.id, %error, shard = ?shard_to_repair, "failed to repair a stripe; will retry");
+                                tracing::warn!(
+                                    stripe = %row.id,
+                                    %error,
+                                    shard = ?shard_to_repair,
+                                    "failed to repair a stripe; will retry"
+                                );
                                 failed.push(shard_to_repair);
                             }
                         }
@@ -313,7 +318,11 @@ impl RepairContext {
                 }
             }
             if check == VerifyMode::EachShard && is_all_data && !lost.is_empty() {
-                tracing::error!(stripe = %row.id, shards = ?lost, "cannot reconstruct parity: it was already wrong when it was stored");
+                tracing::error!(
+                    stripe = %row.id,
+                    shards = ?lost,
+                    "cannot reconstruct parity: it was already wrong when it was stored"
+                );
                 break;
             }
         }
@@ -384,7 +393,11 @@ impl RepairContext {
                 repaired.push(needed);
             }
             Err(error) => {
-                tracing::warn!(target_id = %needed.target, %error, "failed to store a repaired shard");
+                tracing::warn!(
+                    target_id = %needed.target,
+                    %error,
+                    "failed to store a repaired shard"
+                );
                 if matches!(error, ShardError::TargetFull | ShardError::TargetOut) {
                     self.rejecting_targets.lock().insert(needed.target);
                 }
@@ -409,7 +422,11 @@ fn verify_and_build_record(
         block_sums: sums.to_vec(),
     };
     if !matches_digest(row, needed.index, &table) {
-        tracing::warn!(stripe = %row.id, index = %needed.index, "discarding a reconstructed shard: it does not match its digest");
+        tracing::warn!(
+            stripe = %row.id,
+            index = %needed.index,
+            "discarding a reconstructed shard: it does not match its digest"
+        );
         return None;
     }
     build_record(map, row, needed, memory, &table)

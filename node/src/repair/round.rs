@@ -88,7 +88,12 @@ impl<'a> Round<'a> {
             return Ok(self.finish(map.epoch, FailedShards::default()));
         }
         worker.counters.start_round(shards + self.skipped.count);
-        tracing::info!(shards, slots = assignment.moving().len(), epoch = %map.epoch, "repair started");
+        tracing::info!(
+            shards,
+            slots = assignment.moving().len(),
+            epoch = %map.epoch,
+            "repair started"
+        );
         let mut work = RoundScheduler::new(worker, &map)?;
         let done = match work.walk_all(&assignment, &ranks).await {
             Ok(()) => work.repair_damaged(std::mem::take(&mut damaged)).await,

@@ -193,7 +193,13 @@ async fn commit_override(
     };
     let reply = worker.metadata.commit(row.id.meta_group, envelope).await?;
     Ok(reply
-        .inspect_err(|error| tracing::warn!(stripe = %row.id, refusal = %error, "failed to record the new location of a spread shard"))
+        .inspect_err(|error| {
+            tracing::warn!(
+                stripe = %row.id,
+                refusal = %error,
+                "failed to record the new location of a spread shard"
+            )
+        })
         .is_ok())
 }
 

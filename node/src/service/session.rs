@@ -124,10 +124,18 @@ impl Session {
         };
         match result {
             Err(error @ SessionError::Protocol(_)) => {
-                tracing::warn!(connection = self.connection.id(), end = %error, "closing a connection");
+                tracing::warn!(
+                    connection = self.connection.id(),
+                    end = %error,
+                    "closing a connection"
+                );
             }
             Err(error) => {
-                tracing::debug!(connection = self.connection.id(), end = %error, "connection closed");
+                tracing::debug!(
+                    connection = self.connection.id(),
+                    end = %error,
+                    "connection closed"
+                );
             }
             Ok(()) => {}
         }
@@ -543,7 +551,13 @@ impl Session {
             } = *shard;
             let on_done = move |result| {
                 if let Err(error @ (ShardError::Damaged | ShardError::Disk)) = result {
-                    tracing::warn!(%target_id, %stripe, %index, %error, "found a bad shard; queued for repair");
+                    tracing::warn!(
+                        %target_id,
+                        %stripe,
+                        %index,
+                        %error,
+                        "found a bad shard; queued for repair"
+                    );
                 }
                 pending.send(StorageResponse::Verified {
                     request,

@@ -87,7 +87,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let victims = self.victims();
             for header in victims {
                 if let Err(error) = self.compact_segment(&header) {
-                    tracing::debug!(segment = header.number, %error, "failed to compact a segment; will retry");
+                    tracing::debug!(
+                        segment = header.number,
+                        %error,
+                        "failed to compact a segment; will retry"
+                    );
                     break;
                 }
             }
@@ -266,7 +270,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let mut memory = AlignedBuffer::zeroed(bytes);
         let result = read_one(&mut self.engine, &file, u64::from(row.offset), &mut memory);
         if let Err(error) = &result {
-            tracing::warn!(segment = header.number, %error, "failed to read a record for compaction");
+            tracing::warn!(
+                segment = header.number,
+                %error,
+                "failed to read a record for compaction"
+            );
         }
         match result.map(|()| Verified::verify(memory, bytes)) {
             Ok(Ok(record)) if record.key() == key => Some(MovedRecord { row, record }),

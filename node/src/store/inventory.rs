@@ -47,7 +47,12 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
         if self.has_space_for_index()
             && let Err(error) = self.index.save_value(name, value)
         {
-            tracing::warn!(target_id = %self.health.target, name, %error, "failed to save a value in the index");
+            tracing::warn!(
+                target_id = %self.health.target,
+                name,
+                %error,
+                "failed to save a value in the index"
+            );
         }
     }
     fn next_sequence(&self) -> u64 {

@@ -91,7 +91,11 @@ impl<D: Disk> Maintenance<D> {
                 Ok(()) => {}
                 // The task failed before it changed anything, so it is picked again.
                 Err(error) if is_out_of_descriptors(&error) => {
-                    tracing::warn!(target_id = %self.shared.health.target, %error, "out of file descriptors; disk maintenance will retry");
+                    tracing::warn!(
+                        target_id = %self.shared.health.target,
+                        %error,
+                        "out of file descriptors; disk maintenance will retry"
+                    );
                     std::thread::sleep(CHECK_INTERVAL);
                 }
                 Err(error) => self.shared.health.poison("background maintenance", &error),
@@ -191,7 +195,11 @@ impl<D: Disk> Maintenance<D> {
             .iter()
             .any(|found| matches!(found, Ok(Some(found)) if *found == header))
         {
-            tracing::warn!(target_id = %self.shared.health.target, segment = header.number, "rewriting a damaged segment header");
+            tracing::warn!(
+                target_id = %self.shared.health.target,
+                segment = header.number,
+                "rewriting a damaged segment header"
+            );
             let written = files
                 .iter()
                 .try_for_each(|file| header.write(&mut self.engine, file));
@@ -209,7 +217,11 @@ impl<D: Disk> Maintenance<D> {
 
     fn shut_down(&self) {
         if let Err(error) = self.shared.index.discard_if_broken() {
-            tracing::warn!(target_id = %self.shared.health.target, %error, "failed to remove a damaged index");
+            tracing::warn!(
+                target_id = %self.shared.health.target,
+                %error,
+                "failed to remove a damaged index"
+            );
         }
     }
 
@@ -419,8 +431,12 @@ impl<D: Disk> Maintenance<D> {
     fn checkpoint(&mut self, frozen: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
         if has_space && let Err(error) = self.open_journal() {
-            tracing::warn!(target_id = %self.shared.health.target, %error, "failed to open the segment generation journal; the next start will read all \
-                 segment headers");
+            tracing::warn!(
+                target_id = %self.shared.health.target,
+                %error,
+                "failed to open the segment generation journal; the next start will read all \
+                 segment headers"
+            );
         }
         let is_written = has_space && self.write_index(&frozen);
         let mut state = self.shared.space.lock();
@@ -455,7 +471,11 @@ impl<D: Disk> Maintenance<D> {
             self.shared.mark_index_broken(&error);
             return false;
         }
-        tracing::warn!(target_id = %self.shared.health.target, %error, "failed to write the index; reopening it");
+        tracing::warn!(
+            target_id = %self.shared.health.target,
+            %error,
+            "failed to write the index; reopening it"
+        );
         if self.index_failing_since.is_none() || is_out_of_descriptors(&error) {
             self.index_failing_since = Some(Instant::now());
         }

@@ -144,7 +144,11 @@ fn segments<D: Disk>(
         .map(|(number, header)| (number, Segment::new(header)))
         .collect();
     for (number, error) in unreadable {
-        tracing::error!(segment = number, %error, "failed to read a segment header; quarantining the segment");
+        tracing::error!(
+            segment = number,
+            %error,
+            "failed to read a segment header; quarantining the segment"
+        );
         quarantine(disk, &mut names, number)?;
         changed = true;
     }

@@ -46,7 +46,10 @@ impl RebuildLimiter {
         let target_id = shared.health.target;
         match start_rebuild(shared) {
             Ok(()) => {
-                tracing::info!(%target_id, "rebuilding the index in the background; the disk stays in service");
+                tracing::info!(
+                    %target_id,
+                    "rebuilding the index in the background; the disk stays in service"
+                );
                 Ok(())
             }
             Err(error) if is_transient(&error) => {

@@ -73,7 +73,13 @@ impl Health {
     pub(super) fn poison(&self, what: &str, reason: &dyn Display) {
         if self.reason.set(format!("{what}: {reason}")).is_ok() {
             let dir = self.dir.display();
-            tracing::error!(target_id = %self.target, folder = %dir, what, why = %reason, "taking the disk out of service");
+            tracing::error!(
+                target_id = %self.target,
+                folder = %dir,
+                what,
+                why = %reason,
+                "taking the disk out of service"
+            );
             (self.on_poison)(self.target);
         }
     }
@@ -149,7 +155,11 @@ impl<D: Disk> Shared<D> {
     /// readable again or be rebuilt.
     pub(super) fn index_failed(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
-            tracing::debug!(target_id = %self.health.target, %error, "the index is temporarily unreadable");
+            tracing::debug!(
+                target_id = %self.health.target,
+                %error,
+                "the index is temporarily unreadable"
+            );
         } else if self.health.is_poisoned() {
             return ShardError::TargetOut;
         } else {
@@ -162,7 +172,12 @@ impl<D: Disk> Shared<D> {
     pub(super) fn mark_index_broken(&self, error: &fjall::Error) {
         if self.index.mark_broken() {
             let dir = self.disk.index_dir();
-            tracing::error!(target_id = %self.health.target, folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
+            tracing::error!(
+                target_id = %self.health.target,
+                folder = %dir.display(),
+                %error,
+                "{REBUILD_MESSAGE}"
+            );
             self.space.work.notify_one();
             self.space.ready.notify_all();
         }

@@ -49,7 +49,11 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
         .err()
         .filter(|error| error.kind() != ErrorKind::NotFound)
     {
-        tracing::warn!(folder = %disk.dir().display(), %error, "ignoring an unreadable topology file");
+        tracing::warn!(
+            folder = %disk.dir().display(),
+            %error,
+            "ignoring an unreadable topology file"
+        );
     }
     result.ok()
 }

@@ -197,7 +197,11 @@ impl Mapping {
             )
         };
         if set != 0 {
-            tracing::debug!(node, error = %io::Error::last_os_error(), "failed to set the preferred NUMA node");
+            tracing::debug!(
+                node,
+                error = %io::Error::last_os_error(),
+                "failed to set the preferred NUMA node"
+            );
         }
     }
 

@@ -16,9 +16,8 @@ pub(super) struct WakeEvent {
 impl WakeEvent {
     pub(super) fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        // SAFETY: the `AsyncFd` owns the eventfd from here on, and nothing else closes or replaces
-        // it.
         Ok(Self {
+            // SAFETY: the `AsyncFd` now owns the eventfd, and nothing else closes or replaces it.
             event: unsafe { AsyncFd::register_with_interest(event, Interest::READABLE)? },
         })
     }

@@ -450,7 +450,11 @@ fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io:
     if let Err(error) = &read
         && error.kind() == io::ErrorKind::InvalidData
     {
-        tracing::warn!(connection = link.queue_pair.id, %error, "closing a fabric connection: a record failed authentication (modified in transit)");
+        tracing::warn!(
+            connection = link.queue_pair.id,
+            %error,
+            "closing a fabric connection: a record failed authentication (modified in transit)"
+        );
     }
     read
 }

@@ -118,7 +118,10 @@ fn probe_memory_windows(
 ) -> Option<Region> {
     let tried = MemoryWindow::allocate(domain).and_then(|_| register(Access::LocalAndWindows));
     let log_unsupported = |error: &io::Error| {
-        tracing::info!(%error, "the RDMA device does not support memory windows; registering memory for each grant");
+        tracing::info!(
+            %error,
+            "the RDMA device does not support memory windows; registering memory for each grant"
+        );
     };
     tried.inspect_err(log_unsupported).ok()
 }
@@ -183,7 +186,12 @@ impl Device {
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let pollers_max = cores.min(context.vectors().max(2) as usize);
-        tracing::info!(device = context.name(), narrowing = ?grant_method, is_software, "using RDMA device");
+        tracing::info!(
+            device = context.name(),
+            narrowing = ?grant_method,
+            is_software,
+            "using RDMA device"
+        );
         Ok(Arc::new(Self {
             numa_node: numa_node(&context.name()),
             context,

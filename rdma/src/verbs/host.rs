@@ -70,7 +70,11 @@ impl Device {
             )
         };
         let region = region.inspect_err(|error| {
-            tracing::warn!(%error, bytes = host.bytes(), "failed to register caller-owned memory with the RDMA device");
+            tracing::warn!(
+                %error,
+                bytes = host.bytes(),
+                "failed to register caller-owned memory with the RDMA device"
+            );
             registered.last_failure = Some(Instant::now());
         })?;
         let registration = Arc::new(HostRegistration(region));

@@ -241,11 +241,14 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
     if code == 0 {
         return Ok(());
     }
-    tracing::warn!(error = %io::Error::from_raw_os_error(code), "failed to post a work request to the RDMA device");
-    // SAFETY: `bad` points into the chain when a post has failed.
+    tracing::warn!(
+        error = %io::Error::from_raw_os_error(code),
+        "failed to post a work request to the RDMA device"
+    );
     Err(if bad.is_null() {
         0
     } else {
+        // SAFETY: `bad` points into the chain when a post has failed.
         unsafe { bad.offset_from(first) }.max(0) as usize
     })
 }

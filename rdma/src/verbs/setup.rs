@@ -206,7 +206,11 @@ impl VerbsListener {
                 *self = listener;
             }
             Err(error) => {
-                tracing::debug!(%error, address = %self.address, "waiting for the RDMA device to return");
+                tracing::debug!(
+                    %error,
+                    address = %self.address,
+                    "waiting for the RDMA device to return"
+                );
             }
         }
     }

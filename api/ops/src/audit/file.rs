@@ -72,7 +72,11 @@ impl FileTarget {
             Ok(()) => OpenFile::open(self),
             Err(error) => {
                 let path = self.path.display();
-                tracing::warn!(%path, %error, "failed to rotate the audit log; continuing to append to it");
+                tracing::warn!(
+                    %path,
+                    %error,
+                    "failed to rotate the audit log; continuing to append to it"
+                );
                 Ok(OpenFile {
                     rotate_at: full.bytes.saturating_add(self.rotate_bytes),
                     ..full

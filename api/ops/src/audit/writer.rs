@@ -43,7 +43,7 @@ enum WriteError {
 pub(super) enum Sink {
     File(Arc<Mutex<LogFile>>),
     Syslog(Syslog),
-    Webhook(WebhookSink),
+    Webhook(Box<WebhookSink>),
 }
 
 impl Sink {
@@ -56,7 +56,9 @@ impl Sink {
                 Self::File(Arc::new(Mutex::new(file)))
             }
             AuditTarget::Syslog(address) => Self::Syslog(Syslog::new(address)),
-            AuditTarget::Webhook { url, token } => Self::Webhook(WebhookSink::new(&url, token)?),
+            AuditTarget::Webhook { url, token } => {
+                Self::Webhook(Box::new(WebhookSink::new(&url, token)?))
+            }
         })
     }
 

@@ -29,7 +29,10 @@ impl RulesCache {
             return Some(Arc::clone(rules));
         }
         let Some(rules) = Lifecycle::from_text(text).map(Arc::new) else {
-            tracing::error!(%bucket, "failed to parse the bucket's lifecycle rules; nothing in it will expire");
+            tracing::error!(
+                %bucket,
+                "failed to parse the bucket's lifecycle rules; nothing in it will expire"
+            );
             return None;
         };
         if cache.len() >= CACHED_BUCKETS_MAX {

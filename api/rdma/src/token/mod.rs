@@ -176,7 +176,7 @@ enum Device {
     Closed,
     Failed(Instant, String),
     /// With the time of the last check.
-    OpenDevice(Arc<OpenDevice>, Instant),
+    Open(Arc<OpenDevice>, Instant),
 }
 
 /// An open device, and its per-user limits.
@@ -234,7 +234,7 @@ impl TokenService {
         }
         let mut device = self.device.lock().await;
         // When a NIC recovers from a fault, its device is removed and a new one appears.
-        if let Device::OpenDevice(open, checked_at) = &mut *device
+        if let Device::Open(open, checked_at) = &mut *device
             && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {
             *checked_at = Instant::now();
@@ -244,7 +244,7 @@ impl TokenService {
             }
         }
         match &*device {
-            Device::OpenDevice(open, _) => return Ok(open.clone()),
+            Device::Open(open, _) => return Ok(open.clone()),
             Device::Failed(at, reason) if at.elapsed() < REOPEN_INTERVAL => {
                 return Err(TransferError::NotSupported(reason.clone()));
             }
@@ -264,7 +264,7 @@ impl TokenService {
                 *self.pool.lock() = Some(domain.pool().clone());
                 let users = ConnectedUsers::new(user_share_units(domain.pool()));
                 let open = Arc::new(OpenDevice { domain, users });
-                *device = Device::OpenDevice(open.clone(), Instant::now());
+                *device = Device::Open(open.clone(), Instant::now());
                 Ok(open)
             }
             Err(error) => {

@@ -53,7 +53,11 @@ where
 fn late_body(response: &HttpResponse) -> Bytes {
     let body = response.body().bytes().unwrap_or_default();
     if !response.status().is_success() {
-        warn!(status = response.status().as_u16(), answer = %String::from_utf8_lossy(&body), "a copy failed after its response had started");
+        warn!(
+            status = response.status().as_u16(),
+            answer = %String::from_utf8_lossy(&body),
+            "a copy failed after its response had started"
+        );
     }
     body
 }

@@ -262,7 +262,13 @@ impl Handler {
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let error_body = response.body().bytes().unwrap_or_default();
-            warn!(%method, path = tracker.path(), id, answer = %String::from_utf8_lossy(&error_body), "request failed");
+            warn!(
+                %method,
+                path = tracker.path(),
+                id,
+                answer = %String::from_utf8_lossy(&error_body),
+                "request failed"
+            );
         }
         let headers = response.headers_mut();
         if let Some(page) = &page {
@@ -290,7 +296,13 @@ impl Handler {
         let transport = transport.unwrap_or_default();
         debug!(
             target: "tenfour_gateway::access",
-            peer = %peer.address, %method, path = tracker.path(), transport, status, id, first_byte_us = started.elapsed().as_micros(),
+            peer = %peer.address,
+            %method,
+            path = tracker.path(),
+            transport,
+            status,
+            id,
+            first_byte_us = started.elapsed().as_micros()
         );
         tracker.record_response(&response, &progress, audit_unavailable, || {
             self.backend.config()

@@ -92,7 +92,10 @@ impl Tls {
                 Ok(false) => {}
                 // One file may have been updated before the other.
                 Err(error) => {
-                    warn!(%error, "failed to reload the TLS certificate; still serving the previous one");
+                    warn!(
+                        %error,
+                        "failed to reload the TLS certificate; still serving the previous one"
+                    );
                 }
             }
         }

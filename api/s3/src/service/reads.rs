@@ -367,7 +367,10 @@ fn stream(first: Option<Bytes>, sink: Box<dyn Sink>) -> StreamingBlob {
         match next {
             Ok(bytes) => Some((Ok(Frame::data(bytes)), (None, Some(sink)))),
             Err(error) => {
-                tracing::warn!(%error, "read failed in the middle of a response; closing the connection");
+                tracing::warn!(
+                    %error,
+                    "read failed in the middle of a response; closing the connection"
+                );
                 Some((Err(error), (None, None)))
             }
         }

@@ -48,8 +48,8 @@ impl Checksum<V> for Folded {
     #[inline(always)]
     unsafe fn new() -> Self {
         const FOLD_CONSTANTS: [i64; 2] = fold_constants(512);
-        // SAFETY: the instruction set exists.
         Self {
+            // SAFETY: the caller guarantees that the CPU supports the instruction set.
             fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) },
         }
     }

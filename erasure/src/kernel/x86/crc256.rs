@@ -31,8 +31,8 @@ impl<V: Register> Checksum<V> for Folded {
     #[inline(always)]
     unsafe fn new() -> Self {
         const FOLD_CONSTANTS: [i64; 2] = crc64::fold_constants(256);
-        // SAFETY: the instruction set exists.
         Self {
+            // SAFETY: the caller guarantees that the CPU supports the instruction set.
             fold_constants: unsafe { lanes([FOLD_CONSTANTS; 2]) },
         }
     }

@@ -224,8 +224,11 @@ impl SchedulerTask {
             _ => self.hold.release(&self.gateway).await.map(drop),
         };
         if let Err(error) = held {
-            tracing::warn!(%error, "failed to release data replaced before the newest backup; its space is not \
-                 reclaimed yet");
+            tracing::warn!(
+                %error,
+                "failed to release data replaced before the newest backup; its space is not \
+                 reclaimed yet"
+            );
         }
     }
 
@@ -247,8 +250,11 @@ impl SchedulerTask {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "a disk is full, but releasing deleted data failed; its space is not \
-                     reclaimed yet");
+                tracing::warn!(
+                    %error,
+                    "a disk is full, but releasing deleted data failed; its space is not \
+                     reclaimed yet"
+                );
             }
         }
     }

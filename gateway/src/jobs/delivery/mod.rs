@@ -228,14 +228,22 @@ impl Delivery {
         );
         let rejections = std::mem::take(&mut state.rejections);
         self.jobs.spawn(async move {
-            let worker = Worker { gateway: &gateway, group: name.0, target: &name.1 };
+            let worker = Worker {
+                gateway: &gateway,
+                group: name.0,
+                target: &name.1,
+            };
             let delivered = if is_abandoned {
                 worker.abandon(&backlog).await
             } else {
                 worker.deliver(&backlog, delivered_ahead, rejections).await
             };
             let delivered = delivered.unwrap_or_else(|error| {
-                tracing::debug!(%error, target = name.1, "failed to read events or remove delivered ones");
+                tracing::debug!(
+                    %error,
+                    target = name.1,
+                    "failed to read events or remove delivered ones"
+                );
                 PageOutcome {
                     below: backlog.delivered_below,
                     delivered_ahead: BTreeSet::new(),
@@ -340,7 +348,11 @@ impl Worker<'_> {
         }
         for number in newly_dropped {
             if let Some(error) = failed.remove(&number) {
-                tracing::warn!(target = self.target, %error, "dropping an event that its target keeps rejecting while accepting others");
+                tracing::warn!(
+                    target = self.target,
+                    %error,
+                    "dropping an event that its target keeps rejecting while accepting others"
+                );
             }
             delivered_ahead.insert(number);
         }

@@ -164,7 +164,11 @@ impl LifecycleScanner {
             }
             // The entry was replaced or is locked, or its bucket is being deleted.
             Err(CommitError::Rejected(rejection)) => {
-                tracing::debug!(key = key.as_str(), refusal = %rejection, "removal of an expired entry was rejected");
+                tracing::debug!(
+                    key = key.as_str(),
+                    refusal = %rejection,
+                    "removal of an expired entry was rejected"
+                );
                 Ok(false)
             }
             Err(CommitError::Access(_)) => Err(RoundError::RulesChanged),

@@ -138,8 +138,10 @@ impl Metadata {
         if let Some(config) = apply_deltas(known, steps) {
             return Ok(ClusterResponse::Config(Arc::new(config)));
         }
-        tracing::warn!(%version, "failed to apply the bucket and user changes to the cached config; reloading it in \
-             full");
+        tracing::warn!(
+            %version,
+            "failed to apply the bucket and user changes to the cached config; reloading it in full"
+        );
         self.cluster_query(ClusterQuery::ConfigSince { known: version })
             .await
     }

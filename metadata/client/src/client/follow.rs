@@ -106,8 +106,12 @@ impl Metadata {
                 match MapDelta::apply_all(steps.iter().map(AsRef::as_ref), &known) {
                     Ok(map) => Ok(Some(Arc::new(map))),
                     Err(error) => {
-                        tracing::warn!(?error, epoch = %known.epoch, "failed to apply the changes to the cached cluster map; reloading it \
-                             in full");
+                        tracing::warn!(
+                            ?error,
+                            epoch = %known.epoch,
+                            "failed to apply the changes to the cached cluster map; reloading it \
+                             in full"
+                        );
                         self.fetch_full_map(Epoch::default()).await
                     }
                 }

@@ -58,7 +58,11 @@ impl LinkError {
     /// Logs the error at most once a minute.
     pub fn log(&self, now: Instant) {
         if let Some(suppressed) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
-            tracing::warn!(error = %self, left_out = suppressed, "failed to communicate with a replica of the metadata service");
+            tracing::warn!(
+                error = %self,
+                left_out = suppressed,
+                "failed to communicate with a replica of the metadata service"
+            );
         }
     }
 }

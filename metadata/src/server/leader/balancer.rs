@@ -99,7 +99,12 @@ fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
     if moves.is_empty() {
         return None;
     }
-    tracing::info!(slots = moves.len(), left = rest.remaining, epoch = %map.epoch, "started moving slots");
+    tracing::info!(
+        slots = moves.len(),
+        left = rest.remaining,
+        epoch = %map.epoch,
+        "started moving slots"
+    );
     Some(ClusterCommand::MoveSlots {
         epoch: map.epoch,
         moves,

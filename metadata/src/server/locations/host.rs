@@ -57,7 +57,12 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
             if let Err(reason) = start_group(core, factory, &view, group).await
                 && let Some(suppressed) = log_limiter.admit(&reason.to_string(), Instant::now())
             {
-                tracing::warn!(%group, why = reason.to_string(), left_out = suppressed, "failed to start a metadata group on this replica; will retry");
+                tracing::warn!(
+                    %group,
+                    why = reason.to_string(),
+                    left_out = suppressed,
+                    "failed to start a metadata group on this replica; will retry"
+                );
             }
         }
     }

@@ -140,7 +140,11 @@ async fn take_step(
                 .await?;
         }
         Step::Finish => {
-            tracing::info!(%group, voters = ?members.voters, "finished the move of a metadata group");
+            tracing::info!(
+                %group,
+                voters = ?members.voters,
+                "finished the move of a metadata group"
+            );
             let (replicas, since) = (members.voters, members.since);
             commit_command(
                 core,

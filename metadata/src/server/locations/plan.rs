@@ -60,7 +60,12 @@ pub(super) fn next_move(
                 location.replicas.contains(from) && !location.replicas.contains(to)
             };
             if let Some((group, _)) = groups.iter().rev().find(|(_, location)| may_move(location)) {
-                tracing::debug!(%group, many = source_load, few = target_load, "planned the move of a metadata group");
+                tracing::debug!(
+                    %group,
+                    many = source_load,
+                    few = target_load,
+                    "planned the move of a metadata group"
+                );
                 return Some((*group, *from, *to));
             }
         }

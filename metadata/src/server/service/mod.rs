@@ -74,10 +74,16 @@ pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
                 let log_limiter = Arc::clone(&log_limiter);
                 connections.spawn(async move {
                     if let Err(reason) = serve(&core, stream, peer, &permits).await
-                        && let Some(suppressed) =
-                            log_limiter.lock().admit(&format!("{}: {reason}", from.ip()), Instant::now())
+                        && let Some(suppressed) = log_limiter
+                            .lock()
+                            .admit(&format!("{}: {reason}", from.ip()), Instant::now())
                     {
-                        tracing::info!(%from, why = reason.to_string(), left_out = suppressed, "connection closed");
+                        tracing::info!(
+                            %from,
+                            why = reason.to_string(),
+                            left_out = suppressed,
+                            "connection closed"
+                        );
                     }
                 });
             }

@@ -178,8 +178,11 @@ impl SplitFollower {
             }
             Ok(None) | Err(CopyError::Gap) => {
                 self.copy = None;
-                tracing::warn!(%child, "this replica has no local copy for a new metadata group; fetching it from \
-                     the other replicas");
+                tracing::warn!(
+                    %child,
+                    "this replica has no local copy for a new metadata group; fetching it from \
+                     the other replicas"
+                );
                 self.factory.start_empty(child).await?
             }
             Err(error) => return Err(error.into()),

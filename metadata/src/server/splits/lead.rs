@@ -247,7 +247,12 @@ async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
         largest = largest.max(Some((count, *group)));
     }
     if let Some((objects, group)) = largest.filter(|(objects, _)| *objects > objects_max) {
-        tracing::info!(%group, objects, objects_max, "splitting a metadata group that exceeds the object limit");
+        tracing::info!(
+            %group,
+            objects,
+            objects_max,
+            "splitting a metadata group that exceeds the object limit"
+        );
         commit_cluster_command(metadata, ClusterCommand::SplitGroup { group }).await;
     }
 }

@@ -52,7 +52,13 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
         let exists = fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster));
         let result = if exists { Ok(()) } else { write(path, cluster) };
         result
-            .inspect_err(|error| tracing::debug!(place = %path.display(), %error, "failed to write a bootstrap marker"))
+            .inspect_err(|error| {
+                tracing::debug!(
+                    place = %path.display(),
+                    %error,
+                    "failed to write a bootstrap marker"
+                )
+            })
             .is_ok()
     };
     let result = paths.iter().filter(|path| try_write(path)).count();

@@ -70,8 +70,14 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             ));
         };
         if let Some(suppressed) = log_limiter.admit(&missing, Instant::now()) {
-            tracing::error!(%group, why = reason, missing, left_out = suppressed, "this replica's tables are damaged: some objects cannot be read. \
-                 {DAMAGED_TABLES_HELP}");
+            tracing::error!(
+                %group,
+                why = reason,
+                missing,
+                left_out = suppressed,
+                "this replica's tables are damaged: some objects cannot be read. \
+                 {DAMAGED_TABLES_HELP}"
+            );
         }
         pause(POLL_INTERVAL_MAX).await;
     }
@@ -130,7 +136,10 @@ fn peers_client(cluster: ClusterId, key: &ClusterKey, peers: Vec<HostPort>) -> O
 
 async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<(), TableError> {
     let group = export.group;
-    tracing::warn!(%group, "replacing this replica's damaged tables with a copy from another replica");
+    tracing::warn!(
+        %group,
+        "replacing this replica's damaged tables with a copy from another replica"
+    );
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let dir = tables_dir(&config.dir, group.0);
     let installed = tokio::task::spawn_blocking(move || {

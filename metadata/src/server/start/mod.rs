@@ -81,7 +81,12 @@ async fn start_with_table_repair(
         match start_once(config.clone(), policy, tolerated.clone()).await {
             Err(StartError::DamagedTables { group, reason, .. }) if !tolerated.contains(&group) => {
                 if let Err(error) = damaged_tables::fetch_from_peers(&config, group).await {
-                    tracing::error!(%group, why = reason, %error, "failed to replace the replica's damaged tables");
+                    tracing::error!(
+                        %group,
+                        why = reason,
+                        %error,
+                        "failed to replace the replica's damaged tables"
+                    );
                     tolerated.insert(group);
                 }
             }

@@ -94,7 +94,10 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
         && !is_other_peer
         && let Err(error) = write_configured_id(&config.dir, config.id)
     {
-        tracing::warn!(%error, "failed to record the configured replica id in the directory: keep `replace_lost` set");
+        tracing::warn!(
+            %error,
+            "failed to record the configured replica id in the directory: keep `replace_lost` set"
+        );
     }
     set_replica_id(config, id);
     true
@@ -241,7 +244,11 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
             let Err(error) = result else { break };
             let reason = error.to_string();
             if matches!(error, MetadataError::Rejected(_)) && reason != last_logged {
-                tracing::warn!(%group, why = reason, "this replica has not been readmitted to the group yet; will retry");
+                tracing::warn!(
+                    %group,
+                    why = reason,
+                    "this replica has not been readmitted to the group yet; will retry"
+                );
                 last_logged = reason;
             }
             tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;

@@ -94,7 +94,11 @@ impl GroupArchive {
             return;
         }
         if let Err(error) = shared.write(&mut writer, entries) {
-            tracing::warn!(group = shared.group, %error, "failed to write to the log archive; restarting it in a minute");
+            tracing::warn!(
+                group = shared.group,
+                %error,
+                "failed to write to the log archive; restarting it in a minute"
+            );
             // The failed write leaves a gap, so report no coverage until the archive restarts.
             shared.begin.store(u64::MAX, Ordering::Release);
             *writer = Writer {

@@ -177,7 +177,10 @@ impl Segments {
         if let Err(error) = fs::remove_file(self.path(name))
             && error.kind() != ErrorKind::NotFound
         {
-            tracing::warn!(%error, "failed to remove a log archive segment; it stays until the next start");
+            tracing::warn!(
+                %error,
+                "failed to remove a log archive segment; it stays until the next start"
+            );
         }
         inventory.bytes -= inventory
             .segments
@@ -210,8 +213,10 @@ impl Segments {
                 .open(self.path(last))
                 .and_then(|file| file.set_len(0));
             if let Err(error) = emptied {
-                tracing::debug!(%error, "failed to truncate a log archive segment; its space is freed when it is \
-                     closed");
+                tracing::debug!(
+                    %error,
+                    "failed to truncate a log archive segment; its space is freed when it is closed"
+                );
             }
             self.remove(inventory, last);
         }

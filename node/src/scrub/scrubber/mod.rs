@@ -197,7 +197,13 @@ impl Scrubber {
 
     fn report_finding(&self, key: &ShardKey, finding: Finding) {
         let (target_id, stripe, index) = (self.target.id(), key.stripe, key.index);
-        tracing::warn!(%target_id, %stripe, %index, ?finding, "scrub found a bad shard; queued for repair");
+        tracing::warn!(
+            %target_id,
+            %stripe,
+            %index,
+            ?finding,
+            "scrub found a bad shard; queued for repair"
+        );
         self.counters.record_finding(target_id, finding);
     }
 
@@ -219,7 +225,11 @@ impl Scrubber {
             .cycle
             .is_some_and(|cycle| seconds > cycle.as_secs())
         {
-            tracing::warn!(%target_id, seconds, "the scrub took longer than its configured cycle: raise scrub_bandwidth");
+            tracing::warn!(
+                %target_id,
+                seconds,
+                "the scrub took longer than its configured cycle: raise scrub_bandwidth"
+            );
         }
     }
 

@@ -427,7 +427,11 @@ fn discard(dir: &Path) -> io::Result<()> {
         match remove(&aside) {
             Ok(()) => free = free.or(Some(aside)),
             Err(error) => {
-                tracing::warn!(folder = %aside.display(), %error, "failed to remove a damaged index");
+                tracing::warn!(
+                    folder = %aside.display(),
+                    %error,
+                    "failed to remove a damaged index"
+                );
             }
         }
     }
@@ -438,7 +442,11 @@ fn discard(dir: &Path) -> io::Result<()> {
         free.ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
     fs::rename(dir, &aside)?;
     if let Err(error) = remove(&aside) {
-        tracing::info!(folder = %aside.display(), %error, "failed to remove a damaged index; will retry");
+        tracing::info!(
+            folder = %aside.display(),
+            %error,
+            "failed to remove a damaged index; will retry"
+        );
     }
     Ok(())
 }

@@ -246,7 +246,13 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             // Blame the copy only if it was not moved or deleted between the lookup and the read.
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::Disk) {
-                    tracing::warn!(target_id = %self.target, key = ?fetch.request.key, row = ?fetch.row, %error, "found a bad shard");
+                    tracing::warn!(
+                        target_id = %self.target,
+                        key = ?fetch.request.key,
+                        row = ?fetch.row,
+                        %error,
+                        "found a bad shard"
+                    );
                     self.shared.index.mark_damaged(fetch.request.key);
                 }
                 (fetch.callback)(Err((fetch.memory, error)));

@@ -136,10 +136,8 @@ mod tests {
             (106, 3, HOP_LIMIT)
         );
         // SAFETY: every member is plain bytes.
-        assert_eq!(
-            unsafe { attributes.grh.dgid.raw }[10..],
-            [0xff, 0xff, 10, 0, 0, 7]
-        );
+        let gid = unsafe { attributes.grh.dgid.raw };
+        assert_eq!(gid[10..], [0xff, 0xff, 10, 0, 0, 7]);
         let attributes =
             address_attributes(&target(Some("fe80::9"), 5), &port(false), local_gid).unwrap();
         assert_eq!(

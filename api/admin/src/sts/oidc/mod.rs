@@ -238,7 +238,11 @@ impl KeyCache {
         match fetch_keys(issuer).await {
             Ok(keys) => state.cached = Some((Instant::now(), Arc::new(keys))),
             Err(error) => {
-                tracing::warn!(provider = self.url, %error, "failed to fetch the keys of an identity provider");
+                tracing::warn!(
+                    provider = self.url,
+                    %error,
+                    "failed to fetch the keys of an identity provider"
+                );
                 state.error = Some(error.into());
             }
         }

@@ -70,11 +70,20 @@ impl BucketLogs {
                 Err(WriteError::Access(error)) => {
                     self.drop_lines(&text);
                     let (source, target) = (&streams.source, &streams.target.bucket);
-                    tracing::warn!(%source, target, %error, "dropped a bucket access log: it cannot be written to the configured \
-                         target bucket");
+                    tracing::warn!(
+                        %source,
+                        target,
+                        %error,
+                        "dropped a bucket access log: it cannot be written to the configured \
+                         target bucket"
+                    );
                 }
                 Err(error) => {
-                    tracing::info!(source = %streams.source, %error, "failed to deliver a bucket access log; will retry");
+                    tracing::info!(
+                        source = %streams.source,
+                        %error,
+                        "failed to deliver a bucket access log; will retry"
+                    );
                     self.append(streams, &text);
                 }
             }
