@@ -1,6 +1,10 @@
 //! Access control: IAM identities, policies, ACLs and authorization decisions, compatible with
 //! Amazon's IAM.
 //!
+//! Start at [`decision`], which evaluates a [`request`] against the applicable policies. [`policy`]
+//! parses and matches policy documents, [`directory`] holds users, groups and roles, and [`acl`]
+//! the ACLs of buckets and objects.
+//!
 //! The crate is pure: no I/O, clocks or randomness. Anything that it cannot interpret results in a
 //! denial.
 

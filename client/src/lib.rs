@@ -1,8 +1,49 @@
-//! A minimal S3 client over HTTP with SigV4, for demos, load generation and tests against any S3
-//! endpoint.
+//! The tenfour SDK: S3 over RDMA, with retries and an optional fallback to HTTP.
 //!
-//! It keeps no state except its connections, and never retries, since a load generator must see
-//! every failure. The SDK, which retries and supports S3 over RDMA, is [`native`].
+//! Start at [`native::Client`]. The crate also has [`token`], a client that sends requests over
+//! HTTP and bodies over RDMA, and [`S3`], a minimal HTTP client with SigV4 for demos, load
+//! generation and tests against any S3 endpoint. [`S3`] keeps no state except its connections, and
+//! never retries, since a load generator must see every failure.
+//!
+//! # Examples
+//!
+//! Configure a client:
+//!
+//! ```
+//! use tenfour_client::native::ClientConfig;
+//!
+//! let mut config = ClientConfig::new("access-key", "secret-key");
+//! config.endpoints = vec!["tcp:127.0.0.1:9100".parse()?];
+//!
+//! // The client falls back to HTTP only if it is given an address.
+//! assert!(config.fallback_http.is_none());
+//! config.fallback_http = Some("http://127.0.0.1:9000".to_owned());
+//!
+//! // Debug output omits the secret key.
+//! assert!(!format!("{config:?}").contains("secret-key"));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! Store an object in an existing bucket, and read it back:
+//!
+//! ```no_run
+//! use tenfour_client::native::{Client, ClientConfig, GetOptions, PutOptions};
+//!
+//! # async fn example(config: ClientConfig) -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::connect(config).await?;
+//!
+//! // Buffers come from the client's pool of registered memory.
+//! let mut body = client.buffer(5).await?;
+//! body.copy_from_slice(b"hello");
+//! client.put_object("notes", "greeting", &body.freeze(), &PutOptions::default()).await?;
+//!
+//! let into = client.buffer(5).await?;
+//! let (buffer, got) = client.get_object("notes", "greeting", into, &GetOptions::default()).await;
+//! assert_eq!(got?.bytes, 5);
+//! assert_eq!(buffer.as_deref(), Some(&b"hello"[..]));
+//! # Ok(())
+//! # }
+//! ```
 #![warn(missing_docs)]
 
 mod body;

@@ -1,6 +1,9 @@
 //! Object encryption with AES-256-GCM, and wrapping of data keys. Uses no I/O or clocks.
 //!
 //! Data is encrypted before it is erasure-coded, so nodes, scrub and repair never see plaintext.
+//!
+//! Start at [`extent`], which encrypts the part of an object that is stored in one stripe.
+//! [`data_key`] has the per-object keys, and [`wrap`] the keys that encrypt them.
 
 pub mod data_key;
 pub mod extent;

@@ -4,6 +4,9 @@
 //! the others. With every kernel, the output is byte-for-byte that of `reed-solomon-erasure`'s
 //! `galois_8` (GF(2^8) over 0x11d, systematic Vandermonde).
 //!
+//! Start at [`Codec`] in `codec`; [`best`] returns the fastest one for this machine. `kernel` has
+//! the SIMD code, and [`geometry`] the layout of data in a stripe.
+//!
 //! The crate also checksums the same data: block CRCs, computed in the encoding pass, and
 //! multi-stream MD5.
 //!
@@ -13,6 +16,36 @@
 //! Invariant: no length, alignment or set of lost shards causes a panic. Invalid calls return a
 //! [`CodecError`] without writing any output, except when the input turns out to be corrupt
 //! ([`CodecError::BadShard`]).
+//!
+//! # Example
+//!
+//! Encode a stripe, lose four shards, and reconstruct them:
+//!
+//! ```
+//! let codec = tenfour_erasure::best();
+//!
+//! // All shards have the same length, a multiple of 64 bytes.
+//! let data: [[u8; 64]; 10] = std::array::from_fn(|index| [index as u8 + 1; 64]);
+//! let mut parity = [[0u8; 64]; 4];
+//! codec.encode(
+//!     &data.each_ref().map(|shard| &shard[..]),
+//!     &mut parity.each_mut().map(|shard| &mut shard[..]),
+//!     None,
+//! )?;
+//!
+//! // Shards 0 to 9 are data, and 10 to 13 parity.
+//! let stripe: Vec<[u8; 64]> = data.into_iter().chain(parity).collect();
+//! let lost: [usize; 4] = [0, 3, 7, 12];
+//! let present: [Option<&[u8]>; 14] =
+//!     std::array::from_fn(|index| (!lost.contains(&index)).then_some(&stripe[index][..]));
+//!
+//! let mut rebuilt = [[0u8; 64]; 4];
+//! let buffers = rebuilt.each_mut().map(|shard| &mut shard[..]);
+//! let mut outputs: Vec<(usize, &mut [u8])> = lost.into_iter().zip(buffers).collect();
+//! codec.reconstruct(&present, &mut outputs)?;
+//! assert_eq!(rebuilt, lost.map(|index| stripe[index]));
+//! # Ok::<(), tenfour_erasure::CodecError>(())
+//! ```
 #![warn(missing_docs)]
 
 #[cfg(feature = "bench")]

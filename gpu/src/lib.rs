@@ -1,5 +1,8 @@
 //! The 10+4 erasure code of tenfour on CUDA, which is detected at run time.
 //!
+//! Start at [`Gpu`]. `selector` chooses between the device and the CPU, and `engine` drives the
+//! device.
+//!
 //! [`Gpu::codec`] is a [`Codec`](tenfour_erasure::Codec) that runs each stripe on the device or the
 //! CPU, whichever is cheaper, and only on the CPU once the device has failed. [`probe`] reports the
 //! available driver and devices.
@@ -16,6 +19,29 @@
 //!
 //! Invariant: callers never wait for a device without a timeout, and never receive unverified
 //! output from it.
+//!
+//! # Example
+//!
+//! Encode on the GPU if there is one, and on the CPU otherwise:
+//!
+//! ```
+//! use tenfour_gpu::{Gpu, When};
+//!
+//! println!("{}", tenfour_gpu::probe());
+//!
+//! let cpu = tenfour_erasure::best();
+//! let gpu = Gpu::open(cpu.clone(), When::Always, 1).ok();
+//! let codec = gpu.as_ref().map_or(cpu, Gpu::codec);
+//!
+//! let shard = [7u8; 4096];
+//! let mut parity = [[0u8; 4096]; 4];
+//! let mut outputs = parity.each_mut().map(|output| &mut output[..]);
+//! codec.encode(&[&shard[..]; 10], &mut outputs, None)?;
+//!
+//! // In this code, the parity of ten identical shards equals those shards.
+//! assert_eq!(parity, [shard; 4]);
+//! # Ok::<(), tenfour_erasure::CodecError>(())
+//! ```
 #![warn(missing_docs)]
 
 mod codec;

@@ -1,12 +1,12 @@
-//! Key management. Start with [`KeyManager`].
+//! Key management: generates and wraps an object's data key when the object is stored, and unwraps
+//! it when the object is read.
 //!
-//! Data keys of objects: made when one is stored, wrapped by who has the key for that, and
-//! unwrapped when it is read.
+//! Start with [`KeyManager`]. The cluster's own keys form a [`keyring`], stored with the IAM
+//! documents and sealed by [`master`] keys that operators supply to the gateways. External keys, in
+//! Vault or AWS KMS, are used through [`service`].
 //!
-//! The cluster's own keys are a [`keyring`] among IAM's documents, sealed by [`master`] keys that
-//! the gateways are given. Each use opens what it needs of it, and forgets it: in the memory of a
-//! gateway lie the master keys, and data keys as long as something is done with them. Keys of
-//! others are a [`service`]'s.
+//! Keyring keys are unsealed for each use and then dropped. A gateway keeps only the master keys in
+//! memory, and data keys while they are in use.
 
 pub mod deletion;
 pub mod keyring;

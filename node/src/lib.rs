@@ -1,5 +1,7 @@
 //! The storage node: shards on disk, and the shard service.
 //!
+//! Start at `service` for the handling of requests, and at [`store`] for the storage of shards.
+//!
 //! [`Node::start`] opens the targets, registers staging memory, listens, and serves gateways and
 //! repairing nodes until [`Node::shutdown`]. Only `disk` accesses files, only `store` knows their
 //! formats, and only `service` accepts requests from peers. `repair` rebuilds shards

@@ -1,7 +1,7 @@
 //! Connections from a gateway to other services.
 //!
-//! [`events`] sends messages to webhooks, NATS and Kafka. [`http_client`] is the servers' only HTTP
-//! client.
+//! Start at [`events`], which sends messages to webhooks, NATS and Kafka. [`http_client`] is the
+//! servers' only HTTP client.
 
 pub mod events;
 pub mod http_client;

@@ -1,5 +1,7 @@
 //! The cluster map, failure domains and placement groups, as pure functions.
 //!
+//! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
+//!
 //! A stripe's placement group is a row of 14 targets; shard *i* is stored on target *i*. This crate
 //! computes the initial rows ([`plan`]), and how they change when targets are lost ([`refill`]) or
 //! added and removed ([`rebalance`], or step by step with [`next_moves`]). It also chooses the row

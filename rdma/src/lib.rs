@@ -1,5 +1,7 @@
 //! The tenfour fabric: registered memory, grants, connections and one-sided operations.
 //!
+//! Start at `domain` and `connection` for the API, and at `engine` for its semantics.
+//!
 //! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of its
 //! providers. A [`Connection`] behaves like an RC queue pair. Operations execute in the order they
 //! were posted. The responder checks every access against the grants of that connection (key, exact

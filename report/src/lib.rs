@@ -1,5 +1,8 @@
 //! Cluster status as data and text, shared by `tenfour status`, its check, the exporter and the
 //! gateway's console. Also implements operator actions on nodes, with their safety checks.
+//!
+//! Start at [`model`], which collects the health model that all of them render. [`verdict`] rates
+//! it, [`overview`] presents the cluster, and [`node_actions`] has the operator actions.
 
 pub mod backups;
 pub mod disks;

@@ -1,6 +1,10 @@
 //! The shared types of tenfour: ids, names, manifests, stripe rows, the shard record, the shard
 //! service's messages, and limits.
 //!
+//! Start with [`Manifest`], which describes an object version, and [`StripeRow`], which locates a
+//! stripe's shards. [`record`] is a shard's layout on disk, [`shard_service`] and [`native`] are
+//! the protocols of nodes and RDMA clients, and [`limits`] has the sizes and bounds.
+//!
 //! The codecs for stored and sent data are defined here. This crate never does I/O, blocks or reads
 //! a clock.
 

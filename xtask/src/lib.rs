@@ -1,6 +1,8 @@
 //! Checks of the repository itself. Run them with `cargo test -p xtask`; they build no product
 //! crate.
 //!
+//! Start at the module of the check that failed:
+//!
 //! - `edges`: which crate may depend on which. A new crate needs a row in its table.
 //! - `circles`: no import cycles among the modules of a crate.
 //! - `tidy`: module comments, where `unsafe` is allowed, paths named in documents, fuzz targets.

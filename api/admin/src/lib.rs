@@ -1,9 +1,9 @@
-//! What is signed at the S3 endpoint and is not S3: IAM and STS, whose calls are forms that name an
-//! `Action` (Amazon's query protocol), and the cluster's own API.
+//! The APIs that share the S3 endpoint: IAM and STS (Amazon's query protocol), the cluster's admin
+//! API, and the web console.
 //!
-//! A call is read here and its signature verified. `iam`, `sts` and `admin` answer it. [`console`]
-//! serves the web console. Start with [`AdminConfig`], which adds these routes to a
-//! [`tenfour_s3::Server`].
+//! Start with [`AdminConfig`], which adds these routes to a [`tenfour_s3::Server`]. This crate
+//! parses each request and verifies its signature; `iam`, `sts` and `admin` implement the
+//! operations, and [`console`] serves the console's pages.
 
 mod admin;
 mod call;

@@ -1,15 +1,15 @@
-//! S3 over RDMA, the native protocol: the server for clients from outside, their sessions, and the
-//! operations behind them.
+//! The server for S3 over RDMA. Its native protocol is defined in `tenfour_types::native` and
+//! `docs/PROTOCOL.md`.
 //!
-//! What is said on the wire is in `tenfour_types::native` and in `docs/PROTOCOL.md`. A connection
-//! passes: `server` (limits, memory) → `login` (who) → `session` (frames, many requests at once) →
-//! `objects`, `uploads`, `listing`, `buckets` → [`tenfour_ops`] and the pipelines, the same that
-//! the HTTP front stands on. `body` brings the bytes of a PUT in.
+//! Start at [`RdmaServer`] in `server`, which accepts connections and limits their memory. `login`
+//! authenticates a connection, and `session` dispatches its concurrent requests to `objects`,
+//! `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
+//! `body` receives the data of a PUT.
 //!
-//! [`token`] is another way in: HTTP carries the requests, RDMA their bodies.
+//! [`token`] implements the alternative in which HTTP carries the requests, and RDMA their bodies.
 //!
-//! Invariant: nothing is served before the login, nothing is acted on that a peer can still change,
-//! and no client sees or reaches another's memory.
+//! Invariants: nothing is served before the login, nothing is acted on that a peer can still
+//! change, and no client can access another's memory.
 
 mod body;
 mod buckets;

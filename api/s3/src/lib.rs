@@ -1,11 +1,10 @@
-//! S3 over HTTP: the server, our guards, the S3 library behind them, and the mapping of its types
-//! to ours and back.
+//! S3 over HTTP: the server, request validation, and the mapping between the s3s library's types
+//! and ours. The library's types stay in this crate and `tenfour-admin`.
 //!
-//! The library's types stay in this crate and `tenfour-admin`. A request passes: `server` (socket,
-//! limits) → [`request`] (what the library would let through is refused, what it reads otherwise
-//! than S3 is written as it wants it) → the library (signature, routing) → `service` (the
-//! operations) → [`tenfour_ops`] and the pipelines. The bytes of objects go round the library:
-//! [`body`] reads them off the socket straight into the pipeline's buffers.
+//! Start at [`Server`] in `server`, which handles sockets and limits. [`request`] rejects or
+//! normalizes requests that the library would misinterpret. The library then verifies the signature
+//! and routes to `service`, which implements the operations with [`tenfour_ops`]. Object data
+//! bypasses the library: [`body`] reads it from the socket directly into the data path's buffers.
 
 pub mod body;
 mod cors;

@@ -3,6 +3,9 @@
 //! The parent process starts a fresh child for each seed and reports the results. That way no state
 //! of an earlier run, not even its memory layout, can affect the next.
 //!
+//! Start at `run`, which runs one seed: `cluster` starts the servers, `plan` generates the fault
+//! schedule, and `inject` applies it. `world` spawns the child process.
+//!
 //! On architectures other than x86-64 the crate is empty, because the simulated kernel does not
 //! support them.
 #![cfg(target_arch = "x86_64")]

@@ -1,6 +1,8 @@
 //! libtenfour: the SDK for C, and for languages that call C. `include/tenfour.h` documents the API
 //! and its requirements on pointers.
 //!
+//! Start at `client`, for a client's lifecycle, and `objects`, for PUT and GET.
+//!
 //! Each function validates its arguments and copies its strings (`raw`), then runs the Rust SDK's
 //! call (`call`). Results are C structures that own everything they point to (`views`).
 //!

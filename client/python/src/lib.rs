@@ -5,6 +5,9 @@
 //! not know NumPy; an array is just an object with the buffer protocol. The semantics of calls and
 //! retries are the SDK's (`tenfour_client::native`).
 //!
+//! Start at `client`, the class that Python sees. `calls` transfers object data, and `waiting`
+//! blocks until a call completes.
+//!
 //! Invariants: no thread blocks while holding the GIL. A Python object's memory is pinned, by a
 //! buffer export, until no transfer can access it any more (`memory`).
 

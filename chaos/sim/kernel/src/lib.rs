@@ -4,6 +4,10 @@
 //! The servers run on it unchanged, including the standard library, and cannot see the real
 //! machine. The seed fully determines a run. This crate knows nothing about tenfour.
 //!
+//! Start at [`init`] and [`start`], which create the world and run a program on one of its
+//! machines. `gate` intercepts system calls, `syscalls` dispatches them, `threads` is the
+//! scheduler, and [`faults`] injects faults.
+//!
 //! Registers and system call numbers are those of x86-64; on other architectures the crate is
 //! empty.
 #![cfg(target_arch = "x86_64")]
