@@ -52,14 +52,14 @@ func invalid(text string) error { return &Error{Kind: InvalidArgument, Text: tex
 // NewClient makes a client of Config.HTTP, and looks whether a gateway answers there.
 func NewClient(config Config) (*Client, error) {
 	if config.HTTP == "" {
-		return nil, invalid("this build speaks HTTP alone: give Config.HTTP, or build with cgo and libtenfour for RDMA")
+		return nil, invalid("this build supports only HTTP: set Config.HTTP, or build with cgo and libtenfour for RDMA")
 	}
 	base, err := url.Parse(strings.TrimRight(config.HTTP, "/"))
 	if err != nil || base.Host == "" || (base.Scheme != "http" && base.Scheme != "https") {
 		return nil, invalid("invalid S3 endpoint URL " + strconv.Quote(config.HTTP) + ": expected a URL such as http://127.0.0.1:9000")
 	}
 	if config.CustomerKey != nil {
-		return nil, invalid("this build sends no CustomerKey: build with cgo and libtenfour, or use another S3 client over HTTPS")
+		return nil, invalid("this build does not support CustomerKey: build with cgo and libtenfour, or use another S3 client over HTTPS")
 	}
 	switch config.WireEncryption {
 	case "", "auto", "never":
@@ -76,7 +76,7 @@ func NewClient(config Config) (*Client, error) {
 	config.AccessKey = given(config.AccessKey, "AWS_ACCESS_KEY_ID")
 	config.SecretKey = given(config.SecretKey, "AWS_SECRET_ACCESS_KEY")
 	if config.AccessKey == "" || config.SecretKey == "" {
-		return nil, invalid("keys are needed: give AccessKey and SecretKey, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+		return nil, invalid("credentials are required: set AccessKey and SecretKey, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	}
 	if config.Region = given(config.Region, "AWS_REGION", "AWS_DEFAULT_REGION"); config.Region == "" {
 		config.Region = "us-east-1"
@@ -121,7 +121,7 @@ func (client *Client) Transport() (string, error) { return "http", nil }
 // AllocateBuffer returns new memory that is used again, until it is freed.
 func (client *Client) AllocateBuffer(size int) (*Buffer, error) {
 	if size < 0 {
-		return nil, invalid("a buffer has no negative size")
+		return nil, invalid("the buffer size must not be negative")
 	}
 	return &Buffer{make([]byte, size)}, nil
 }
@@ -158,7 +158,7 @@ func (body *body) Read(into []byte) (int, error) {
 	body.mutex.Lock()
 	defer body.mutex.Unlock()
 	if body.gone {
-		return 0, errors.New("the call has returned")
+		return 0, errors.New("the request body was read after the call returned")
 	}
 	if len(body.rest) == 0 {
 		return 0, io.EOF

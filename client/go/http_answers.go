@@ -147,7 +147,7 @@ func (page *listed) entries() ([]Entry, error) {
 		}
 		name, err := url.QueryUnescape(name)
 		if err != nil {
-			return nil, &Error{Kind: Protocol, Text: "a key of the listing is malformed"}
+			return nil, &Error{Kind: Protocol, Text: "the listing contains a malformed key"}
 		}
 		found = append(found, Entry{
 			Key:       name,
@@ -178,7 +178,7 @@ func read(into interface{}) func(*http.Response) error {
 			return broken(err)
 		}
 		if err := xml.Unmarshal(text, into); err != nil {
-			return &Error{Kind: Protocol, Text: "the answer is not S3's: " + err.Error()}
+			return &Error{Kind: Protocol, Text: "invalid S3 response: " + err.Error()}
 		}
 		return nil
 	}

@@ -55,7 +55,7 @@ func stored(response *http.Response, size int) *Object {
 // tagged refuses an answer without the ETag of what was stored. It is not S3's, so nobody knows what became of the bytes.
 func tagged(etag string) error {
 	if strings.Trim(etag, `"`) == "" {
-		return broken(errors.New("the answer has no ETag, so it is not a gateway's"))
+		return broken(errors.New("the response has no ETag, so it did not come from a gateway"))
 	}
 	return nil
 }
@@ -92,7 +92,7 @@ func reading(method, bucket, key string, options *GetOptions) (*request, error) 
 		options = &GetOptions{}
 	}
 	if options.Start < 0 || options.Length < 0 || options.Last < 0 {
-		return nil, invalid("a range begins at 0 or later, and has no negative length: the last bytes are asked for by Last")
+		return nil, invalid("Start and Length must not be negative: use Last to read the end of an object")
 	}
 	request := &request{method: method, bucket: bucket, key: key, query: url.Values{}, headers: map[string]string{}}
 	if method == "GET" {
@@ -102,7 +102,7 @@ func reading(method, bucket, key string, options *GetOptions) (*request, error) 
 	first := "bytes=" + strconv.FormatInt(options.Start, 10) + "-"
 	switch {
 	case options.Last > 0 && (options.Start > 0 || options.Length > 0):
-		return nil, invalid("Last excludes Start and Length: give one")
+		return nil, invalid("Last cannot be combined with Start or Length")
 	case options.Last > 0:
 		request.headers["range"] = "bytes=-" + strconv.FormatInt(options.Last, 10)
 	case options.Length > 0:
@@ -133,7 +133,7 @@ func (client *Client) GetObject(ctx context.Context, bucket, key string, into []
 	err = client.do(ctx, request, func(response *http.Response) error {
 		object = objectOf(response)
 		if object.Count < 0 {
-			return &Error{Kind: Protocol, Text: "the answer does not say how long it is: something between the gateway and here changes it"}
+			return &Error{Kind: Protocol, Text: "the response has no Content-Length: a proxy may have modified it"}
 		}
 		if object.Count > int64(len(into)) {
 			text := "the read needs " + strconv.FormatInt(object.Count, 10) + " bytes, but the buffer has " + strconv.Itoa(len(into)) +

@@ -63,7 +63,7 @@ func (given *arguments) text(text string) *C.char {
 // name may be empty: the gateway says what is wrong with it.
 func (given *arguments) name(name string) *C.char {
 	if strings.IndexByte(name, 0) >= 0 {
-		given.err = &Error{Kind: InvalidArgument, Text: "a name with a zero byte in it cannot be told to libtenfour: use the build tag tenfour_http"}
+		given.err = &Error{Kind: InvalidArgument, Text: "a name that contains a NUL byte cannot be passed to libtenfour: use the build tag tenfour_http"}
 	}
 	text := C.CString(name)
 	given.held = append(given.held, unsafe.Pointer(text))
@@ -97,7 +97,7 @@ func (given *arguments) get(options *GetOptions) *C.tenfour_get_options {
 		return nil
 	}
 	if options.Start < 0 || options.Length < 0 || options.Last < 0 {
-		given.err = &Error{Kind: InvalidArgument, Text: "a range begins at 0 or later, and has no negative length: the last bytes are asked for by Last"}
+		given.err = &Error{Kind: InvalidArgument, Text: "Start and Length must not be negative: use Last to read the end of an object"}
 	}
 	return &C.tenfour_get_options{
 		struct_size:   C.sizeof_tenfour_get_options,
@@ -308,7 +308,7 @@ func shown(told *C.tenfour_object) *Object {
 func (client *Client) AllocateBuffer(size int) (*Buffer, error) {
 	buffer := &Buffer{}
 	if size < 0 {
-		return nil, &Error{Kind: InvalidArgument, Text: "a buffer has no negative size"}
+		return nil, &Error{Kind: InvalidArgument, Text: "the buffer size must not be negative"}
 	}
 	if err := client.enter(); err != nil {
 		return nil, err

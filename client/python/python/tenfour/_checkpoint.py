@@ -93,7 +93,7 @@ class _Checkpoint:
 
     def _named(self, name: str) -> str:
         if not self.key:
-            raise ValueError("the checkpoint has no key: give one here, or as checkpoint_id")
+            raise ValueError("the checkpoint has no key: pass one here, or as checkpoint_id")
         return f"{self.key.rstrip('/')}/{name}"
 
     def _metadata(self) -> Metadata:

@@ -522,7 +522,7 @@ def _as_memory(buffer: Any) -> Any:
         _numpy.refuse_masked(buffer)
         if isinstance(buffer, np.ndarray):
             if buffer.dtype.hasobject or buffer.dtype.kind == "T":
-                raise TypeError(f"an array of dtype {buffer.dtype} holds references, not values: it is no memory")
+                raise TypeError(f"an array of dtype {buffer.dtype} holds references, not values, and cannot be used as a buffer")
             if buffer.flags.c_contiguous or buffer.flags.f_contiguous:
                 return _numpy.as_bytes(buffer) if buffer.nbytes else bytearray()
     return buffer

@@ -34,7 +34,7 @@ def headers_of(encryption: Encryption | None) -> list[tuple[str, str]]:
     if not isinstance(encryption, KmsKey):
         if encryption in ("AES256", "aws:kms"):
             return [(METHOD, encryption)]
-        raise ValueError(f"encryption {encryption!r}: it is AES256, aws:kms or a tenfour.KmsKey")
+        raise ValueError(f"invalid encryption {encryption!r}: must be AES256, aws:kms or a tenfour.KmsKey")
     headers = [(METHOD, "aws:kms"), (f"{METHOD}-aws-kms-key-id", encryption.id)]
     if encryption.context is not None:
         context = json.dumps(dict(encryption.context)).encode()

@@ -31,7 +31,7 @@ def numpy() -> Any:
     try:
         import numpy
     except ModuleNotFoundError as missing:
-        raise ModuleNotFoundError("this needs NumPy: pip install 'tenfour[numpy]'", name="numpy") from missing
+        raise ModuleNotFoundError("NumPy is required: pip install 'tenfour[numpy]'", name="numpy") from missing
     return numpy
 
 
@@ -77,7 +77,7 @@ def restore(metadata: Mapping[str, str], size: int) -> tuple[ndarray[Any, Any], 
     if order not in ("C", "F"):
         raise ValueError(f"the stored order {order!r} is neither C nor F")
     if math.prod(shape) * dtype.itemsize != size:
-        raise ValueError(f"the object has {size} bytes, which is no array of shape {shape} and dtype {dtype}")
+        raise ValueError(f"the object has {size} bytes, which does not match an array of shape {shape} and dtype {dtype}")
     array = np.empty(shape, dtype, order)
     return array, as_bytes(array)
 
@@ -90,7 +90,7 @@ def _describe_dtype(dtype: Any) -> str:
             "convert them first, for instance to numbers or to fixed-width strings"
         )
     if dtype.itemsize == 0:
-        raise TypeError(f"elements of dtype {dtype} have no bytes: there is nothing to store")
+        raise TypeError(f"elements of dtype {dtype} have size zero and cannot be stored")
     if dtype.type.__module__.split(".")[0] == "numpy":
         description = np.lib.format.dtype_to_descr(dtype)
     else:
@@ -98,7 +98,7 @@ def _describe_dtype(dtype: Any) -> str:
         description = {"name": dtype.name}
     if _is_of_one_machine(dtype):
         raise TypeError(
-            f"elements of dtype {dtype} are other numbers on another kind of machine: convert them first, for instance to float64"
+            f"elements of dtype {dtype} have a machine-dependent representation: convert them first, for instance to float64"
         )
     text = json.dumps(description)
     if _restore_dtype(text) != dtype:
@@ -117,12 +117,12 @@ def _restore_dtype(text: str) -> Any:
     except (ValueError, TypeError, KeyError, IndexError, RecursionError) as error:
         raise ValueError(f"unsupported stored dtype {text!r}: {error}") from error
     if dtype.hasobject or dtype.kind == "T":
-        raise ValueError(f"the stored dtype {text!r} holds references: it is not restored")
+        raise ValueError(f"the stored dtype {text!r} holds references and cannot be restored")
     if dtype.itemsize == 0:
         # NumPy takes "S0" for "S1" when it makes an array: one of memory that nothing is read into.
-        raise ValueError(f"elements of the stored dtype {text!r} have no bytes: it is not restored")
+        raise ValueError(f"elements of the stored dtype {text!r} have size zero and cannot be restored")
     if _is_of_one_machine(dtype):
-        raise ValueError(f"the stored dtype {text!r} is another on each kind of machine: it is not restored")
+        raise ValueError(f"the stored dtype {text!r} is machine-dependent and cannot be restored")
     return dtype
 
 
@@ -136,7 +136,7 @@ def _is_of_one_machine(dtype: Any) -> bool:
 
 def _matching(pattern: re.Pattern[str], text: Any) -> str:
     if not isinstance(text, str) or pattern.fullmatch(text) is None:
-        raise ValueError(f"{text!r} is no type")
+        raise ValueError(f"{text!r} is not a valid dtype description")
     return text
 
 
@@ -160,7 +160,7 @@ def _restore_shape(text: str) -> tuple[int, ...]:
     try:
         shape = tuple(int(length) for length in text.split(",")) if text else ()
     except ValueError as error:
-        raise ValueError(f"the stored shape {text!r} is none") from error
+        raise ValueError(f"the stored shape {text!r} is invalid") from error
     if len(shape) > DIMENSIONS_MAX or any(length < 0 for length in shape):
-        raise ValueError(f"the stored shape {text!r} is none")
+        raise ValueError(f"the stored shape {text!r} is invalid")
     return shape

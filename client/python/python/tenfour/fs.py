@@ -188,7 +188,7 @@ class TenfourFileSystem(AbstractFileSystem):  # type: ignore[misc, unused-ignore
 
     def _open(self, path: str, mode: str = "rb", block_size: int | None = None, **options: Any) -> File:
         if mode == "ab":
-            raise NotImplementedError("an object cannot be appended to: write it anew")
+            raise NotImplementedError("appending is not supported: rewrite the whole object")
         return File(self, path, mode, block_size or "default", **options)
 
 
