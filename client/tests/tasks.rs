@@ -2,7 +2,7 @@
 //! arguments are `Send`.
 //!
 //! The calls are never run. A test checks that none is missing.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 use tenfour_client::native::{
@@ -13,7 +13,7 @@ use tenfour_client::native::{
 fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 
 /// Makes every call as an application would, with the task owning its client.
-#[expect(dead_code, reason = "it is compiled")]
+#[expect(dead_code, reason = "only checked at compile time")]
 fn every_call(client: &Client, device: &DeviceRegion) {
     let cloned = || client.clone();
     assert_spawnable(async {

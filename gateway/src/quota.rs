@@ -462,7 +462,7 @@ mod tests {
         };
         let bytes = text(QuotaScope::Bucket(BucketId(1)), Usage::object(61));
         assert!(bytes.starts_with(
-            "The quota of the bucket photos is 100 bytes: 40 are in use, and this needs 61 more."
+            "The quota of the bucket photos is 100 bytes: 40 are in use, and this request needs 61 more."
         ));
         let objects = text(QuotaScope::Owner("ann".into()), Usage::object(5));
         assert!(objects.starts_with(

@@ -388,7 +388,8 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(
-            error.starts_with("fabric = verbs: ") && error.contains(&reason.to_string()),
+            error.starts_with("fabric = verbs is unavailable: ")
+                && error.contains(&reason.to_string()),
             "{error}"
         );
         assert!(

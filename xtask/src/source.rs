@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the workspace's folder")
+        .expect("the workspace directory")
         .to_path_buf()
 }
 
@@ -17,7 +17,7 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(&dir)
-            .expect("a readable folder")
+            .expect("a readable directory")
             .map(|entry| entry.expect("an entry").path())
         {
             let name = entry

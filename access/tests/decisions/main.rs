@@ -1,6 +1,6 @@
 //! Tests of policies and decisions: tables of cases that cite Amazon's documentation, and a naive
 //! reference evaluator for arbitrary policies and requests.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod condition_keys;
 mod conditions;

@@ -359,7 +359,7 @@ mod tests {
 
     fn verifies(parts: &Parts, body: &[u8]) -> Result<bool, ApiError> {
         let query = Query::parse(parts.uri.query()).unwrap();
-        let claim = claim(&parts.headers, &query)?.expect("it is signed");
+        let claim = claim(&parts.headers, &query)?.expect("the request should be signed");
         Ok(signature_matches(
             SECRET,
             &claim,

@@ -7,7 +7,7 @@ fn run(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_tenfour-sim"))
         .args(arguments)
         .output()
-        .expect("it starts");
+        .expect("failed to start");
     let text = String::from_utf8_lossy(&output.stdout).into_owned()
         + &String::from_utf8_lossy(&output.stderr);
     (output.status.success(), text)
@@ -16,7 +16,7 @@ fn run(arguments: &[&str]) -> (bool, String) {
 /// Runs a seed twice, and compares the traces byte for byte.
 #[test]
 fn same_seed_gives_identical_trace() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let traces = ["one", "other"].map(|name| dir.path().join(name));
     for path in &traces {
         let (passed, text) = run(&[

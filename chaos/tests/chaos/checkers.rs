@@ -697,7 +697,7 @@ fn visitor_access_follows_bucket_policy() {
 
 #[test]
 fn history_file_round_trips() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("history.jsonl");
     let history = [
         put(1, (0, 10)),

@@ -208,7 +208,8 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
     let counted = Command::new(program())
         .args(["admin", "kms", "usage", "--data", &dir])
         .output();
-    let counted = String::from_utf8_lossy(&counted.expect("it runs").stdout).into_owned();
+    let counted =
+        String::from_utf8_lossy(&counted.expect("failed to run the command").stdout).into_owned();
     let buckets: Vec<Vec<&str>> = counted
         .lines()
         .skip(1)

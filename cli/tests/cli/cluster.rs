@@ -56,7 +56,7 @@ fn exit_status_reports_error_when_log_is_unwritable() {
         .args(["meta", "--config", "/nowhere"])
         .stderr(full)
         .status();
-    assert_eq!(ended.expect("it runs").code(), Some(1));
+    assert_eq!(ended.expect("failed to run the command").code(), Some(1));
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn data_survives_restart() {
         ("TENFOUR_ACCESS_KEY", &*keys.access_key),
         ("TENFOUR_SECRET_KEY", "an-older-secret"),
     ];
-    let up = TestCluster::try_start(&temp_dir, 1, &[], &older).expect("it starts");
+    let up = TestCluster::try_start(&temp_dir, 1, &[], &older).expect("failed to start");
     let output_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(
         output_text.contains("TENFOUR_SECRET_KEY is out of date"),
@@ -197,7 +197,7 @@ fn unmodified_s3_clients() {
     succeeded(&checked);
 
     let files = temp_dir.path().join("files");
-    std::fs::create_dir_all(files.join("deep")).expect("folder");
+    std::fs::create_dir_all(files.join("deep")).expect("a directory");
     for number in 0..60u64 {
         let name = if number % 2 == 0 {
             format!("{number}.bin")
@@ -380,7 +380,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
         .args(["up", "--s3", port, "--data"])
         .arg(&other)
         .output()
-        .expect("up");
+        .expect("failed to run tenfour up");
     let output_text = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && output_text.contains("--s3"),
@@ -391,7 +391,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
         .args(["up", "--s3", port, "--rdma", port, "--data"])
         .arg(&other)
         .output()
-        .expect("up");
+        .expect("failed to run tenfour up");
     let output_text = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && output_text.contains("--s3 and --rdma both use"),
@@ -402,7 +402,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
         .args(["up", "--nodes", "5", "--data"])
         .arg(temp_dir.path().join("data"))
         .output()
-        .expect("up");
+        .expect("failed to run tenfour up");
     let output_text = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && output_text.contains("3 nodes"),
@@ -556,7 +556,7 @@ fn exporter_reports_cluster_state() {
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&up.dir)
         .stdout(Stdio::piped());
-    let mut exporter = exporter.spawn().expect("it starts");
+    let mut exporter = exporter.spawn().expect("failed to start");
     let mut output_text = BufReader::new(exporter.stdout.take().expect("piped")).lines();
     let output_text = output_text.next().expect("a line").expect("text");
     let address = output_text
@@ -611,7 +611,7 @@ fn exporter_reports_cluster_state() {
         "the exporter keeps running without the cluster"
     );
     signal(&[exporter.id()], "-TERM");
-    assert!(exporter.wait().expect("it ends").success());
+    assert!(exporter.wait().expect("it should terminate").success());
 }
 
 /// Returns the exit status and standard output of `status --check`, and asserts that standard error
@@ -709,11 +709,11 @@ fn users_own_their_buckets() {
         };
         let denied = |result: Result<_, ClientError>| matches!(result, Err(ClientError::Status { status, .. }) if status == 403);
         let alice = client(0, "alice", "a-secret-of-sixteen");
-        alice.create_bucket().await.expect("her bucket");
+        alice.create_bucket().await.expect("the user's bucket");
         alice
             .put("key", Pattern::new(1, 10))
             .await
-            .expect("her object");
+            .expect("the user's object");
         assert!(
             denied(
                 client(1, "bobby", "a-secret-of-sixteen")
@@ -757,7 +757,7 @@ fn users_own_their_buckets() {
         client(1, "alice", "a-secret-of-sixteen")
             .get_compare("key", &Pattern::new(1, 10))
             .await
-            .expect("enabled again");
+            .expect("failed to re-enable");
 
         let old = up.client(0, "alices");
         let rotated = |key: &str| {
@@ -778,7 +778,7 @@ fn users_own_their_buckets() {
             alice
                 .get_compare("key", &Pattern::new(1, 10))
                 .await
-                .expect("still her bucket");
+                .expect("the user should still own the bucket");
         }
         // Root's new secret is saved even if standard output is closed.
         let (reader, writer) = std::io::pipe().expect("a pipe");

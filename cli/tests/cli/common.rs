@@ -240,7 +240,7 @@ pub fn signal(pids: &[u32], name: &str) {
 /// Removes the directory of a running process, which may still be creating files in it.
 pub fn wipe(dir: &Path) {
     let renamed = dir.with_extension("wiped");
-    std::fs::rename(dir, &renamed).expect("moved away");
+    std::fs::rename(dir, &renamed).expect("failed to move it aside");
     let started = Instant::now();
     while let Err(error) = std::fs::remove_dir_all(&renamed) {
         assert!(
@@ -264,14 +264,14 @@ pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) ->
 
 /// Sends an HTTP GET, and returns the raw response including the status line.
 pub fn http_get(address: &str, path: &str) -> String {
-    let mut stream = TcpStream::connect(address).expect("it listens");
+    let mut stream = TcpStream::connect(address).expect("the server should be listening");
     write!(
         stream,
         "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n"
     )
-    .expect("asked");
+    .expect("failed to send the request");
     let mut response = String::new();
-    stream.read_to_string(&mut response).expect("an answer");
+    stream.read_to_string(&mut response).expect("a response");
     response
 }
 

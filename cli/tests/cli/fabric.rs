@@ -25,7 +25,7 @@ fn store(up: &TestCluster, key: &str) {
         client
             .get_compare(key, &Pattern::new(4, 200_000))
             .await
-            .expect("the same");
+            .expect("the data should match");
     });
 }
 
@@ -78,7 +78,7 @@ fn unavailable_fabric_is_reported_before_startup() {
             .arg(&data)
             .args(arguments)
             .output()
-            .expect("up");
+            .expect("failed to run tenfour up");
         assert!(!output.status.success() && !data.exists(), "{arguments:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };

@@ -93,7 +93,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         &["--cache", "0"],
         &[("TENFOUR_LAUNCHER", launcher)],
     )
-    .expect("it starts");
+    .expect("failed to start");
     let client = up.client(0, "brim");
     let started = Instant::now();
     let stored: Vec<u64> = block_on(async {
@@ -103,7 +103,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
             .collect();
         let mut stored = Vec::new();
         for filling in filling {
-            stored.extend(filling.await.expect("it ends"));
+            stored.extend(filling.await.expect("it should terminate"));
         }
         stored
     });
@@ -173,7 +173,7 @@ fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&up.dir)
         .stdout(Stdio::piped());
-    let mut exporter = Process(exporter.spawn().expect("it starts"));
+    let mut exporter = Process(exporter.spawn().expect("failed to start"));
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let address = lines.next().expect("a line").expect("text");
     let address = address.split('/').nth(2).expect("an address");

@@ -220,14 +220,19 @@ fn remotely_removed_node_is_not_restarted() {
     remove
         .args(["admin", "node", "remove", "4", "--config"])
         .arg(up.dir.join("gateway-1/config.toml"));
-    assert!(remove.status().expect("it runs").success());
+    assert!(
+        remove
+            .status()
+            .expect("failed to run the command")
+            .success()
+    );
     // Service managers do not restart a process with this exit status.
     let mut node = Command::new(program());
     let node = node
         .args(["node", "--config"])
         .arg(up.dir.join("node-04/config.toml"))
         .output();
-    let node = node.expect("it runs");
+    let node = node.expect("failed to run the command");
     let reason = String::from_utf8_lossy(&node.stderr);
     assert!(
         node.status.code() == Some(77) && reason.contains("was removed from the cluster"),
@@ -258,11 +263,11 @@ fn a_metadata_replica_moves_to_another_machine() {
     assert!(rejected.contains("start it there first"), "{rejected}");
 
     let mut file: MetaFile =
-        config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
+        config::read(&up.dir.join("meta-2/config.toml")).expect("a replica configuration file");
     (file.id, file.listen, file.folder) = (9, listen.into(), temp_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
     let config_file = temp_dir.path().join("meta-9.toml");
-    config::write_private(&config_file, &file).expect("the new replica's file");
+    config::write_private(&config_file, &file).expect("the new replica's configuration file");
     let mut new = Command::new(program());
     // Its log goes to a full disk.
     let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("open /dev/full"));
@@ -271,7 +276,7 @@ fn a_metadata_replica_moves_to_another_machine() {
         .arg(&config_file)
         .stdout(stdout)
         .stderr(stderr);
-    let _new = Process(new.spawn().expect("it starts"));
+    let _new = Process(new.spawn().expect("failed to start"));
     let started = Instant::now();
     let moved_bytes = loop {
         match replica(&["replace", "1", &address]) {

@@ -137,7 +137,7 @@ fn cluster_starts_despite_damaged_target_and_failing_node() {
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
     let launcher = launcher.to_str().expect("a UTF-8 path");
     let up = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)])
-        .expect("it starts");
+        .expect("failed to start");
     let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(
         log_text.contains("without one of its nodes: node-06"),
@@ -192,7 +192,7 @@ fn out_node_idles_until_returned_to_service() {
             .cluster(command)
             .await
             .expect("metadata")
-            .expect("taken out");
+            .expect("the disk should be marked out");
         log_contains("was taken out of the cluster");
         client.put("meanwhile", body).await.expect("put");
         client.get_compare("before", &body).await.expect("get");
@@ -220,7 +220,7 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
         ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
             .map(|name| temp_dir.path().join(name));
     let mut file: NodeFile =
-        config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
+        config::read(&up.dir.join("node-01/config.toml")).expect("a node configuration file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
     file.targets = vec![
         target(21, &mounted, 128 << 20),
@@ -235,12 +235,12 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
             .arg(&config_file)
             .stdout(log_text.try_clone().expect("a file"))
             .stderr(log_text);
-        let node = Process(node.spawn().expect("it starts"));
+        let node = Process(node.spawn().expect("failed to start"));
         (node, wait_for(&log, log_contains))
     };
     let end = |mut node: Process| {
         signal(&[node.0.id()], "-TERM");
-        assert!(node.0.wait().expect("it ends").success());
+        assert!(node.0.wait().expect("it should terminate").success());
     };
     let (node, log_text) = start(&file, READY_LINE);
     assert!(
@@ -263,7 +263,7 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     let new = temp_dir.path().join("disk-31");
     (file.targets, file.listen) = (vec![target(31, &new, 128 << 20)], before);
     let (mut copied, _) = start(&file, "id = 2 is already in use");
-    assert!(!copied.0.wait().expect("it ends").success() && !new.exists());
+    assert!(!copied.0.wait().expect("it should terminate").success() && !new.exists());
     file.listen = moved;
     let (node, _) = start(&file, READY_LINE);
     let log_text = wait_for(&log, "configuration does not list it");
@@ -296,7 +296,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     let [config_file, log, open, slow] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
     let mut file: NodeFile =
-        config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
+        config::read(&up.dir.join("node-01/config.toml")).expect("a node configuration file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
     file.targets = vec![target(21, &open, 128 << 20), target(22, &slow, 128 << 20)];
     config::write_private(&config_file, &file).expect("its file");
@@ -306,7 +306,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         command
             .stdout(log_text.try_clone().expect("a file"))
             .stderr(log_text);
-        let node = Process(command.spawn().expect("it starts"));
+        let node = Process(command.spawn().expect("failed to start"));
         wait_for(&log, READY_LINE);
         node
     };
@@ -322,7 +322,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         String::from_utf8_lossy(&add.stderr)
     );
     signal(&[node.0.id()], "-TERM");
-    assert!(node.0.wait().expect("it ends").success());
+    assert!(node.0.wait().expect("it should terminate").success());
 
     // Delay any open of the second disk's segment by half an hour.
     let mut held = Command::new("strace");
@@ -342,7 +342,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
                 .as_array()
                 .is_some_and(|out| !out.is_empty())
     });
-    let log_text = status["disks_out"][0].as_str().expect("a text");
+    let log_text = status["disks_out"][0].as_str().expect("a string");
     assert!(
         log_text.starts_with("t22 of n2 in ") && log_text.contains("disk-22/tenfour (late: "),
         "{log_text}"

@@ -65,7 +65,7 @@ impl HostFiles {
         command
             .stdout(log.try_clone().expect("its log"))
             .stderr(log);
-        Process(command.spawn().expect("it starts"))
+        Process(command.spawn().expect("failed to start"))
     }
 
     fn log(&self, role: &str) -> String {
@@ -101,7 +101,7 @@ impl HostFiles {
 /// Stops a process gracefully.
 fn stop(mut process: Process) {
     signal(&[process.0.id()], "-TERM");
-    assert!(process.0.wait().expect("it ends").success());
+    assert!(process.0.wait().expect("it should terminate").success());
 }
 
 fn cluster() -> HostFiles {
@@ -159,7 +159,7 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     let early = files
         .command(&["meta", "--config", &config])
         .output()
-        .expect("it runs");
+        .expect("failed to run the command");
     let stderr = String::from_utf8_lossy(&early.stderr);
     assert!(
         stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""),
@@ -187,7 +187,7 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     let groups_created = files
         .command(&["admin", "lay-groups", "--config", &config])
         .output()
-        .expect("it runs");
+        .expect("failed to run the command");
     assert!(groups_created.status.success(), "{groups_created:?}");
     files.wait_for("it is ready", || {
         files.readiness().starts_with("HTTP/1.1 200")

@@ -52,7 +52,7 @@ impl Hosts {
         let hosts = Self(TestDirectory::new());
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
             let etc = hosts.etc(host);
-            fs::create_dir(&etc).expect("its folder");
+            fs::create_dir(&etc).expect("its directory");
             let write = |name: &str, text: &str| fs::write(etc.join(name), text).expect("a file");
             write(
                 "cluster.toml",
@@ -84,7 +84,7 @@ impl Hosts {
         command
             .stdout(log.try_clone().expect("its log"))
             .stderr(log);
-        Process(command.spawn().expect("it starts"))
+        Process(command.spawn().expect("failed to start"))
     }
 
     fn wait_until_ready(&self, host: &str, role: &str) {
@@ -117,7 +117,7 @@ impl Hosts {
         command
             .env("TENFOUR_TOKEN", token)
             .output()
-            .expect("it runs")
+            .expect("failed to run the command")
     }
 
     /// Waits until exactly these replicas are voters, as seen with the original configuration of
@@ -183,7 +183,7 @@ fn admin(arguments: &[&str], file: &str) -> String {
         .args(arguments)
         .args(["--config", file])
         .output();
-    let output = output.expect("it runs");
+    let output = output.expect("failed to run the command");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout)
         .expect("text")
@@ -299,7 +299,10 @@ fn all_replicas_are_replaced_without_editing_files() {
     // No replica is left at the addresses in that file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {
         signal(&[process.0.id()], "-TERM");
-        assert!(process.0.wait().expect("it ends").success(), "{role}");
+        assert!(
+            process.0.wait().expect("it should terminate").success(),
+            "{role}"
+        );
     }
     let node = hosts.start("store", "node");
     hosts.wait_until_ready("store", "node");

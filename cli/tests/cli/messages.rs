@@ -16,7 +16,7 @@ fn run_expecting_failure(arguments: &[&str]) -> String {
         .args(arguments)
         .stdin(Stdio::null())
         .output()
-        .expect("it runs");
+        .expect("failed to run the command");
     assert!(!output.status.success(), "{arguments:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -94,7 +94,12 @@ fn stderr_with_journal(log: &Path, journal: &str) -> String {
         .args(["node", "--config", "/no/such/file"])
         .env("JOURNAL_STREAM", journal)
         .stderr(stderr);
-    assert!(!command.status().expect("it runs").success());
+    assert!(
+        !command
+            .status()
+            .expect("failed to run the command")
+            .success()
+    );
     std::fs::read_to_string(log).expect("the log")
 }
 
@@ -139,7 +144,7 @@ fn broken_pipe_gives_conventional_exit_status() {
         .stdout(writer)
         .stderr(errors);
     drop(reader);
-    let status = command.status().expect("it runs");
+    let status = command.status().expect("failed to run the command");
     drop(command);
     let mut text = String::new();
     stderr.read_to_string(&mut text).expect("its errors");
@@ -160,7 +165,7 @@ fn doctor_fails_on_fatal_findings() {
     );
     std::fs::create_dir_all(host.join("etc")).expect("the mock host's root directory");
     let mounts = host.join("proc/self/mountinfo");
-    std::fs::create_dir_all(mounts.parent().expect("its folder")).expect("a folder");
+    std::fs::create_dir_all(mounts.parent().expect("its directory")).expect("a directory");
     std::fs::write(mounts, "28 1 254:0 / / rw - ext4 /dev/vda rw\n").expect("mounts");
     let target = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'";
     let text =
@@ -175,7 +180,10 @@ fn doctor_fails_on_fatal_findings() {
             .arg("--config")
             .arg(&config)
             .args(more);
-        let output = command.stdin(Stdio::null()).output().expect("it runs");
+        let output = command
+            .stdin(Stdio::null())
+            .output()
+            .expect("failed to run the command");
         (
             output.status.code(),
             String::from_utf8_lossy(&output.stdout).into_owned(),

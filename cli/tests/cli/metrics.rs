@@ -35,7 +35,7 @@ fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
         .arg(&up.dir)
         .stdin(Stdio::null())
         .output();
-    let output = output.expect("it runs");
+    let output = output.expect("failed to run the command");
     assert!(
         output.status.success(),
         "{arguments:?}: {}",
@@ -97,7 +97,7 @@ fn slow_disk_is_reported_within_a_minute() {
         shown.contains("SLOW compared with the others: t7 of n7") && shown.contains("/slow/object"),
         "{shown}"
     );
-    stop.send(()).expect("it runs");
+    stop.send(()).expect("failed to run the command");
     load.join().expect("the load");
     signal(&[strace.0.id()], "-INT");
 }
@@ -124,7 +124,10 @@ fn collector() -> (String, mpsc::Receiver<String>) {
             let mut body = vec![0; length];
             stream.read_exact(&mut body).expect("a body");
             let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-            stream.get_mut().write_all(response).expect("answered");
+            stream
+                .get_mut()
+                .write_all(response)
+                .expect("expected a response");
             if sender.send(String::from_utf8(body).expect("text")).is_err() {
                 return;
             }
@@ -172,7 +175,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let up = TestCluster::start(&temp_dir, 1, &[]);
     let (endpoint, traces) = collector();
     let mut file: GatewayFile =
-        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
+        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway configuration file");
     let ports = free_ports(2);
     let (listen, metrics) = (([127, 0, 0, 1], ports), ([127, 0, 0, 1], ports + 1));
     (file.name, file.counters, file.listen) = (Some("another".to_owned()), None, listen.into());
@@ -192,7 +195,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         .stdin(Stdio::null())
         .stdout(Stdio::null());
     command.stderr(std::fs::File::create(&log).expect("its log"));
-    let another = Process(command.spawn().expect("it starts"));
+    let another = Process(command.spawn().expect("failed to start"));
     let at = format!("127.0.0.1:{}", ports + 1);
     wait_until("it shows metrics", || {
         std::net::TcpStream::connect(&at).is_ok()
@@ -247,7 +250,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&up.dir)
         .stdout(Stdio::piped());
-    let mut exporter = Process(exporter.spawn().expect("it starts"));
+    let mut exporter = Process(exporter.spawn().expect("failed to start"));
     let mut output = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let output = output.next().expect("a line").expect("text");
     let exporter_at = output.split('/').nth(2).expect("an address").to_owned();

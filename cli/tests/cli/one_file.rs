@@ -18,7 +18,7 @@ fn run(arguments: &[&str]) -> Output {
         .args(arguments)
         .stdin(Stdio::null())
         .output()
-        .expect("it runs")
+        .expect("failed to run the command")
 }
 
 fn start(dir: &Path, host: &str, role: &str) -> Process {
@@ -35,7 +35,7 @@ fn start(dir: &Path, host: &str, role: &str) -> Process {
     command
         .stdout(log.try_clone().expect("its log"))
         .stderr(log);
-    Process(command.spawn().expect("it starts"))
+    Process(command.spawn().expect("failed to start"))
 }
 
 fn wait_until_ready(dir: &Path, host: &str, role: &str) {
@@ -148,7 +148,7 @@ fn three_hosts_run_from_one_config_file() {
     });
     for mut process in processes {
         signal(&[process.0.id()], "-TERM");
-        assert!(process.0.wait().expect("it ends").success());
+        assert!(process.0.wait().expect("it should terminate").success());
     }
 }
 

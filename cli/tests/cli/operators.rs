@@ -32,7 +32,7 @@ fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
         .arg("--data")
         .arg(&up.dir)
         .stdin(Stdio::null());
-    command.output().expect("it runs")
+    command.output().expect("failed to run the command")
 }
 
 fn output_text(output: &Output) -> String {
@@ -50,7 +50,7 @@ fn leases(up: &TestCluster) -> BTreeMap<LeaseId, String> {
         match metadata
             .cluster_query(ClusterQuery::Status)
             .await
-            .expect("an answer")
+            .expect("a response")
         {
             ClusterResponse::Status(status) => status
                 .gateways()
@@ -86,8 +86,8 @@ struct ExtraGateway<'a> {
 
 impl ExtraGateway<'_> {
     fn start(&self, change: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
-        let mut file: GatewayFile =
-            config::read(&self.up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
+        let mut file: GatewayFile = config::read(&self.up.dir.join("gateway-1/config.toml"))
+            .expect("a gateway configuration file");
         (file.name, file.counters) = (Some("another".to_owned()), None);
         change(&mut file);
         let [path, log] =
@@ -101,13 +101,16 @@ impl ExtraGateway<'_> {
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         let stderr = std::fs::File::create(&log).expect("its log");
-        (command.stderr(stderr).spawn().expect("it starts"), log)
+        (
+            command.stderr(stderr).spawn().expect("failed to start"),
+            log,
+        )
     }
 
     /// Starts a gateway that must fail, and returns its log.
     fn fail(&self, change: impl FnOnce(&mut GatewayFile)) -> String {
         let (mut child, log) = self.start(change);
-        assert!(!child.wait().expect("it ends").success());
+        assert!(!child.wait().expect("it should terminate").success());
         std::fs::read_to_string(log).expect("its log")
     }
 }
@@ -204,7 +207,7 @@ fn gateways_drain_gracefully_and_release_leases() {
         "it keeps serving while draining"
     );
     signal(&[child.0.id()], "-TERM");
-    assert!(child.0.wait().expect("it ends").success());
+    assert!(child.0.wait().expect("it should terminate").success());
     assert_eq!(names(), ["gateway-1"], "its lease is released");
 }
 
@@ -233,11 +236,11 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             metadata
                 .cluster(command)
                 .await
-                .expect("an answer")
+                .expect("a response")
                 .expect("the command succeeds");
         };
         let config = metadata.refresh_config().await.expect("buckets");
-        let bucket = config.buckets.values().next().expect("the one");
+        let bucket = config.buckets.values().next().expect("expected one entry");
         let expiration = Some(Expiration {
             days: Some(1),
             ..Expiration::default()
@@ -313,7 +316,8 @@ fn command_errors_suggest_a_fix() {
     );
     let (made, text) = bucket(&["create", "other", "--owner", "nobody"]);
     assert!(!made && text.contains("admin user list"), "{text}");
-    block_on(up.client(0, "photos").put("k", Pattern::new(1, 1))).expect("a client finds it");
+    block_on(up.client(0, "photos").put("k", Pattern::new(1, 1)))
+        .expect("the client should connect");
     let (removed, text) = bucket(&["remove", "photos"]);
     assert!(!removed && text.contains("BucketNotEmpty"), "{text}");
     block_on(up.client(0, "photos").delete("k")).expect("deleted");
@@ -334,7 +338,7 @@ fn command_errors_suggest_a_fix() {
         .arg(&up.dir)
         .stdin(Stdio::null())
         .stdout(writer);
-    let status = status.output().expect("it runs");
+    let status = status.output().expect("failed to run the command");
     assert_eq!(
         (status.status.code(), output_text(&status).as_str()),
         (Some(128 + libc::SIGPIPE), "")
@@ -349,7 +353,10 @@ fn command_errors_suggest_a_fix() {
             .arg(&config)
             .arg("--targets")
             .arg(&target);
-        restore.args(more).output().expect("it runs")
+        restore
+            .args(more)
+            .output()
+            .expect("failed to run the command")
     };
     let listed = restore(&["--list"]);
     assert!(
@@ -526,7 +533,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let other = test_dir.path().join("other.key");
     std::fs::write(&other, "5e".repeat(32)).expect("written");
     let first: GatewayFile =
-        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
+        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway configuration file");
     let counters = first
         .counters
         .expect("its socket")
@@ -601,7 +608,7 @@ fn retentions_and_lifecycle_days_end_on_time() {
         &up.credentials.access_key,
         &up.credentials.secret_key,
     ]);
-    let output = script.output().expect("python runs");
+    let output = script.output().expect("failed to run python");
     assert!(
         output.status.success(),
         "{}",

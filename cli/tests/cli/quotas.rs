@@ -22,7 +22,7 @@ fn admin(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
         .arg("--data")
         .arg(&up.dir)
         .output();
-    let output = output.expect("it runs");
+    let output = output.expect("failed to run the command");
     let text = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
@@ -189,7 +189,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
         admin_ok(&up, &limits);
         let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(user_client);
         first.create_bucket().await.expect("a bucket");
-        second.create_bucket().await.expect("another");
+        second.create_bucket().await.expect("a second bucket");
         let rejected = third
             .create_bucket()
             .await
@@ -279,7 +279,7 @@ fn first_release_data_is_counted() {
         let used = metadata
             .usage(&[bucket])
             .await
-            .expect("an answer")
+            .expect("a response")
             .expect("counted");
         assert_eq!(used[0].bytes, released().bytes - 11 * MIB);
     });
@@ -309,7 +309,7 @@ fn any_access_key_names_its_user_and_names_are_printable() {
         let output = command
             .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
             .output()
-            .expect("aws runs");
+            .expect("failed to run aws");
         assert!(
             output.status.success(),
             "{}",

@@ -17,7 +17,7 @@ fn passes(mut command: Command) {
 
 /// Returns what the command printed.
 fn succeeds(command: &mut Command) -> String {
-    let output = command.output().expect("the program runs");
+    let output = command.output().expect("failed to run the program");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{command:?}: {printed}");
     printed

@@ -28,7 +28,7 @@ fn admin(dir: &Path, arguments: &[&str]) -> Output {
         .arg("--data")
         .arg(dir)
         .output()
-        .expect("it runs")
+        .expect("failed to run the command")
 }
 
 fn output_text(output: &Output) -> String {
@@ -166,14 +166,14 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     // Files restored by root would be inaccessible to the user who owns the cluster.
     if geteuid().is_root() {
         let plan = dir.join("cluster.toml");
-        chown(&plan, Some(65_534), None).expect("given away");
+        chown(&plan, Some(65_534), None).expect("failed to change the owner");
         let rejected = admin(&dir, &["restore-metadata", "--replace"]);
         assert!(
             !rejected.status.success() && output_text(&rejected).contains("as user 65534"),
             "{}",
             output_text(&rejected)
         );
-        chown(&plan, Some(0), None).expect("taken back");
+        chown(&plan, Some(0), None).expect("failed to restore the owner");
     }
     // Any ten of the fourteen disks are enough.
     for node in ["node-03", "node-14"] {
@@ -189,7 +189,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         keys.contains("restored 1 encryption keys, but THE MASTER KEY") && keys.contains("MISSING"),
         "{keys}"
     );
-    fs::rename(&copy, &master).expect("moved back");
+    fs::rename(&copy, &master).expect("failed to move it back");
     assert!(
         output_text(&restored).contains("1 stripes (")
             && output_text(&restored).contains("written after the backup"),
@@ -215,7 +215,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .arg("-a")
             .args([meta.join("data"), meta.join("built")])
             .status();
-        assert!(copied.expect("it runs").success());
+        assert!(copied.expect("failed to run the command").success());
     }
 
     let up = TestCluster::start(&test_dir, 1, &[]);
@@ -226,7 +226,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 client
                     .get_bytes(&format!("old/{key}"), None)
                     .await
-                    .expect("there"),
+                    .expect("the object should exist"),
                 body(key),
                 "old/{key}"
             );
@@ -251,7 +251,11 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             let version = history
                 .ask("GET", Some("k"), &[("versionId", id)], &[], Bytes::new())
                 .await;
-            assert_eq!(version.expect("there").body, body(key), "version {key}");
+            assert_eq!(
+                version.expect("the object should exist").body,
+                body(key),
+                "version {key}"
+            );
         }
         let marker = [("versionId", versions[2].as_str())];
         let removed = history
@@ -259,12 +263,18 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await;
         removed.expect("the marker is removed");
         assert_eq!(
-            history.get_bytes("k", None).await.expect("there again"),
+            history
+                .get_bytes("k", None)
+                .await
+                .expect("the object should exist again"),
             body(1)
         );
         client.put("after", body(5)).await.expect("stored");
         assert_eq!(
-            client.get_bytes("after", None).await.expect("there"),
+            client
+                .get_bytes("after", None)
+                .await
+                .expect("the object should exist"),
             body(5)
         );
     });
@@ -278,7 +288,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         .args(["status", "--json", "--data"])
         .arg(&dir)
         .output()
-        .expect("it runs");
+        .expect("failed to run the command");
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
     assert_eq!(
         status["nodes"].as_array().map(Vec::len),
@@ -432,7 +442,7 @@ impl Hosts {
         command
             .stdout(log.try_clone().expect("its log"))
             .stderr(log);
-        Process(command.spawn().expect("it starts"))
+        Process(command.spawn().expect("failed to start"))
     }
 
     fn wait_for(&self, role: &str, host: u32, what: &str) {
@@ -458,7 +468,7 @@ impl Hosts {
         let output = self
             .command(&[&["admin"], arguments].concat())
             .output()
-            .expect("it runs");
+            .expect("failed to run the command");
         (output.status.success(), output_text(&output))
     }
 }

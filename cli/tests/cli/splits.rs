@@ -126,13 +126,13 @@ fn check(client: &S3, objects: u64) {
 fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
     let mut file: MetaFile =
-        config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
+        config::read(&up.dir.join("meta-2/config.toml")).expect("a replica configuration file");
     (file.id, file.listen, file.folder) = (9, listen.into(), test_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
     // The empty directory belongs to a new replica, not to a lost one.
     file.replace_lost = false;
     let config_file = test_dir.path().join("meta-9.toml");
-    config::write_private(&config_file, &file).expect("the new replica's file");
+    config::write_private(&config_file, &file).expect("the new replica's configuration file");
     let log = File::create(test_dir.path().join("meta-9.log")).expect("its log");
     let mut new = Command::new(program());
     new.arg("meta")
@@ -140,7 +140,7 @@ fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
         .arg(&config_file)
         .stdout(log.try_clone().expect("its log"))
         .stderr(log);
-    let new = Process(new.spawn().expect("it starts"));
+    let new = Process(new.spawn().expect("failed to start"));
     let started = Instant::now();
     while let (false, reason) = tenfour(
         up,

@@ -200,7 +200,7 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
             metadata
                 .query(group, query)
                 .await
-                .expect("an answer")
+                .expect("a response")
                 .response
         };
         loop {
@@ -253,7 +253,7 @@ fn status_works_at_first_level_while_shards_move() {
         metadata
             .cluster(out)
             .await
-            .expect("an answer")
+            .expect("a response")
             .expect("the node is marked out");
     });
     let stop_flag = Command::new(program())
@@ -440,7 +440,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         .expect("the launcher");
     let variables = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
     let up = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &variables)
-        .expect("a cluster of the release");
+        .expect("a cluster running the released version");
     let names = |role: &str, count: u32, width: usize| -> Vec<String> {
         (1..=count)
             .map(|number| format!("{role}-{number:0width$}"))

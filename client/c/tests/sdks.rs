@@ -4,7 +4,7 @@
 //! The checks are in Python (`client/tests/check_sdks.py`). Cargo builds the library next to this
 //! test; the `tenfour` binary is built for the tests of `cli`, and so by any
 //! `cargo test --workspace`.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 use std::process::Command;

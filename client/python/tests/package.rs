@@ -3,7 +3,7 @@
 //! The checks are in Python (`check_arrays.py`, `check_client.py`, `check_gpu.py`). Cargo builds
 //! the library next to this test; the `tenfour` binary is built for the tests of `cli`, and so by
 //! any `cargo test --workspace`.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

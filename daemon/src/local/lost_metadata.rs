@@ -78,7 +78,7 @@ mod tests {
         std::fs::write(target.join(SUPERBLOCK), b"x").unwrap();
         let reason = check().unwrap_err().to_string();
         assert!(
-            reason.contains("meta-1, meta-2, meta-3 hold none") && reason.contains("1 nodes hold"),
+            reason.contains("meta-1, meta-2, meta-3 have none") && reason.contains("1 nodes hold"),
             "{reason}"
         );
         std::fs::create_dir_all(dir.path().join("meta-3/data/log")).unwrap();

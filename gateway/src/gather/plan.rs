@@ -219,7 +219,7 @@ mod tests {
                 .into_iter()
                 .map(|(index, range)| (index.get(), range))
                 .collect(),
-            FetchPlan::Impossible => panic!("impossible"),
+            FetchPlan::Impossible => panic!("no fetch plan is possible"),
         }
     }
 

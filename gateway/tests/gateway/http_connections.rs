@@ -150,7 +150,7 @@ async fn waiting_connection_signals_shortage() {
     };
     timeout(Duration::from_secs(12), shortage_signalled)
         .await
-        .expect("a shortage");
+        .expect("a shortage should be signalled");
     drop((upload, waiting));
     world.stop().await;
 }

@@ -331,7 +331,7 @@ async fn upload_listing_terminates_for_any_key() {
         );
         timeout(Duration::from_secs(5), call.send(world.address))
             .await
-            .expect("an end")
+            .expect("the operation should finish in time")
             .text()
     };
     let all = list("").await;
@@ -862,7 +862,7 @@ async fn all_operations_match_s3_for_boto3() {
         command.kill_on_drop(true).output(),
     )
     .await;
-    let output = output.expect("boto3 takes too long").unwrap();
+    let output = output.expect("the boto3 script timed out").unwrap();
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
     assert_eq!(world.model.counts(), (0, 0), "everything was removed");

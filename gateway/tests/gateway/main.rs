@@ -1,7 +1,7 @@
 //! Integration tests of the gateway: its pipelines against real nodes and metadata replicas, and
 //! its HTTP and RDMA front ends against both those and a reference model.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod encrypt_in_place;
 mod event_brokers;

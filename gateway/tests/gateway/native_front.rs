@@ -605,7 +605,7 @@ async fn time_to_termination(change: Change) -> Duration {
     for raw in &mut clients {
         let notice = timeout(Duration::from_secs(60), raw.receive())
             .await
-            .expect("told");
+            .expect("expected a notification");
         assert!(matches!(notice, Some(ToClient::Closing(error)) if error.code == "AccessDenied"));
     }
     let elapsed = started.elapsed();

@@ -430,7 +430,7 @@ fn machine_is_busy_when_all_cpus_encode() {
 }
 
 #[test]
-#[ignore = "stops its process: the test below gives it one"]
+#[ignore = "stops its process; run as a subprocess by the test below"]
 fn stopped_with_a_stripe_under_way() {
     // Long enough for the threads to be scheduled after the process resumes.
     let timeout = Duration::from_secs(6);

@@ -8,31 +8,31 @@ use std::process::{Command, Output};
 
 mod without_a_gpu {
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn encode_at_many_lengths_from_many_threads() {
         crate::on_device::encode_at_many_lengths_from_many_threads();
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn every_loss_pattern() {
         crate::on_device::every_loss_pattern();
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn registered_memory_is_read_where_it_is() {
         crate::on_device::registered_memory_is_read_where_it_is();
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn memory_of_the_device() {
         crate::on_device::memory_of_the_device();
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn both_sides_are_measured() {
         crate::on_device::both_sides_are_measured();
     }
@@ -64,7 +64,7 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn old_driver_is_reported() {
         let message = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
         assert!(
@@ -74,7 +74,7 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn hung_driver_counts_as_absent() {
         shorten_timeouts();
         for when in [When::Measured, When::Always] {
@@ -87,7 +87,7 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn hang_during_measurement_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
         let measured = must_return({
@@ -102,7 +102,7 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn hang_during_registration_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
         shorten_timeouts();
@@ -119,7 +119,7 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "wants the driver of the test below"]
+    #[ignore = "needs the driver that the test below provides"]
     fn release_frees_all_resources() {
         let gpu = Gpu::open(best(), When::Always, 1).unwrap();
         let pages = vec![0_u8; 4096];
@@ -182,9 +182,7 @@ fn driver() -> Option<tempfile::TempDir> {
         std::env::var_os("CI").is_none(),
         "no C++ compiler: install g++ or clang++, or name it in CXX"
     );
-    eprintln!(
-        "skipped: no C++ compiler (g++, clang++, or what CXX names) to compile a driver with"
-    );
+    eprintln!("skipped: no C++ compiler (g++, clang++ or $CXX) to compile the driver");
     None
 }
 

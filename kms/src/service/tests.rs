@@ -528,7 +528,7 @@ async fn works_with_real_vault() {
         .env("HOME", dir.path());
     let started = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
     let Ok(mut server) = started.map(Server) else {
-        return eprintln!("SKIPPED: there is no program `vault`; the stand-in was asked");
+        return eprintln!("SKIPPED: `vault` is not installed; only the mock was tested");
     };
     let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
     // Keep the pipe open, so that the server can continue to write.

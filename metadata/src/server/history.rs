@@ -201,7 +201,7 @@ mod tests {
         assert!(sent < 5 * 200, "{sent} bytes for five buckets");
         let mut bytes = postcard::to_stdvec(&config(505)).unwrap();
         for step in steps {
-            bytes = step.apply(&bytes).expect("it fits");
+            bytes = step.apply(&bytes).expect("the value should fit");
         }
         assert_eq!(postcard::from_bytes::<Config>(&bytes), Ok(config(510)));
     }

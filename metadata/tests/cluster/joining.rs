@@ -34,7 +34,7 @@ async fn valid_token_receives_join_handler_payload() {
     let join = async |key: ClusterKey, token| {
         request_join(&at, &JoinToken::new(&key, token), b"node").await
     };
-    let welcome = join(key(), 7).await.expect("it may join");
+    let welcome = join(key(), 7).await.expect("joining should be allowed");
     assert!(welcome.payload == expected && welcome.local_address.is_loopback());
     assert_eq!(
         join(key(), 8).await.err(),

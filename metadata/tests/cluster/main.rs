@@ -1,6 +1,6 @@
 //! Three replicas in one process over loopback TCP, used through the public handle only.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod bootstrap;
 mod config;

@@ -148,7 +148,10 @@ fn drain_moves_little_beyond_the_nodes_slots() {
             format!("one of {nodes} nodes in {racks} racks, {max_concurrent} slots at once");
         let mut map = cluster(nodes, racks);
         let held = loads(&map)[&TargetId(3)];
-        map.targets.get_mut(&TargetId(3)).expect("there").state = TargetState::Draining;
+        map.targets
+            .get_mut(&TargetId(3))
+            .expect("the object should exist")
+            .state = TargetState::Draining;
         let (moved, _) = settle(&mut map, max_concurrent, nodes < 15);
         assert_near(moved, held, &label);
         assert_eq!(loads(&map)[&TargetId(3)], 0, "{label}");
@@ -160,8 +163,14 @@ fn held_and_down_nodes_get_no_slots() {
     let mut map = cluster(14, 1);
     add(&mut map, 14, 0, TargetState::Held);
     assert_eq!(next_moves(&map, 100).remaining, 0);
-    map.targets.get_mut(&TargetId(14)).expect("there").state = TargetState::Up;
-    map.nodes.get_mut(&NodeId(14)).expect("there").state = NodeState::Down;
+    map.targets
+        .get_mut(&TargetId(14))
+        .expect("the object should exist")
+        .state = TargetState::Up;
+    map.nodes
+        .get_mut(&NodeId(14))
+        .expect("the object should exist")
+        .state = NodeState::Down;
     let rest = next_moves(&map, 100);
     assert!(rest.remaining > 0 && rest.next.is_empty(), "{rest:?}");
 }
@@ -218,13 +227,19 @@ fn stuck_slots_do_not_block_other_moves() {
 fn weight_or_rack_change_moves_only_the_difference() {
     let mut map = cluster(20, 1);
     let before = loads(&map)[&TargetId(7)];
-    map.targets.get_mut(&TargetId(7)).expect("there").weight = 500;
+    map.targets
+        .get_mut(&TargetId(7))
+        .expect("the object should exist")
+        .weight = 500;
     let (moved, _) = settle(&mut map, 16, false);
     let after = loads(&map)[&TargetId(7)];
     assert!(after * 10 < before * 7, "{before} slots became {after}");
     assert_near(moved, before - after, "half the weight");
     let mut map = cluster(30, 3);
-    map.nodes.get_mut(&NodeId(4)).expect("there").rack = "rack0".to_owned();
+    map.nodes
+        .get_mut(&NodeId(4))
+        .expect("the object should exist")
+        .rack = "rack0".to_owned();
     let (moved, _) = settle(&mut map, 16, false);
     assert!(
         moved <= 3 * before,
@@ -237,10 +252,16 @@ fn loss_immediately_moves_only_lost_slots() {
     for (nodes, draining) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
         let mut map = cluster(nodes, 1);
         if let Some(node) = draining {
-            map.targets.get_mut(&TargetId(node)).expect("there").state = TargetState::Draining;
+            map.targets
+                .get_mut(&TargetId(node))
+                .expect("the object should exist")
+                .state = TargetState::Draining;
         }
         let held = loads(&map)[&TargetId(3)];
-        map.nodes.get_mut(&NodeId(3)).expect("there").state = NodeState::Out;
+        map.nodes
+            .get_mut(&NodeId(3))
+            .expect("the object should exist")
+            .state = NodeState::Out;
         let rows = refill(&map.groups, &map);
         let moves = diff(&map.groups, &rows);
         assert_eq!(moves.len(), held, "{nodes} nodes");

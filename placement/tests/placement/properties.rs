@@ -201,7 +201,10 @@ fn plans_and_rebalances_a_thousand_targets() {
     let off = imbalance(&map, &rows);
     assert!(off < 0.1, "{off}");
     let minimum: usize = loads(&map, &rows).values().skip(500).take(10).sum();
-    map.nodes.get_mut(&NodeId(50)).expect("there").state = NodeState::Out;
+    map.nodes
+        .get_mut(&NodeId(50))
+        .expect("the object should exist")
+        .state = NodeState::Out;
     assert_near(
         rebalance_and_check(&rows, &map, "a node of a hundred leaves").1,
         minimum,
@@ -304,7 +307,10 @@ fn removing_a_target_moves_few_other_slots() {
         let rows = plan(&map, default_group_count(map.targets.len()));
         let removed = TargetId(map.targets.len() as u32 / 2);
         let minimum = loads(&map, &rows)[&removed];
-        map.targets.get_mut(&removed).expect("there").state = TargetState::Poisoned;
+        map.targets
+            .get_mut(&removed)
+            .expect("the object should exist")
+            .state = TargetState::Poisoned;
         let label = format!("{targets_of_nodes:?} in {racks} racks less one target");
         let (new, moves) = rebalance_and_check(&rows, &map, &label);
         assert_near(moves, minimum, &label);
@@ -329,7 +335,10 @@ fn removing_a_node_moves_few_other_slots() {
             .filter(|(target, _)| map.node_of(**target) == Some(removed))
             .map(|(_, load)| load)
             .sum();
-        map.nodes.get_mut(&removed).expect("there").state = NodeState::Out;
+        map.nodes
+            .get_mut(&removed)
+            .expect("the object should exist")
+            .state = NodeState::Out;
         let label = format!("{targets_of_nodes:?} in {racks} racks less one node");
         let (_, moves) = rebalance_and_check(&rows, &map, &label);
         assert_near(moves, minimum, &label);
@@ -368,7 +377,10 @@ fn down_node_keeps_its_slots() {
     let mut map = cluster(&[4; 25], 5);
     let rows = plan(&map, 1024);
     assert_eq!(rebalance(&rows, &map), rows);
-    map.nodes.get_mut(&NodeId(3)).expect("there").state = NodeState::Down;
+    map.nodes
+        .get_mut(&NodeId(3))
+        .expect("the object should exist")
+        .state = NodeState::Down;
     assert_eq!(rebalance(&rows, &map), rows);
 }
 
@@ -397,14 +409,23 @@ fn repeated_moves_list_each_source_once() {
     let mut map = cluster(&[1; 20], 1);
     let rows = plan(&map, 64);
     let first = rows[0].slots[0].target;
-    map.nodes.get_mut(&NodeId(first.0)).expect("there").state = NodeState::Out;
+    map.nodes
+        .get_mut(&NodeId(first.0))
+        .expect("the object should exist")
+        .state = NodeState::Out;
     let rows = rebalance(&rows, &map);
     let second = rows[0].slots[0].target;
-    map.nodes.get_mut(&NodeId(second.0)).expect("there").state = NodeState::Out;
+    map.nodes
+        .get_mut(&NodeId(second.0))
+        .expect("the object should exist")
+        .state = NodeState::Out;
     let rows = rebalance(&rows, &map);
     assert_eq!(rows[0].slots[0].sources, [second, first]);
     map.targets.retain(|&target, _| target.0 == first.0);
-    map.nodes.get_mut(&NodeId(first.0)).expect("there").state = NodeState::Up;
+    map.nodes
+        .get_mut(&NodeId(first.0))
+        .expect("the object should exist")
+        .state = NodeState::Up;
     let rows = rebalance(&rows, &map);
     assert_eq!(rows[0].slots[0].target, first);
     assert_eq!(
@@ -430,7 +451,10 @@ fn slot_with_long_source_chain_is_not_moved() {
     with_chains(&mut rows, 3);
     assert!(!diff(&rows, &rebalance(&rows, &map)).is_empty());
     with_chains(&mut rows, 4);
-    map.nodes.get_mut(&NodeId(3)).expect("there").state = NodeState::Out;
+    map.nodes
+        .get_mut(&NodeId(3))
+        .expect("the object should exist")
+        .state = NodeState::Out;
     assert_eq!(
         diff(&rows, &rebalance(&rows, &map)).len(),
         loads(&map, &rows)[&TargetId(3)],
@@ -527,10 +551,16 @@ fn plan_matches_first_release() {
         }
         map.groups = plan(&map, count);
         let planned = digest(&map.groups);
-        map.targets.get_mut(&TargetId(1)).expect("there").state = TargetState::Poisoned;
+        map.targets
+            .get_mut(&TargetId(1))
+            .expect("the object should exist")
+            .state = TargetState::Poisoned;
         map.groups = refill(&map.groups, &map);
         let filled = digest(&map.groups);
-        map.targets.get_mut(&TargetId(1)).expect("there").state = TargetState::Up;
+        map.targets
+            .get_mut(&TargetId(1))
+            .expect("the object should exist")
+            .state = TargetState::Up;
         let found = [planned, filled, digest(&rebalance(&map.groups, &map))];
         assert_eq!(found, expected, "{} nodes", map.nodes.len());
     }
@@ -548,7 +578,10 @@ fn rebuild_parallelism_holds_in_large_clusters() {
 fn healthy_groups_are_chosen_uniformly() {
     let mut map = cluster(&[1; 40], 1);
     map.groups = plan(&map, 64);
-    map.nodes.get_mut(&NodeId(7)).expect("there").state = NodeState::Down;
+    map.nodes
+        .get_mut(&NodeId(7))
+        .expect("the object should exist")
+        .state = NodeState::Down;
     let mut chosen = BTreeMap::new();
     for seed in 0..6400 {
         let group = map.choose_group(seed).expect("groups");
@@ -579,7 +612,10 @@ fn degraded_group_is_chosen_if_none_is_healthy() {
     let mut map = cluster(&[1; 14], 1);
     assert_eq!(map.choose_group(1), None);
     map.groups = plan(&map, 64);
-    map.nodes.get_mut(&NodeId(0)).expect("there").state = NodeState::Down;
+    map.nodes
+        .get_mut(&NodeId(0))
+        .expect("the object should exist")
+        .state = NodeState::Down;
     assert!(map.choose_group(1).is_some());
 }
 
@@ -627,7 +663,10 @@ fn single_target_is_its_own_substitute_unless_avoided() {
         None,
         "no such group"
     );
-    map.nodes.get_mut(&NodeId(0)).expect("there").state = NodeState::Down;
+    map.nodes
+        .get_mut(&NodeId(0))
+        .expect("the object should exist")
+        .state = NodeState::Down;
     assert_eq!(substitutes(&map, GroupId(0), &two, &[], 5), None);
 }
 
@@ -636,7 +675,10 @@ fn with_fourteen_nodes_and_four_of_them_dead_no_node_gets_three_shards() {
     let mut map = cluster(&[1; 14], 1);
     map.groups = plan(&map, 128);
     for dead in [1, 5, 8, 13] {
-        map.nodes.get_mut(&NodeId(dead)).expect("there").state = NodeState::Down;
+        map.nodes
+            .get_mut(&NodeId(dead))
+            .expect("the object should exist")
+            .state = NodeState::Down;
     }
     for group in 0..128 {
         let row = map.groups[group as usize].clone();
@@ -713,7 +755,10 @@ fn substitutes_follow_the_weights() {
         .copied()
         .filter(|target| !targets(&map.groups[0]).contains(target))
         .collect();
-    map.targets.get_mut(&spare[0]).expect("there").weight = 3000;
+    map.targets
+        .get_mut(&spare[0])
+        .expect("the object should exist")
+        .weight = 3000;
     let first = |seed| {
         substitutes(&map, GroupId(0), &indexes(&[4]), &[], seed).expect("two are spare")[0].1
     };

@@ -187,5 +187,5 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("never: {description}");
+    panic!("timed out waiting for: {description}");
 }

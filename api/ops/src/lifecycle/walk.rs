@@ -97,7 +97,7 @@ mod tests {
         let entry = |word: &str| {
             let (is_marker, legal_hold) = (word.ends_with('-'), word.ends_with('!'));
             let (key, moment) = word.trim_end_matches(['-', '!']).split_at(1);
-            let modified_ms = moment.parse().expect("a moment");
+            let modified_ms = moment.parse().expect("a timestamp");
             VersionEntry {
                 is_latest: std::mem::replace(&mut last, key.to_owned()) != key,
                 key: key.to_owned(),

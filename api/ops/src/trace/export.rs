@@ -206,7 +206,7 @@ mod tests {
                 Tracer::open(config)
                     .unwrap_err()
                     .to_string()
-                    .starts_with(option)
+                    .starts_with(&format!("invalid {option} = "))
             );
         }
     }

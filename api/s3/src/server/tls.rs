@@ -25,8 +25,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The record type with which every TLS connection starts.
 const HANDSHAKE_RECORD: u8 = 22;
 /// The response to clients that send plain HTTP.
-const PLAIN_HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: 41\r\n\r\n\
-    This port speaks TLS: ask with https://.\n";
+const PLAIN_HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: 38\r\n\r\n\
+    This port requires TLS: use https://.\n";
 
 /// Paths of the PEM files for TLS.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -107,7 +107,7 @@ pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
     );
     // SAFETY: see `WorldCell`; `BORROWED` ensures that this thread holds no other borrow.
     let world = unsafe { &mut *WORLD.0.get() };
-    let result = work(world.as_mut().expect("begun"));
+    let result = work(world.as_mut().expect("the simulation has started"));
     BORROWED.store(false, Ordering::Relaxed);
     result
 }

@@ -29,7 +29,7 @@ pub(super) fn print(rates: &Rates) {
                 "req/s",
                 "errors",
                 "first byte ms",
-                "99 %",
+                "p99",
                 "total p99",
                 "in/s",
                 "out/s",

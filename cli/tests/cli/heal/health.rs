@@ -40,12 +40,12 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
             .arg("--data")
             .arg(&up.dir)
             .output();
-        String::from_utf8_lossy(&output.expect("it runs").stdout).into_owned()
+        String::from_utf8_lossy(&output.expect("failed to run the command").stdout).into_owned()
     };
     // `up` gives each node one disk, so node 1 hands over to a node that this test configures.
     let disk = |id: u32| temp_dir.path().join(format!("disk-{id}"));
     let mut file: NodeFile =
-        config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
+        config::read(&up.dir.join("node-01/config.toml")).expect("a node configuration file");
     (file.id, file.listen) = (
         2,
         vec![format!("127.0.0.1:{}", crate::common::free_ports(1))],
@@ -63,7 +63,7 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
             .arg(&node_file)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        Process(node.spawn().expect("it starts"))
+        Process(node.spawn().expect("failed to start"))
     };
     let node = start_node();
     wait_until(&up, "node 2 registers", |status| {
@@ -86,7 +86,7 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&up.dir)
         .stdout(Stdio::piped());
-    let mut exporter = Process(exporter.spawn().expect("it starts"));
+    let mut exporter = Process(exporter.spawn().expect("failed to start"));
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let url = lines.next().expect("a line").expect("text");
     let address = url.split('/').nth(2).expect("an address");

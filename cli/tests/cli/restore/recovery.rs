@@ -89,7 +89,7 @@ impl Hosts {
         let token = self
             .command(&["admin", "token", "create", "--roles", "meta,node"])
             .output()
-            .expect("it runs");
+            .expect("failed to run the command");
         let mut command = Command::new(program());
         command.args([
             "join",
@@ -106,7 +106,7 @@ impl Hosts {
                 String::from_utf8_lossy(&token.stdout).trim(),
             )
             .output()
-            .expect("it runs")
+            .expect("failed to run the command")
     }
 
     fn succeed(&self, words: &[&str]) -> String {
@@ -243,7 +243,10 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     metas.extend(hosts.start_ready("meta", &[3]));
     metas.extend(hosts.start_ready("meta", &[6]));
     wait_until("three replicas vote", || {
-        let status = hosts.command(&["status"]).output().expect("it runs");
+        let status = hosts
+            .command(&["status"])
+            .output()
+            .expect("failed to run the command");
         let text = output_text(&status);
         text.lines()
             .filter(|line| line.contains("meta-") && line.contains("3 of 3"))

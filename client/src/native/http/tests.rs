@@ -127,7 +127,7 @@ async fn never_reached_address_gets_shorter_timeout() {
         (Duration::from_secs(24 * 3600), Duration::ZERO);
     let read = timeout(Duration::from_secs(60), head(&unreachable_client))
         .await
-        .expect("an end");
+        .expect("the operation should finish in time");
     assert!(
         matches!(read, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
         "{read:?}"

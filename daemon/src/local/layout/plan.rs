@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn files_changed_by_root_keep_their_owner() {
         if !rustix::process::geteuid().is_root() {
-            return eprintln!("SKIPPED: only the superuser can give files away");
+            return eprintln!("SKIPPED: only root can change file ownership");
         }
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster.toml");

@@ -128,7 +128,9 @@ async fn unavailable_configured_transport_is_an_error() {
             .err()
             .unwrap();
         assert!(
-            rejected.to_string().starts_with("fabric = verbs: "),
+            rejected
+                .to_string()
+                .starts_with("fabric = verbs is unavailable: "),
             "{rejected}"
         );
     }

@@ -97,7 +97,7 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
     };
     tokio::time::timeout(Duration::from_secs(3), connected)
         .await
-        .expect("connected again");
+        .expect("failed to reconnect");
     assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_same(&gateway, &bodies[3].0, &bodies[3].1).await;

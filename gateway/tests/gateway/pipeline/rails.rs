@@ -91,7 +91,7 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
     };
     timeout(Duration::from_secs(90), waiting)
         .await
-        .unwrap_or_else(|_| panic!("never: {what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.

@@ -194,7 +194,7 @@ impl Model {
     }
 
     /// Changes buckets and users, as an administrator would.
-    #[allow(dead_code, reason = "not every front is told of changes")]
+    #[allow(dead_code, reason = "not every front end is notified of changes")]
     pub fn change(&self, change: impl FnOnce(&mut Config)) {
         self.state.lock().change(change);
     }

@@ -60,7 +60,7 @@ async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("never: {what}");
+    panic!("timed out waiting for: {what}");
 }
 
 fn tokens() -> TokenConfig {

@@ -98,7 +98,7 @@ fn random(bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "wants the driver of the test below"]
+#[ignore = "needs the driver that the test below provides"]
 fn copies_both_ways_and_hashes_on_device() {
     let devices = CudaDevices::default();
     let longest = (64 << 20) + SUBTREE_BYTES + 5;
@@ -134,7 +134,7 @@ fn copies_both_ways_and_hashes_on_device() {
 }
 
 #[test]
-#[ignore = "wants the driver of the test below"]
+#[ignore = "needs the driver that the test below provides"]
 fn non_device_memory_is_rejected() {
     let devices = CudaDevices::default();
     let (allocation, host) = (Allocation::new(10_000), vec![0_u8; 100]);
@@ -186,7 +186,7 @@ fn non_device_memory_is_rejected() {
 }
 
 #[test]
-#[ignore = "wants the driver of the test below"]
+#[ignore = "needs the driver that the test below provides"]
 fn dma_buf_exposes_the_same_bytes() {
     let devices = CudaDevices::default();
     let whole = devices.region(Allocation::new(20_000)).unwrap();
@@ -218,7 +218,7 @@ fn dma_buf_exposes_the_same_bytes() {
 }
 
 #[test]
-#[ignore = "wants the driver of the test below"]
+#[ignore = "needs the driver that the test below provides"]
 fn unshareable_memory_can_still_be_copied() {
     let region = CudaDevices::default().region(Allocation::new(100)).unwrap();
     assert!(region.share().unwrap_err().to_string().contains("DMA-BUF"));
@@ -229,7 +229,7 @@ fn unshareable_memory_can_still_be_copied() {
 }
 
 #[test]
-#[ignore = "wants the driver of the test below"]
+#[ignore = "needs the driver that the test below provides"]
 fn contiguous_mappings_form_one_region() {
     let devices = CudaDevices::default();
     let allocation = Allocation::new(10_000);

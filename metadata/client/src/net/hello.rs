@@ -129,14 +129,14 @@ mod tests {
         ] {
             let sent = ours.with_encryption(offer);
             assert_eq!(ours.check(&sent.to_bytes()), Ok(sent.clone()));
-            let (released, level) = as_released(&sent.to_bytes()).expect("a hello");
+            let (released, level) = as_released(&sent.to_bytes()).expect("a Hello message");
             assert_eq!(
                 (released.cluster, released.role, level),
                 (ours.cluster, ours.role, ours.max_level)
             );
         }
-        let released = postcard::to_stdvec(&(&ours, Level(2))).expect("a hello");
-        let received = ours.check(&released).expect("a hello");
+        let released = postcard::to_stdvec(&(&ours, Level(2))).expect("a Hello message");
+        let received = ours.check(&released).expect("a Hello message");
         assert_eq!(
             (received.max_level, received.encryption),
             (Level(2), EncryptionOffer::PlainText)

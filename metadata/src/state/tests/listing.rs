@@ -23,7 +23,7 @@ fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
         .unwrap()
         .response
     else {
-        panic!("another answer")
+        panic!("unexpected response type")
     };
     page
 }

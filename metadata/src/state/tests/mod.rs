@@ -224,7 +224,7 @@ pub(super) fn repack_command(replica: &Replica, id: CommandId, name: &str) -> In
         range: Some((0, u64::MAX)),
     };
     let IndexResponse::Object(view) = replica.query(&query) else {
-        panic!("another answer")
+        panic!("unexpected response type")
     };
     let segments = view.map(|view| view.segments).unwrap_or_default();
     let from: Vec<Extent> = segments.iter().map(|segment| segment.extent).collect();
@@ -327,7 +327,7 @@ impl Replica {
             range: Some((0, u64::MAX)),
         };
         let IndexResponse::Object(view) = self.query(&query) else {
-            panic!("another answer")
+            panic!("unexpected response type")
         };
         let view = view?;
         assert_eq!(
@@ -347,7 +347,7 @@ impl Replica {
             version,
             range,
         }) else {
-            panic!("another answer")
+            panic!("unexpected response type")
         };
         segments.map(|segments| covered(&segments))
     }
@@ -357,7 +357,7 @@ impl Replica {
             after: None,
             limit: u32::MAX,
         }) else {
-            panic!("another answer")
+            panic!("unexpected response type")
         };
         rows.into_iter()
             .map(|row| (row.id, row.live_bytes))
@@ -378,7 +378,7 @@ impl Replica {
         let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage {
             buckets: vec![BUCKET],
         }) else {
-            panic!("another answer")
+            panic!("unexpected response type")
         };
         usage.map(|usage| usage[0].used)
     }

@@ -16,7 +16,7 @@ fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
             bytes_max: 256 << 10,
         };
         let IndexResponse::Repackable(page) = replica.query(&query) else {
-            panic!("another answer")
+            panic!("unexpected response type")
         };
         let RepackPage {
             candidates: more,
@@ -136,7 +136,7 @@ fn noncurrent_versions_are_found_and_customer_encrypted_ones_skipped() {
             Precondition::None,
         )
         else {
-            panic!("another command")
+            panic!("unexpected command")
         };
         let attributes = Attributes {
             encryption,

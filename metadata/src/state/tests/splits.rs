@@ -48,7 +48,7 @@ fn listed(replica: &Replica) -> Vec<String> {
         limit: 1000,
     };
     let IndexResponse::List(page) = replica.query(&IndexQuery::List(request)) else {
-        panic!("another answer")
+        panic!("unexpected response type")
     };
     page.entries
         .iter()

@@ -218,7 +218,7 @@ fn rows_under_common_prefix_or_marker_are_skipped() {
         .unwrap()
         .response
     else {
-        panic!("another answer")
+        panic!("unexpected response type")
     };
     assert_eq!((page.entries.len(), page.has_more), (0, false));
     assert!(

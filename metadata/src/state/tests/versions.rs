@@ -977,7 +977,7 @@ impl Harness {
             range,
         };
         let IndexResponse::Segments(segments) = self.replica.query(&query) else {
-            panic!("another answer")
+            panic!("unexpected response type")
         };
         segments.map(|segments| covered(&segments))
     }

@@ -519,7 +519,7 @@ async fn send_heartbeats(
 async fn next(connection: &Connection) -> Option<FromNode> {
     match tokio::time::timeout(Duration::from_secs(10), connection.recv())
         .await
-        .expect("in time")
+        .expect("timed out")
     {
         Ok(Received::Message(message)) => {
             let message: Bytes = message;
@@ -542,7 +542,7 @@ fn run_on<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) ->
     runtime.block_on(async {
         tokio::time::timeout(Duration::from_secs(120), test(provider))
             .await
-            .expect("in time");
+            .expect("timed out");
     });
 }
 

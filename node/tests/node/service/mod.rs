@@ -138,7 +138,7 @@ impl Client {
     async fn next(&self) -> Option<FromNode> {
         let received = tokio::time::timeout(Duration::from_secs(10), self.connection.recv())
             .await
-            .expect("in time");
+            .expect("timed out");
         match received {
             Ok(Received::Message(message)) => Some(FromNode::from_bytes(&message).unwrap()),
             Ok(other) => panic!("a node never writes with immediate data: {other:?}"),
@@ -331,7 +331,7 @@ fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
         runtime.block_on(async {
             tokio::time::timeout(Duration::from_secs(15), test(provider))
                 .await
-                .expect("in time");
+                .expect("timed out");
         });
     }
 }

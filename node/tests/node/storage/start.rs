@@ -410,7 +410,7 @@ fn make_segments(dir: &Path, count: u32) {
 }
 
 #[test]
-#[ignore = "a measurement: how long starts with 20,000 segments take, with and without an index"]
+#[ignore = "benchmark: startup time with 20,000 segments, with and without an index"]
 fn measure_start_time() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);

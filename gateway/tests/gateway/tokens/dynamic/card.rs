@@ -210,7 +210,7 @@ mod ethernet {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn dell_descriptor_headers_are_served() {
         let world = start(TokenConfig::default()).await;
         for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
@@ -241,7 +241,7 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn objects_of_every_size_round_trip() {
         let world = start(TokenConfig::default()).await;
         round_trip_objects(&world, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;
@@ -309,7 +309,7 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn unregistered_memory_is_rejected_and_initiator_recovers() {
         let world = start(TokenConfig::default()).await;
         let mut client = Client::with(&pattern(1, 100_000));
@@ -391,7 +391,7 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn unresponsive_client_fails_only_its_own_transfer() {
         let world = start(TokenConfig::default()).await;
         let mut stalled = Client::with(&pattern(1, 3 << 20));
@@ -456,7 +456,7 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn concurrent_clients_get_separate_initiators() {
         let world = start(TokenConfig::default()).await;
         let clients: Vec<Client> = (0..24)
@@ -480,7 +480,7 @@ mod ethernet {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn targets_in_other_networks_are_declined() {
         let world = start(TokenConfig::default()).await;
         let client = Client::with(b"hello");
@@ -508,7 +508,7 @@ mod infiniband {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn a_target_is_reached_by_its_lid() {
         let world = start(TokenConfig::default()).await;
         round_trip_objects(&world, &[5, 2 << 20]).await;
@@ -525,7 +525,7 @@ mod lacking {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the card's stand-in, which other tests start"]
+    #[ignore = "needs the mock card, which other tests start"]
     async fn every_descriptor_is_declined() {
         let world = start(TokenConfig::default()).await;
         assert_declined(&world, DC, "mlx5").await;
@@ -592,7 +592,7 @@ mod cuobject {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs NVIDIA's library and the card's stand-in: tools/check-cuobject"]
+    #[ignore = "needs NVIDIA's library and the mock card: tools/check-cuobject"]
     async fn the_library_puts_and_gets_by_rdma() {
         let world = start(TokenConfig::default()).await;
         let bytes = pattern(3, 3_000_000);

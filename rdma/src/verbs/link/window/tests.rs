@@ -149,7 +149,7 @@ async fn packets_use_initiators_traffic_class() {
 }
 
 #[tokio::test]
-#[ignore = "needs a machine of its own: tools/with-rxe"]
+#[ignore = "needs a dedicated machine: tools/with-rxe"]
 async fn pool_uses_reserved_huge_pages() {
     let pages = "/proc/sys/vm/nr_hugepages";
     std::fs::write(pages, "4").unwrap();
