@@ -31,7 +31,7 @@ fn main() {
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
     );
     // All statements match the user's home prefix, so only their conditions distinguish them.
-    let dirs = policies(
+    let home_dirs = policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,
     );
@@ -39,11 +39,11 @@ fn main() {
     for (label, policies) in [
         ("ten policies of ten statements", &plain),
         ("with variables and conditions", &conditions),
-        ("differing only in conditions", &dirs),
+        ("differing only in conditions", &home_dirs),
     ] {
-        let (bucket, rest) = policies.split_last().expect("policies");
+        let (bucket, identity_policies) = policies.split_last().expect("policies");
         let rules = ApplicablePolicies {
-            identity: rest,
+            identity: identity_policies,
             resource: Some(bucket),
             ..ApplicablePolicies::default()
         };

@@ -133,7 +133,7 @@ impl Permission {
             }
             (Self::FullControl, _) => [Self::Read, Self::Write, Self::ReadAcp, Self::WriteAcp]
                 .iter()
-                .any(|one| one.permits(target, action)),
+                .any(|permission| permission.permits(target, action)),
         }
     }
 }
@@ -166,9 +166,9 @@ impl Grantee {
 
     /// Whether the requester is this grantee or a member of it. `owner` is the requester's
     /// canonical id.
-    fn includes(&self, principal: &Principal, owner: Option<&str>) -> bool {
+    fn includes(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
-            Self::User(id) => owner == Some(id),
+            Self::User(id) => canonical_id == Some(id),
             Self::Group(Group::AllUsers) => true,
             Self::Group(Group::AuthenticatedUsers) => principal.kind != PrincipalKind::Anonymous,
             Self::Group(Group::LogDelivery) => principal.kind == PrincipalKind::Service,
@@ -211,7 +211,7 @@ impl Acl {
     pub fn allows(
         &self,
         target: AclTarget,
-        (principal, owner): (&Principal, Option<&str>),
+        (principal, canonical_id): (&Principal, Option<&str>),
         action: &str,
         ignores_public: bool,
     ) -> Option<String> {
@@ -220,10 +220,10 @@ impl Acl {
             AclTarget::Object => "object",
         };
         let owner_permissions = [Permission::ReadAcp, Permission::WriteAcp];
-        if owner == Some(&*self.owner)
+        if canonical_id == Some(&*self.owner)
             && owner_permissions
                 .iter()
-                .any(|one| one.permits(target, action))
+                .any(|permission| permission.permits(target, action))
         {
             return Some(format!(
                 "the {target_name}'s owner may read and change its ACL"
@@ -231,7 +231,7 @@ impl Acl {
         }
         let grant = self.grants.iter().find(|grant| {
             grant.permission.permits(target, action)
-                && grant.grantee.includes(principal, owner)
+                && grant.grantee.includes(principal, canonical_id)
                 && !(ignores_public && grant.grantee.is_public())
         })?;
         Some(format!(

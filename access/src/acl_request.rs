@@ -206,7 +206,7 @@ impl RequestedAcl {
 
 /// Parses a grant header: `id="…", uri="…", emailAddress="…"`. The quotes are optional.
 fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
-    let (mut found, mut rest) = (Vec::new(), header.trim());
+    let (mut grantees, mut rest) = (Vec::new(), header.trim());
     while !rest.is_empty() {
         let (kind, value) = rest.split_once('=').ok_or(AclError::Format)?;
         let value = value.trim_start();
@@ -225,13 +225,13 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
             }
             None => value.split_once(',').unwrap_or((value, "")),
         };
-        found.push(parse_grantee(kind.trim(), value.trim())?);
+        grantees.push(parse_grantee(kind.trim(), value.trim())?);
         rest = after.trim_start();
     }
-    if found.is_empty() {
+    if grantees.is_empty() {
         Err(AclError::Format)
     } else {
-        Ok(found)
+        Ok(grantees)
     }
 }
 

@@ -264,7 +264,7 @@ fn key_matches(name: &str, key: &str) -> bool {
     }
 }
 
-fn actions_with(key: &str) -> Option<&'static [&'static str]> {
+fn actions_for_key(key: &str) -> Option<&'static [&'static str]> {
     BY_ACTION
         .iter()
         .find(|(name, _)| key_matches(name, key))
@@ -296,13 +296,13 @@ pub fn availability(key: &str) -> Option<Availability> {
     } else if is_in(BUCKET_TAGS) {
         Some(Availability::BucketTag)
     } else {
-        actions_with(key).map(Availability::Actions)
+        actions_for_key(key).map(Availability::Actions)
     }
 }
 
 /// Whether a request whose main action is `action` keeps this key.
 pub fn applies_to(key: &str, action: &str) -> bool {
-    actions_with(key)
+    actions_for_key(key)
         .is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))
 }
 

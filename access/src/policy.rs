@@ -118,22 +118,22 @@ impl Policy {
         if statements.is_empty() {
             return Err(ParseError::new("Statement is empty!"));
         }
-        let mut all: Vec<Statement> = Vec::with_capacity(statements.len());
+        let mut parsed: Vec<Statement> = Vec::with_capacity(statements.len());
         for (position, json) in (1..).zip(statements) {
             let at = |error: ParseError| error.at(format_args!("Statement[{position}]"));
             let statement = Statement::parse(json, position, kind, has_variables).map_err(at)?;
-            if statement.sid.is_some() && all.iter().any(|other| other.sid == statement.sid) {
+            if statement.sid.is_some() && parsed.iter().any(|other| other.sid == statement.sid) {
                 return Err(at(ParseError::new(
                     "Statement IDs (SID) in a single policy must be unique.",
                 )));
             }
-            all.push(statement);
+            parsed.push(statement);
         }
-        all.sort_by_key(|statement| statement.allows);
-        let deny_count = all.iter().filter(|statement| !statement.allows).count();
-        let is_public = all.iter().any(public::is_public);
+        parsed.sort_by_key(|statement| statement.allows);
+        let deny_count = parsed.iter().filter(|statement| !statement.allows).count();
+        let is_public = parsed.iter().any(public::is_public);
         Ok(Self {
-            statements: all.into(),
+            statements: parsed.into(),
             deny_count,
             is_public,
         })

@@ -115,13 +115,13 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
     }
     Ok(vec![
         stored.to_string(),
-        median(&mut rolled_up),
-        median(&mut page),
+        median_ms(&mut rolled_up),
+        median_ms(&mut page),
     ])
 }
 
 /// Formats the median of `times` in milliseconds.
-pub(super) fn median(times: &mut [Duration]) -> String {
+pub(super) fn median_ms(times: &mut [Duration]) -> String {
     times.sort_unstable();
     format!(
         "{:.2}",

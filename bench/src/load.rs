@@ -209,9 +209,9 @@ pub(super) async fn run<W: LoadClient>(
             workers.spawn(work(client, operation, objects.clone(), end));
         }
         while let Some(done) = workers.join_next().await {
-            let (client, tally) = done??;
+            let (client, stats) = done??;
             returned.push(client);
-            measured.merge(tally)?;
+            measured.merge(stats)?;
         }
         anyhow::Ok((measured, returned))
     };
@@ -228,17 +228,17 @@ async fn work<W: LoadClient>(
     objects: ObjectSet,
     end: Instant,
 ) -> Result<(W, Measurement)> {
-    let mut tally = Measurement::empty()?;
-    while Instant::now() < end && tally.failures < FAILURES_MAX {
+    let mut stats = Measurement::empty()?;
+    while Instant::now() < end && stats.failures < FAILURES_MAX {
         match objects.timed_request(&mut client, operation).await {
-            Ok(took) => tally.latency_ns.record(took.as_nanos() as u64)?,
+            Ok(elapsed) => stats.latency_ns.record(elapsed.as_nanos() as u64)?,
             Err(error) => {
-                tally.failures += 1;
-                tally
+                stats.failures += 1;
+                stats
                     .first_failure
                     .get_or_insert_with(|| format!("{} {error:#}", operation.name()));
             }
         }
     }
-    Ok((client, tally))
+    Ok((client, stats))
 }

@@ -151,15 +151,15 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let lost_at = Instant::now();
     std::fs::remove_dir_all(&target)
         .with_context(|| format!("failed to remove {}", target.display()))?;
-    let repairing = wait_for_repair(cluster, epoch).await?;
-    let healed = lost_at.elapsed();
+    let repair_time = wait_for_repair(cluster, epoch).await?;
+    let time_to_full_width = lost_at.elapsed();
     let after = cpu(cluster)?;
     // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards
     // the repair.
     let used = after.iter().map(|(pid, seconds)| {
         let earlier = before
             .iter()
-            .find(|(known, _)| known == pid)
+            .find(|(other_pid, _)| other_pid == pid)
             .map_or(0.0, |(_, seconds)| *seconds);
         seconds - earlier
     });
@@ -175,8 +175,8 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
     verify_shards(arguments, cluster).await?;
     Ok(Measurement {
-        time_to_full_width: healed,
-        repair_time: repairing,
+        time_to_full_width,
+        repair_time,
         repair,
         cpu_seconds,
     })
@@ -223,10 +223,10 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
         // Poll only the map, which is sent only when it has changed: the cost of these queries is
         // included in the measurement.
         let map = cluster.metadata().refresh_map().await?;
-        let is_narrow = map.groups_at_full_width() < map.groups.len();
+        let is_degraded = map.groups_at_full_width() < map.groups.len();
         let targets: Vec<_> = map.targets.keys().copied().collect();
         if map.epoch.0 > epoch
-            && !is_narrow
+            && !is_degraded
             && misplaced_on(cluster.metadata(), &targets).await? == 0
         {
             return Ok(missing_since.map_or(Duration::ZERO, |since: Instant| since.elapsed()));
@@ -284,13 +284,13 @@ async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> R
 
 fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
     let Measurement {
-        time_to_full_width: healed,
-        repair_time: repairing,
+        time_to_full_width,
+        repair_time,
         repair,
         cpu_seconds,
     } = measured;
     let rebuilt = repair.bytes_rebuilt.max(1) as f64;
-    let rate = rebuilt / 1e6 / repairing.as_secs_f64().max(0.001);
+    let rate = rebuilt / 1e6 / repair_time.as_secs_f64().max(0.001);
     let read = repair.bytes_read as f64 / rebuilt;
     let cpu = cpu_seconds / (rebuilt / f64::from(1 << 30));
     table::print(
@@ -310,7 +310,7 @@ fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
             format!("{rate:.1}"),
             format!("{read:.2}"),
             format!("{cpu:.2}"),
-            format!("{:.1} s", healed.as_secs_f64()),
+            format!("{:.1} s", time_to_full_width.as_secs_f64()),
         ]],
     );
     println!();
@@ -322,7 +322,7 @@ fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
             "stored_bytes": arguments.data.0, "object_bytes": arguments.object.0, "repair_bandwidth": arguments.repair_bandwidth.0,
             "shards_rebuilt": repair.shards_rebuilt, "bytes_rebuilt": repair.bytes_rebuilt, "bytes_read": repair.bytes_read,
             "mb_per_s": rate, "bytes_read_per_byte": read, "cpu_seconds_per_gib": cpu, "cpu_seconds": cpu_seconds,
-            "repair_seconds": repairing.as_secs_f64(), "full_width_seconds": healed.as_secs_f64(),
+            "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_width.as_secs_f64(),
         });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;

@@ -63,7 +63,11 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
         );
     }
     let keys = format!("{} × {}", arguments.keys, arguments.versions_each);
-    let row = vec![keys, list::median(&mut current), list::median(&mut all)];
+    let row = vec![
+        keys,
+        list::median_ms(&mut current),
+        list::median_ms(&mut all),
+    ];
     table::print(
         &[
             "keys × versions",
@@ -93,7 +97,7 @@ async fn measure_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String
     }
     Ok(vec![
         versions.to_string(),
-        list::median(&mut gets),
-        list::median(&mut puts),
+        list::median_ms(&mut gets),
+        list::median_ms(&mut puts),
     ])
 }

@@ -242,7 +242,7 @@ async fn full_restart_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
 }
 
 async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
-    let (_, before) = (
+    let (_, started) = (
         convergence::wait(cluster, WAIT_TIMEOUT, false)
             .await?
             .repaired?,
@@ -252,7 +252,7 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     // Wait until the loss is detected; before that, the cluster looks healthy.
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     while metadata.refresh_map().await?.groups_at_full_width() == metadata.map().groups.len() {
-        if before.elapsed() > WAIT_TIMEOUT {
+        if started.elapsed() > WAIT_TIMEOUT {
             bail!("timed out waiting for the cluster to detect the wiped node");
         }
         sleep(Duration::from_millis(100)).await;
@@ -260,7 +260,7 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     convergence::wait(cluster, WAIT_TIMEOUT, false)
         .await?
         .repaired?;
-    Ok(before.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
 fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {

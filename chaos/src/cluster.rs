@@ -91,8 +91,9 @@ impl Cluster {
         std::fs::create_dir_all(dir)
             .with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
-        let (data, log, next) = (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
-        std::fs::create_dir_all(&next)?;
+        let (data, log, next_start_dir) =
+            (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
+        std::fs::create_dir_all(&next_start_dir)?;
         let names = options.names();
         let network = options
             .isolated
@@ -142,7 +143,10 @@ impl Cluster {
             command.args(["--metadata-addresses", &network.addresses("meta")]);
         }
         let mut child = command
-            .env("TENFOUR_LAUNCHER", write_launcher(&dir, &next, options)?)
+            .env(
+                "TENFOUR_LAUNCHER",
+                write_launcher(&dir, &next_start_dir, options)?,
+            )
             .env("TENFOUR_ACCESS_KEY", KEYS.0)
             .env("TENFOUR_SECRET_KEY", KEYS.1)
             .stdin(Stdio::piped())
@@ -192,7 +196,7 @@ impl Cluster {
             rdma,
             names,
             network,
-            next_start_dir: next,
+            next_start_dir,
             log,
             child,
             _stdout: stdout,
@@ -288,7 +292,7 @@ fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<P
         ""
     };
     let first = options.nodes + 1 - SMALL_DISKS.min(options.nodes);
-    let small: Vec<String> = (first..=options.nodes)
+    let small_disk_nodes: Vec<String> = (first..=options.nodes)
         .map(|number| format!("node-{number:02}"))
         .collect();
     let disk = if options.isolated {
@@ -296,7 +300,7 @@ fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<P
         format!(
             "case $name in {})\n    mkdir -p {target}\n    mountpoint -q {target} || mount -t \
              tmpfs -o size={SMALL_DISK_BYTES} none {target} ;;\nesac\n",
-            small.join("|")
+            small_disk_nodes.join("|")
         )
     } else {
         String::new()

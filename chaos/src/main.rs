@@ -63,9 +63,9 @@ fn main() -> ExitCode {
 }
 
 /// Runs the command, and returns the number of invariant violations.
-async fn execute(command: Command, no_network: Option<anyhow::Error>) -> Result<usize> {
+async fn execute(command: Command, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     match command {
-        Command::Run(arguments) => run::run(arguments, no_network).await,
+        Command::Run(arguments) => run::run(arguments, namespace_error).await,
         Command::Bounds(arguments) => bounds::run(arguments).await,
         Command::Split(arguments) => split::run(arguments).await,
         Command::Check { history } => {

@@ -44,10 +44,10 @@ pub fn enter_namespaces() -> Result<()> {
             String::from_utf8_lossy(&probe.stderr).trim()
         );
     }
-    let this = std::env::current_exe()?;
+    let current_exe = std::env::current_exe()?;
     let error = Command::new("unshare")
         .args(UNSHARE)
-        .arg(this)
+        .arg(current_exe)
         .args(std::env::args_os().skip(1))
         .env(INSIDE_ENV, "1")
         .exec();
@@ -62,7 +62,7 @@ pub struct Network {
 #[derive(Clone, Copy, Debug)]
 pub struct Partition {
     preference: u32,
-    rules: usize,
+    rule_count: usize,
 }
 
 impl Network {
@@ -108,8 +108,8 @@ impl Network {
 
     /// Returns the addresses of all processes with this role, in order and separated by commas.
     pub fn addresses(&self, role: &str) -> String {
-        let of_role = self.hosts.iter().filter(|(name, _)| name.starts_with(role));
-        of_role
+        let role_hosts = self.hosts.iter().filter(|(name, _)| name.starts_with(role));
+        role_hosts
             .map(|(_, address)| address.to_string())
             .collect::<Vec<_>>()
             .join(",")
@@ -120,7 +120,7 @@ impl Network {
     pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
         let cut = Partition {
             preference: 1000 + u32::from(number),
-            rules: pairs.len(),
+            rule_count: pairs.len(),
         };
         let mut rules = String::new();
         for (from, to) in pairs {
@@ -142,7 +142,7 @@ impl Network {
         run(
             "ip",
             &["-batch", "-"],
-            &format!("rule del pref {}\n", cut.preference).repeat(cut.rules),
+            &format!("rule del pref {}\n", cut.preference).repeat(cut.rule_count),
         )
     }
 }

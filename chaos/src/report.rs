@@ -27,7 +27,7 @@ pub struct RunReport {
     pub samples: Vec<Sample>,
     /// Processes stopped in the final drill, because the health model claimed that their loss was
     /// tolerable.
-    pub drilled: Vec<String>,
+    pub stopped_in_drill: Vec<String>,
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,
     /// Number of intruder requests that were rejected.
@@ -64,19 +64,20 @@ impl OperationStats {
 impl RunReport {
     /// Returns the statistics for each type of operation.
     pub fn operation_stats(&self) -> BTreeMap<&'static str, OperationStats> {
-        let mut lines: BTreeMap<&'static str, OperationStats> = BTreeMap::new();
+        let mut stats_by_kind: BTreeMap<&'static str, OperationStats> = BTreeMap::new();
         for record in &self.history {
-            let line = lines.entry(record.action.kind()).or_default();
-            *line.outcomes.entry(record.outcome.kind()).or_default() += 1;
+            let stats = stats_by_kind.entry(record.action.kind()).or_default();
+            *stats.outcomes.entry(record.outcome.kind()).or_default() += 1;
             if matches!(record.outcome.kind(), "ok" | "refused") {
-                line.latencies
+                stats
+                    .latencies
                     .push(record.ended.saturating_sub(record.began));
             }
         }
-        for line in lines.values_mut() {
-            line.latencies.sort_unstable();
+        for stats in stats_by_kind.values_mut() {
+            stats.latencies.sort_unstable();
         }
-        lines
+        stats_by_kind
     }
 
     /// Returns the number of injected and of skipped faults, by kind.
@@ -121,9 +122,9 @@ impl RunReport {
             "p99 ms",
             "max ms"
         );
-        for (kind, line) in self.operation_stats() {
-            let count = |outcome| line.outcomes.get(outcome).copied().unwrap_or(0);
-            let [p50, p99, worst] = [0.5, 0.99, 1.0].map(|quantile| line.quantile_ms(quantile));
+        for (kind, stats) in self.operation_stats() {
+            let count = |outcome| stats.outcomes.get(outcome).copied().unwrap_or(0);
+            let [p50, p99, worst] = [0.5, 0.99, 1.0].map(|quantile| stats.quantile_ms(quantile));
             let _ = writeln!(
                 out,
                 "{kind:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{p50:>10.1}{p99:>10.1}{worst:>10.1}",
@@ -154,7 +155,7 @@ impl RunReport {
             out,
             "\nhealth model: {} samples, {ok} of them ok; all data was readable without {:?}",
             self.samples.len(),
-            self.drilled
+            self.stopped_in_drill
         );
         let max_memory = self
             .usage
@@ -168,7 +169,7 @@ impl RunReport {
             .map(|usage| usage.descriptors)
             .max()
             .unwrap_or(0);
-        let after = |time: Option<Duration>| {
+        let format_duration = |time: Option<Duration>| {
             time.map_or("timed out".to_owned(), |time| {
                 format!("{:.1} s", time.as_secs_f64())
             })
@@ -180,9 +181,9 @@ impl RunReport {
              rejected: {}; uploads aborted: {}; leaders elected: {}\npeak process memory: \
              {max_memory} MiB; peak file descriptors: {descriptors}\n\nviolations: {}",
             self.longest_outage_ms(),
-            after(self.recovery_time),
+            format_duration(self.recovery_time),
             self.verified,
-            after(self.repair_time),
+            format_duration(self.repair_time),
             self.disks,
             self.rejected,
             self.aborted,

@@ -69,20 +69,23 @@ pub fn check_usage(
     after: &BTreeMap<String, Usage>,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (name, now) in after {
-        if now.memory_kib > MEMORY_KIB_MAX {
+    for (name, current) in after {
+        if current.memory_kib > MEMORY_KIB_MAX {
             violations.push(Violation::new(
                 "I9",
-                format!("{name} uses {} MiB", now.memory_kib >> 10),
+                format!("{name} uses {} MiB", current.memory_kib >> 10),
             ));
         }
-        let Some(then) = before.get(name).filter(|then| then.pid == now.pid) else {
+        let Some(initial) = before
+            .get(name)
+            .filter(|initial| initial.pid == current.pid)
+        else {
             continue;
         };
-        if now.descriptors > then.descriptors + DESCRIPTOR_GROWTH_MAX {
+        if current.descriptors > initial.descriptors + DESCRIPTOR_GROWTH_MAX {
             let text = format!(
                 "{name} has {} file descriptors, up from {}",
-                now.descriptors, then.descriptors
+                current.descriptors, initial.descriptors
             );
             violations.push(Violation::new("I9", text));
         }
@@ -107,12 +110,12 @@ pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -
 
 /// Returns the process exits that no fault explains.
 fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) -> Vec<String> {
-    let fault = |kinds: &'static [Kind]| {
-        faults
-            .iter()
-            .filter(|fault| fault.happened && kinds.contains(&fault.kind))
+    let faults_of_kind = |kinds: &'static [Kind]| {
+        faults.iter().filter(|faults_of_kind| {
+            faults_of_kind.happened && kinds.contains(&faults_of_kind.kind)
+        })
     };
-    let killed = fault(&[
+    let killed = faults_of_kind(&[
         Kind::KillNode,
         Kind::KillMeta,
         Kind::KillGateway,
@@ -121,18 +124,23 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
         Kind::KillAll,
     ])
     .count();
-    let is_about =
-        |line: &str, fault: &InjectedFault| line.contains(&format!("process=\"{}\"", fault.victim));
+    let mentions_victim = |line: &str, faults_of_kind: &InjectedFault| {
+        line.contains(&format!("process=\"{}\"", faults_of_kind.victim))
+    };
     let is_explained = |line: &String| {
         let at_crash_point = line.contains("TENFOUR_STOP_AT")
-            && fault(&[Kind::StopGateway]).any(|fault| is_about(line, fault));
+            && faults_of_kind(&[Kind::StopGateway])
+                .any(|faults_of_kind| mentions_victim(line, faults_of_kind));
         // A server exits when its directory is removed, and restarts as a new one.
-        let is_soon_after = |fault: &InjectedFault| {
-            let after = logged_at(line).and_then(|at| at.checked_sub(start_us + fault.at));
+        let is_soon_after = |faults_of_kind: &InjectedFault| {
+            let after = logged_at(line).and_then(|at| at.checked_sub(start_us + faults_of_kind.at));
             after.is_some_and(|after| after < WIPE_EXIT_TIMEOUT_US)
         };
-        let mut wiped = fault(&[Kind::WipeNode, Kind::WipeMeta]);
-        at_crash_point || wiped.any(|fault| is_about(line, fault) && is_soon_after(fault))
+        let mut wiped = faults_of_kind(&[Kind::WipeNode, Kind::WipeMeta]);
+        at_crash_point
+            || wiped.any(|faults_of_kind| {
+                mentions_victim(line, faults_of_kind) && is_soon_after(faults_of_kind)
+            })
     };
     let (by_kill, spontaneous): (Vec<&String>, Vec<&String>) =
         lines.iter().partition(|line| line.contains("SIGKILL"));

@@ -163,13 +163,13 @@ fn build(cargo: &OsStr, program: &Path) -> Result<()> {
 
 /// Executes a run, and returns the number of invariant violations. If namespaces are unavailable
 /// (`no_network` holds the reason), partitions cannot be injected.
-pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> Result<usize> {
+pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
     let mut kinds = arguments.kinds()?;
-    if let Some(reason) = no_network.filter(|_| kinds.iter().any(|kind| kind.needs_root())) {
+    if let Some(reason) = namespace_error.filter(|_| kinds.iter().any(|kind| kind.needs_root())) {
         if arguments.faults.is_some() {
             bail!("these faults require private network and mount namespaces: {reason:#}");
         }
@@ -393,11 +393,11 @@ async fn run_workload(
     }
     // Write first, so that the replaced objects are garbage-collected during the reads.
     violations.extend(write_all(&endpoints, journal, seed).await);
-    let (verified, unread) = read_all(&endpoints, journal, seed).await;
-    violations.extend(unread);
+    let (verified, read_violations) = read_all(&endpoints, journal, seed).await;
+    violations.extend(read_violations);
     // The load continued after the last fault, so recovery time is measured to when the final reads
     // could have started.
-    let healed = restarted
+    let time_to_recover = restarted
         .ok()
         .filter(|_| violations.iter().all(|found| found.invariant != "I7"))
         .map(|restarted| restarted.max(recovery_time(journal, faults_ended)));
@@ -455,11 +455,11 @@ async fn run_workload(
         load,
         history,
         faults,
-        recovery_time: healed,
+        recovery_time: time_to_recover,
         repair_time,
         verified,
         samples,
-        drilled,
+        stopped_in_drill: drilled,
         usage,
         rejected: intruder_report.rejected,
         aborted: intruder_report.aborted,

@@ -131,7 +131,7 @@ impl Kind {
             )
     }
 
-    fn damages(self) -> bool {
+    fn damages_data(self) -> bool {
         matches!(self, Self::FlipBits | Self::WipeNode)
     }
 
@@ -175,14 +175,14 @@ pub fn plan(
     let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
     let (outages, tolerable): (Vec<Kind>, Vec<Kind>) =
         kinds.iter().partition(|kind| kind.causes_outage());
-    let moments = if outages.is_empty() {
+    let outage_starts = if outages.is_empty() {
         Vec::new()
     } else {
         outage_times(length)
     };
-    let mut planned = plan_tolerable(&mut random, length, &tolerable, processes, &moments);
+    let mut planned = plan_tolerable(&mut random, length, &tolerable, processes, &outage_starts);
     let first = random.random_range(0..2);
-    for (number, at) in moments.into_iter().enumerate() {
+    for (number, at) in outage_starts.into_iter().enumerate() {
         let Some(&kind) = outages.get((number + first) % outages.len().max(1)) else {
             break;
         };
@@ -286,10 +286,10 @@ fn recovered_at(fault: &PlannedFault) -> Duration {
 /// Whether the cluster can tolerate `fault` in addition to the faults in `before`.
 fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     let role = |name: &str| name.split('-').next().map(str::to_owned);
-    let of_role = before
+    let same_role = before
         .iter()
         .filter(|other| role(&other.victim) == role(&fault.victim));
-    let active: Vec<&PlannedFault> = of_role
+    let active: Vec<&PlannedFault> = same_role
         .filter(|other| recovered_at(other) > fault.at)
         .collect();
     let distinct = |filter: &dyn Fn(&PlannedFault) -> bool| {
@@ -309,7 +309,7 @@ fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
         1
     };
     let is_flip = |other: &PlannedFault| other.kind == Kind::FlipBits;
-    let is_damage = |other: &PlannedFault| other.kind.damages();
+    let is_damage = |other: &PlannedFault| other.kind.damages_data();
     // Bit flips need a running node, and a process must not have two other faults at once.
     let is_down = active
         .iter()

@@ -67,13 +67,13 @@ use tenfour_types::{NameError, Scaled};
 use thiserror::Error;
 
 /// Timeout for establishing a connection.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the start of the response to a request that transfers no data.
-const RESPONSE_DEADLINE: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest transfer rate that timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Timeout between two frames of a response body.
-const FRAME_DEADLINE: Duration = Duration::from_secs(30);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the response timeout of a request that transfers `bytes` before the response.
 pub(crate) fn response_timeout(deadline: Duration, bytes: u64) -> Duration {
@@ -170,14 +170,14 @@ impl S3 {
         ca_bundle: Option<&Path>,
     ) -> Result<Self, ClientError> {
         bucket_path(bucket)?;
-        let access = ServiceConfig {
+        let config = ServiceConfig {
             endpoint,
             region,
             access_key,
             secret_key,
             session_token: None,
         };
-        let service = Service::with_tls(ca_bundle, &access, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
+        let service = Service::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         Ok(Self {
             bucket: bucket.to_owned(),
             service,
@@ -389,7 +389,7 @@ fn owned((name, value): (&'static str, &str)) -> (&'static str, String) {
 
 /// Returns the next frame of a body, or `None` at its end.
 pub async fn next_frame(body: &mut Incoming) -> Result<Option<Frame<Bytes>>, ClientError> {
-    let frame = tokio::time::timeout(FRAME_DEADLINE.scaled(), body.frame())
+    let frame = tokio::time::timeout(FRAME_TIMEOUT.scaled(), body.frame())
         .await
         .map_err(|_| ClientError::TimedOut)?;
     frame.transpose().map_err(connection_error)

@@ -211,11 +211,11 @@ impl Service {
                 .and_modify(|first| *first += &format!(",{value}"))
                 .or_insert(value);
         }
-        let plain: Vec<(&str, String)> = headers
+        let canonical_headers: Vec<(&str, String)> = headers
             .iter()
             .map(|(name, value)| (&**name, collapse_spaces(value)))
             .collect();
-        let plain: Vec<(&str, &str)> = plain
+        let canonical_headers: Vec<(&str, &str)> = canonical_headers
             .iter()
             .map(|(name, value)| (*name, &**value))
             .collect();
@@ -229,7 +229,7 @@ impl Service {
             method: method.as_str(),
             path: &path,
             query: &query,
-            headers: &plain,
+            headers: &canonical_headers,
             payload_hash: &collapse_spaces(&headers["x-amz-content-sha256"]),
         };
         let signer = Signer {
@@ -327,8 +327,8 @@ mod tests {
     }
 
     fn service(endpoint: &str) -> Result<Service, ClientError> {
-        let access = service_config(endpoint);
-        Service::new(&access, Duration::from_secs(1), Duration::from_secs(1))
+        let config = service_config(endpoint);
+        Service::new(&config, Duration::from_secs(1), Duration::from_secs(1))
     }
 
     fn signed(endpoint: &str, call: Call<'_>) -> Request<Body> {
@@ -364,11 +364,11 @@ mod tests {
         ] {
             assert!(object_path(bucket, key).is_err(), "{bucket:?} {key:?}");
         }
-        let below = signed(
+        let prefixed = signed(
             "http://host/s3/",
             Call::new(Method::GET, bucket_path("bucket").unwrap()),
         );
-        assert_eq!(below.uri(), "http://host/s3/bucket");
+        assert_eq!(prefixed.uri(), "http://host/s3/bucket");
     }
 
     #[test]

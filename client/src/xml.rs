@@ -1,7 +1,7 @@
 //! Reads S3's XML responses with `quick-xml`.
 //!
 //! Lookups tolerate malformed text after the element that they find, because error bodies may be
-//! truncated or come from a proxy. [`root`] requires a complete document.
+//! truncated or come from a proxy. [`check_root`] requires a complete document.
 
 use crate::ClientError;
 use quick_xml::Reader;
@@ -41,7 +41,7 @@ pub(crate) fn text_of(xml: &str, name: &str) -> Option<String> {
 }
 
 /// Checks that the document's root element has this name, is well-formed and is complete.
-pub(crate) fn root(xml: &str, name: &str) -> Result<(), ClientError> {
+pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
     let malformed = |error: quick_xml::Error| ClientError::Malformed(error.to_string());
     let mut reader = Reader::from_str(xml);
     reader.config_mut().expand_empty_elements = true;
@@ -92,7 +92,7 @@ pub(crate) struct ListedObject {
 }
 
 pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
-    root(xml, "ListBucketResult")?;
+    check_root(xml, "ListBucketResult")?;
     let is_encoded = text_of(xml, "EncodingType").as_deref() == Some("url");
     let key = |entry: &str, name: &str| -> Result<String, ClientError> {
         let text = text_of(entry, name).ok_or_else(|| missing(name))?;
@@ -130,7 +130,7 @@ pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
 
 /// The upload ID in a CreateMultipartUpload response.
 pub(crate) fn upload_id(xml: &str) -> Result<String, ClientError> {
-    root(xml, "InitiateMultipartUploadResult")?;
+    check_root(xml, "InitiateMultipartUploadResult")?;
     text_of(xml, "UploadId").ok_or_else(|| missing("UploadId"))
 }
 

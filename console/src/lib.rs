@@ -98,7 +98,7 @@ mod tests {
             .and_then(|rest| rest.strip_suffix('"'))
             .expect("quotes");
         assert!(
-            inner.len() >= 16 && inner.bytes().all(|next| next.is_ascii_alphanumeric()),
+            inner.len() >= 16 && inner.bytes().all(|byte| byte.is_ascii_alphanumeric()),
             "{ETAG}"
         );
     }

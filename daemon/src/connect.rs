@@ -115,7 +115,7 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
     Metadata::connect_with(config, scope)
         .await
         .map_err(|error| {
-            let what = match &error {
+            let message = match &error {
                 MetadataError::ClusterMismatch(_) => format!(
                     "the metadata replicas at {peers} rejected this process: check that `id`, \
                  `wire_encryption` and the key in {} match theirs",
@@ -126,7 +126,7 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
                  and reachable (a single-machine cluster is started with `tenfour up`)"
                 ),
             };
-            anyhow::Error::new(error).context(what)
+            anyhow::Error::new(error).context(message)
         })
 }
 
@@ -145,7 +145,7 @@ pub async fn connect_scope_within(
     scope: ConfigScope,
     deadline: Duration,
 ) -> Result<Metadata> {
-    let (end, mut pause, mut log_limiter) = (
+    let (end, mut backoff, mut log_limiter) = (
         Instant::now() + deadline,
         POLL_INTERVAL,
         LogLimiter::default(),
@@ -169,12 +169,12 @@ pub async fn connect_scope_within(
         if let Some(left_out) = log_limiter.admit(&line, now.into_std()) {
             tracing::warn!(left_out, "{line}");
         }
-        pause = if is_transient {
+        backoff = if is_transient {
             POLL_INTERVAL
         } else {
-            (pause * 2).min(MISCONFIGURED_BACKOFF_MAX)
+            (backoff * 2).min(MISCONFIGURED_BACKOFF_MAX)
         };
-        sleep(pause).await;
+        sleep(backoff).await;
     }
 }
 

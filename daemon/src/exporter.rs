@@ -74,7 +74,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
         listener.local_addr()?
     );
     tokio::select! {
-        ended = shutdown_signal(false) => ended,
+        result = shutdown_signal(false) => result,
         () = metrics::serve(&listener, async || exporter.page().await) => Ok(()),
     }
 }
@@ -152,8 +152,11 @@ pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
         return counter_sockets(&cluster.data);
     };
     // `--config` may name another process's file; there is then no gateway to query.
-    let known = config::read_process_config::<GatewayFile>(file, None).ok();
-    Ok(known.and_then(|known| known.counters).into_iter().collect())
+    let gateway = config::read_process_config::<GatewayFile>(file, None).ok();
+    Ok(gateway
+        .and_then(|gateway| gateway.counters)
+        .into_iter()
+        .collect())
 }
 
 /// Returns the text of a single scrape.

@@ -89,13 +89,13 @@ mod tests {
         );
         assert_eq!(parse_ip("localhost").unwrap().to_string(), "127.0.0.1");
         assert_eq!(parse_ip("[::1]").unwrap().to_string(), "::1");
-        for wrong in ["9000", "localhost", "10.0.0:9000"] {
+        for invalid in ["9000", "localhost", "10.0.0:9000"] {
             assert!(
-                parse_listen_address(wrong)
+                parse_listen_address(invalid)
                     .unwrap_err()
                     .to_string()
                     .contains("expected a host and port"),
-                "{wrong}"
+                "{invalid}"
             );
         }
         assert!(

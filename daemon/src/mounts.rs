@@ -28,7 +28,7 @@ pub struct Mount {
 
 /// Parses `/proc/self/mountinfo` (see proc_pid_mountinfo(5)).
 pub fn mounts(root: &Path) -> Vec<Mount> {
-    let text = text_of(&root.join("proc/self/mountinfo"));
+    let text = read_lossy(&root.join("proc/self/mountinfo"));
     let mount = |line: &str| {
         let (before, after) = line.split_once(" - ")?;
         let before: Vec<&str> = before.split(' ').collect();
@@ -72,7 +72,7 @@ pub fn mount_of<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
 /// Returns a mount point above `dir` that is declared but not mounted, and the file that declares
 /// it. `mount` is the file system that currently contains `dir`.
 pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf, String)> {
-    let fstab = text_of(&root.join("etc/fstab"));
+    let fstab = read_lossy(&root.join("etc/fstab"));
     let entries = fstab
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'));
@@ -92,7 +92,7 @@ pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf,
                 .into_string()
                 .ok()
                 .filter(|name| name.ends_with(".mount"))?;
-            let text = text_of(&unit.path());
+            let text = read_lossy(&unit.path());
             let point = text.lines().find_map(|line| {
                 line.trim()
                     .strip_prefix("Where")?
@@ -126,7 +126,7 @@ pub fn require_mounted(dir: &Path) -> Result<()> {
 /// Whether a file system other than the root file system is mounted exactly at `dir`.
 pub fn is_mount_point(dir: &Path) -> bool {
     Location::new(Path::new("/"), dir)
-        .is_some_and(|at| at.mount.point == at.dir && !at.is_on_root())
+        .is_some_and(|location| location.mount.point == location.dir && !location.is_on_root())
 }
 
 /// A directory, which need not exist, and the file system that it is on.
@@ -202,19 +202,19 @@ fn under(root: &Path, path: &Path) -> PathBuf {
 
 /// Resolves the symlinks in the existing part of an absolute path.
 fn resolve(root: &Path, path: &Path) -> PathBuf {
-    let resolved = path.ancestors().find_map(|above| {
-        let real = under(root, above).canonicalize().ok()?;
+    let resolved = path.ancestors().find_map(|ancestor| {
+        let real = under(root, ancestor).canonicalize().ok()?;
         let real = Path::new("/").join(real.strip_prefix(root).ok()?);
         Some(
             real.components()
-                .chain(path.strip_prefix(above).ok()?.components())
+                .chain(path.strip_prefix(ancestor).ok()?.components())
                 .collect::<PathBuf>(),
         )
     });
     resolved.unwrap_or_else(|| path.to_owned())
 }
 
-fn text_of(file: &Path) -> String {
+fn read_lossy(file: &Path) -> String {
     String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned()
 }
 

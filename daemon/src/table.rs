@@ -1,13 +1,13 @@
 //! Plain tables for terminals.
 
-use tenfour_access::directory::printable;
+use tenfour_access::directory::escape_unprintable;
 
 /// Prints an aligned table, with numeric columns other than the first right-aligned. Control
 /// characters are escaped.
 pub fn print(header: &[&str], rows: &[Vec<String>]) {
     let escaped = |row: &Vec<String>| {
         row.iter()
-            .map(|cell| printable(cell).into_owned())
+            .map(|cell| escape_unprintable(cell).into_owned())
             .collect()
     };
     let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();

@@ -135,11 +135,11 @@ async fn refresh_rows(
             let response = metadata
                 .query(group, IndexQuery::StripeStates { stripes })
                 .await?;
-            let IndexResponse::StripeStates(outcomes) = response.response else {
+            let IndexResponse::StripeStates(states) = response.response else {
                 bail!("unexpected response type from {group}")
             };
-            for ((row, intact), outcome) in rows.iter().zip(outcomes) {
-                match outcome {
+            for ((row, intact), state) in rows.iter().zip(states) {
+                match state {
                     StripeState::Referenced { group, overrides } => {
                         refreshed.push((
                             StripeRow {

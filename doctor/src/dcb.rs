@@ -38,7 +38,7 @@ pub struct TrafficClasses {
 }
 
 /// Queries the kernel for the traffic classes of `interface`.
-pub fn classes_of(interface: &str) -> io::Result<TrafficClasses> {
+pub fn query_traffic_classes(interface: &str) -> io::Result<TrafficClasses> {
     let socket = socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
@@ -193,13 +193,13 @@ mod tests {
     /// The loopback device does not support DCB, so a well-formed request gets a specific error.
     #[test]
     fn kernel_accepts_the_request() {
-        let error = classes_of("lo").unwrap_err().raw_os_error();
+        let error = query_traffic_classes("lo").unwrap_err().raw_os_error();
         assert!(
             [Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&error),
             "{error:?}"
         );
         assert_eq!(
-            classes_of("nosuch0").unwrap_err().raw_os_error(),
+            query_traffic_classes("nosuch0").unwrap_err().raw_os_error(),
             Some(libc::ENODEV)
         );
     }

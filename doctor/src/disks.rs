@@ -107,7 +107,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
             format!("{shown} is on the system disk: if it fills up, so does the root file system");
         findings.push(Finding::warning(TOPIC, text));
     }
-    let user = root.text("etc/passwd").and_then(|users| {
+    let tenfour_uid = root.text("etc/passwd").and_then(|users| {
         users.lines().find_map(|line| {
             line.strip_prefix("tenfour:")?
                 .split(':')
@@ -120,11 +120,11 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         // If the user `tenfour` does not exist, the processes run as another user.
         Err(error)
             if error.kind() == ErrorKind::NotFound
-                && user.is_some()
+                && tenfour_uid.is_some()
                 && root
                     .path(parent_of(&disk.dir))
                     .metadata()
-                    .is_ok_and(|ancestor| Some(ancestor.uid()) != user) =>
+                    .is_ok_and(|ancestor| Some(ancestor.uid()) != tenfour_uid) =>
         {
             let text = format!("{shown} does not exist, and the user tenfour cannot create it");
             findings.push(
@@ -132,7 +132,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                     .with_fix(format!("install -d -o tenfour -g tenfour -m 700 {shown}")),
             );
         }
-        Ok(dir) if user.is_some_and(|user| user != dir.uid()) => {
+        Ok(dir) if tenfour_uid.is_some_and(|tenfour_uid| tenfour_uid != dir.uid()) => {
             let text = format!(
                 "{shown} is not owned by the user tenfour, which runs the {}",
                 role.name
@@ -188,7 +188,7 @@ fn parent_of(dir: &Path) -> &Path {
 /// Checks a file system and its underlying disk.
 fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     let (point, mut findings) = (mount.point.display(), Vec::new());
-    let has = |option: &str| mount.options.iter().any(|known| known == option);
+    let has_option = |option: &str| mount.options.iter().any(|known| known == option);
     if ["tmpfs", "ramfs"].contains(&mount.kind.as_str()) {
         findings.push(Finding::fatal(
             TOPIC,
@@ -209,11 +209,11 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
             ),
         ));
     }
-    if has("ro") {
+    if has_option("ro") {
         let text = format!("{point} is mounted read-only, possibly after a disk error (see dmesg)");
         findings.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,rw {point}")));
     }
-    if has("nobarrier") || has("barrier=0") {
+    if has_option("nobarrier") || has_option("barrier=0") {
         let text = format!(
             "{point} is mounted without barriers, so a power failure loses acknowledged writes"
         );
@@ -367,11 +367,11 @@ mod tests {
 
     #[test]
     fn unmounted_disks_are_reported() {
-        let table = (
+        let fstab = (
             "etc/fstab",
             "LABEL=disk-3 /mnt/disk-3 ext4 noatime,nofail 0 2",
         );
-        let findings = run_checks(&[table], &["/mnt/disk-3/tenfour"], 1 << 20);
+        let findings = run_checks(&[fstab], &["/mnt/disk-3/tenfour"], 1 << 20);
         let missing = find_by_prefix(&findings, "the disk for /mnt/disk-3/tenfour is not mounted");
         assert_eq!(
             (missing.verdict, &*missing.commands[0]),

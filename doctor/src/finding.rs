@@ -39,20 +39,20 @@ impl Finding {
         }
     }
 
-    pub fn fatal(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Severity::Stops, about, text)
+    pub fn fatal(topic: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Severity::Stops, topic, text)
     }
 
-    pub fn warning(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Severity::Warning, about, text)
+    pub fn warning(topic: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Severity::Warning, topic, text)
     }
 
-    pub fn unchecked(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Severity::Unseen, about, text)
+    pub fn unchecked(topic: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Severity::Unseen, topic, text)
     }
 
-    pub fn ok(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Severity::Well, about, text)
+    pub fn ok(topic: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Severity::Well, topic, text)
     }
 
     /// Turns a fatal finding into a warning, for when there is a fallback.

@@ -70,22 +70,22 @@ pub struct DoctorArguments {
 /// Runs the checks and prints the findings. Fails if one is fatal, or, with `--strict`, a warning.
 pub async fn run(arguments: DoctorArguments) -> Result<()> {
     let root = HostRoot::new(&arguments.root);
-    let read = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
+    let loaded = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
     let is_explicit =
         arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
-    let (configured, mut findings) = match read {
+    let (configured, mut findings) = match loaded {
         Err(error) if !is_explicit => (HostConfig::default(), vec![config_error_finding(&error)]),
-        read => (read?, Vec::new()),
+        loaded => (loaded?, Vec::new()),
     };
     if let Some(cluster) = &configured.cluster {
         cluster.apply_to_process();
     }
-    if let Some(at) = arguments.serve {
-        return pair::serve(&root, &configured, at).await;
+    if let Some(address) = arguments.serve {
+        return pair::serve(&root, &configured, address).await;
     }
     findings.extend(match &arguments.peer {
         Some(peer) => pair::check(&root, &configured, peer).await?,
-        None => run_checks(&root, &configured, dcb::classes_of),
+        None => run_checks(&root, &configured, dcb::query_traffic_classes),
     });
     findings.sort_by_key(|finding| finding.verdict);
     let text = match () {
@@ -94,12 +94,12 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         () => as_text(&findings),
     };
     println!("{text}");
-    let worst = if arguments.strict {
+    let threshold = if arguments.strict {
         Severity::Warning
     } else {
         Severity::Stops
     };
-    if findings.iter().any(|finding| finding.verdict <= worst) {
+    if findings.iter().any(|finding| finding.verdict <= threshold) {
         Err(CheckFailed.into())
     } else {
         Ok(())
@@ -198,17 +198,20 @@ fn as_text(findings: &[Finding]) -> String {
 
 /// Formats the fixes as a shell script, with the findings as comments.
 fn as_commands(findings: &[Finding]) -> String {
-    let bad = findings
+    let problems = findings
         .iter()
         .filter(|finding| finding.verdict <= Severity::Warning);
-    let lines = bad.map(|finding| {
-        let without = if finding.commands.is_empty() {
+    let lines = problems.map(|finding| {
+        let no_fix_note = if finding.commands.is_empty() {
             " (no command can fix this)"
         } else {
             ""
         };
         [
-            vec![format!("# {}: {}{without}", finding.about, finding.text)],
+            vec![format!(
+                "# {}: {}{no_fix_note}",
+                finding.about, finding.text
+            )],
             finding.commands.clone(),
         ]
         .concat()
@@ -329,9 +332,9 @@ mod tests {
             .err()
             .unwrap();
         assert_eq!(config_error_finding(&malformed).verdict, Severity::Stops);
-        let hidden = anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
+        let denied = anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
         assert_eq!(
-            config_error_finding(&hidden.context("cannot read /etc/tenfour/node.toml")).verdict,
+            config_error_finding(&denied.context("cannot read /etc/tenfour/node.toml")).verdict,
             Severity::Unseen
         );
     }
@@ -354,7 +357,11 @@ mod tests {
     /// Must pass on any machine, so it asserts little.
     #[test]
     fn checks_run_on_this_machine() {
-        let findings = run_checks(&HostRoot::new("/"), &HostConfig::default(), dcb::classes_of);
+        let findings = run_checks(
+            &HostRoot::new("/"),
+            &HostConfig::default(),
+            dcb::query_traffic_classes,
+        );
         assert_eq!(find_by_prefix(&findings, "Linux ").about, "kernel");
     }
 }

@@ -70,13 +70,13 @@ fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limi
         .find(|process| process.role.as_deref() == Some(role.name));
     if let Some(process) = running {
         let id = process.id.to_string();
-        let is_ours = process
+        let is_tenfour_unit = process
             .service(root)
             .is_some_and(|service| service.starts_with("tenfour@"));
         let limits = process_limits(
             root,
             &id,
-            if is_ours {
+            if is_tenfour_unit {
                 LimitSource::Process
             } else {
                 LimitSource::Shell
@@ -387,11 +387,11 @@ mod tests {
                 .all(|finding| finding.verdict == Severity::Well),
             "{findings:#?}"
         );
-        let less = (
+        let lower_limit = (
             "etc/systemd/system/tenfour@node.service.d/less.conf",
             "[Service]\nLimitMEMLOCK=64M\n",
         );
-        let findings = run_checks(&[unit, less], 1 << 30);
+        let findings = run_checks(&[unit, lower_limit], 1 << 30);
         assert!(
             find_by_prefix(&findings, "an RDMA device locks")
                 .text
@@ -413,11 +413,11 @@ mod tests {
             find_by_prefix(&findings, "an RDMA device locks").commands[2],
             "systemctl restart tenfour@node"
         );
-        let by_hand = (
+        let started_manually = (
             "proc/7/cgroup",
             "0::/user.slice/user-1000.slice/session-1.scope",
         );
-        let findings = run_checks(&[&process[..], &[by_hand]].concat(), 1 << 30);
+        let findings = run_checks(&[&process[..], &[started_manually]].concat(), 1 << 30);
         assert!(find_by_prefix(&findings, "an RDMA device locks").commands[0].contains("limits.d"));
         let capable = ("proc/7/status", "CapEff:\t0000000000004000\n");
         let findings = run_checks(&[&process[..], &[capable]].concat(), 1 << 30);

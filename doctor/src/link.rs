@@ -224,13 +224,13 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
     let slower = speed("current")
         .zip(speed("max"))
         .filter(|(current, max)| current < max);
-    let how = match slower {
+    let degraded_link = match slower {
         _ if current < max => format!("{current} of its {max} PCI Express lanes"),
         Some((current, max)) => format!("{current} of the {max} GT/s of its PCI Express link"),
         None => return None,
     };
     let text = format!(
-        "the card of {} uses only {how}: try another slot, or check its BIOS setting",
+        "the card of {} uses only {degraded_link}: try another slot, or check its BIOS setting",
         port.name()
     );
     Some(Finding::warning(TOPIC, text))

@@ -142,7 +142,7 @@ fn check_card(
             TOPIC,
             format!("cannot read the PFC settings of {interface}: its driver does not report them"),
         )),
-        Some(paused) if paused >> priority & 1 == 1 => {
+        Some(enabled_mask) if enabled_mask >> priority & 1 == 1 => {
             let text = format!(
                 "{interface} has PFC enabled for priority {priority}: {sent} pause frames sent, \
                  {received} received"
@@ -154,12 +154,12 @@ fn check_card(
                 "{interface} has PFC disabled for priority {priority}: under congestion, packets \
                  are dropped and retransmitted"
             );
-            let on = (0..8)
+            let pfc_flags = (0..8)
                 .map(|each| if each == priority { "1" } else { "0" })
                 .collect::<Vec<_>>()
                 .join(",");
             findings.push(Finding::warning(TOPIC, text).with_fix(match has_tool {
-                true => format!("mlnx_qos -i {interface} --pfc {on}"),
+                true => format!("mlnx_qos -i {interface} --pfc {pfc_flags}"),
                 false => format!("dcb pfc set dev {interface} prio-pfc {priority}:on"),
             }));
         }

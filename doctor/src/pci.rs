@@ -126,10 +126,11 @@ fn check_acs(root: &HostRoot) -> Finding {
                  here",
                 bridges.len()
             );
-            let off = |bridge: &String| format!("setpci -s {bridge} ECAP_ACS+0x6.w=0000");
+            let disable_command =
+                |bridge: &String| format!("setpci -s {bridge} ECAP_ACS+0x6.w=0000");
             bridges
                 .iter()
-                .map(off)
+                .map(disable_command)
                 .fold(Finding::warning(TOPIC, text), Finding::with_fix)
         }
     }

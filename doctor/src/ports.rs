@@ -1,7 +1,7 @@
 //! Checks that each process can bind its configured listen addresses.
 
 use super::finding::Finding;
-use super::processes::{Process, owner_of};
+use super::processes::{Process, socket_owner};
 use super::roles::{HostConfig, ListenEndpoint, Role};
 use super::root::HostRoot;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -71,7 +71,7 @@ fn check_endpoint(
     let Some(occupant) = listeners.iter().filter(|_| endpoint.is_tcp).find(conflicts) else {
         return Finding::ok(TOPIC, format!("{address} is free for the {name}"));
     };
-    match owner_of(root, processes, &occupant.inode) {
+    match socket_owner(root, processes, &occupant.inode) {
         None => {
             let text = format!(
                 "{address}, the {name}'s listen address, is in use; only root can see by which \
@@ -115,19 +115,19 @@ fn listeners(root: &HostRoot) -> Vec<Listener> {
 
 /// Parses a line such as `0: 0100007F:2382 00000000:0000 0A …`. The inode is the tenth field.
 fn listener(line: &str) -> Option<Listener> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let (address, port) = words.get(1)?.split_once(':')?;
-    let inode = (*words.get(9)?).to_owned();
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let (address, port) = fields.get(1)?.split_once(':')?;
+    let inode = (*fields.get(9)?).to_owned();
     let port = u16::from_str_radix(port, 16).ok()?;
-    (words.get(3) == Some(&TCP_LISTEN)).then_some(Listener {
-        address: address_of(address)?,
+    (fields.get(3) == Some(&TCP_LISTEN)).then_some(Listener {
+        address: parse_hex_address(address)?,
         port,
         inode,
     })
 }
 
 /// Parses an address written as hexadecimal 32-bit words in native byte order.
-fn address_of(text: &str) -> Option<IpAddr> {
+fn parse_hex_address(text: &str) -> Option<IpAddr> {
     let word = |at: usize| {
         Some(
             u32::from_str_radix(text.get(at..at + 8)?, 16)
@@ -261,15 +261,18 @@ mod tests {
 
     #[test]
     fn kernel_address_format_is_parsed() {
-        assert_eq!(address_of("0100007F"), Some("127.0.0.1".parse().unwrap()));
         assert_eq!(
-            address_of("00000000000000000000000001000000"),
+            parse_hex_address("0100007F"),
+            Some("127.0.0.1".parse().unwrap())
+        );
+        assert_eq!(
+            parse_hex_address("00000000000000000000000001000000"),
             Some("::1".parse().unwrap())
         );
         assert_eq!(
-            address_of("0000000000000000FFFF00000400000A"),
+            parse_hex_address("0000000000000000FFFF00000400000A"),
             Some("10.0.0.4".parse().unwrap())
         );
-        assert_eq!(address_of("é00007F"), None);
+        assert_eq!(parse_hex_address("é00007F"), None);
     }
 }

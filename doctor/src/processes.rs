@@ -51,7 +51,7 @@ pub fn running(root: &HostRoot) -> Vec<Process> {
 }
 
 /// Returns the process that has the socket with this inode open.
-pub fn owner_of(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
+pub fn socket_owner(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
     let socket = format!("socket:[{inode}]");
     let owns_socket = |process: &&Process| {
         let files = fs::read_dir(root.path(format!("proc/{}/fd", process.id)))

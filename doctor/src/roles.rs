@@ -285,7 +285,7 @@ gateway = true
 "#;
 
     #[test]
-    fn a_host_has_its_roles() {
+    fn shared_file_yields_roles_per_host() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster.toml");
         std::fs::write(&file, FILE).unwrap();

@@ -297,9 +297,9 @@ mod tests {
 
     /// Generates lengths near package boundaries, and arbitrary ones.
     fn lengths() -> impl Strategy<Value = usize> {
-        let border =
+        let boundary =
             (1..4_usize, 0..5_usize).prop_map(|(packages, more)| packages * PLAIN_BYTES + more - 2);
-        prop_oneof![border, 1..100_usize, 1..4 * PLAIN_BYTES]
+        prop_oneof![boundary, 1..100_usize, 1..4 * PLAIN_BYTES]
     }
 
     #[test]

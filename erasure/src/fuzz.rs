@@ -62,7 +62,7 @@ impl Case {
         let [
             p0,
             p1,
-            wants,
+            request_count,
             w0,
             w1,
             w2,
@@ -78,7 +78,7 @@ impl Case {
             present: (p0 | p1 << 8) as u16,
             requested: [w0, w1, w2, w3, w0 ^ w1]
                 .into_iter()
-                .take(wants % 6)
+                .take(request_count % 6)
                 .map(|want| want % 16)
                 .collect(),
             shard_bytes: units % UNITS_MAX * UNIT_BYTES

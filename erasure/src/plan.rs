@@ -45,8 +45,8 @@ impl Plan {
 
         let inverse = invert_matrix(lost, parity);
         let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-        for (coefficients, want) in combine.iter_mut().zip(requested) {
-            *coefficients = combination(*want, lost, parity, &inverse);
+        for (coefficients, target) in combine.iter_mut().zip(requested) {
+            *coefficients = combination(*target, lost, parity, &inverse);
         }
         let mut sources = std::array::from_fn(|shard| shard);
         for (shard, row) in lost.iter().zip(parity) {
@@ -77,16 +77,16 @@ impl Plan {
             std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(any));
         // Repeat, because the filler of a requested parity may be that of another requested parity.
         for _ in 0..PARITY_SHARDS {
-            for (position, want) in requested.iter().enumerate() {
-                if let Some(row) = want.checked_sub(DATA_SHARDS) {
+            for (position, target) in requested.iter().enumerate() {
+                if let Some(row) = target.checked_sub(DATA_SHARDS) {
                     stored[row] = stored[position];
                 }
             }
         }
         let mut data: [&[u8]; DATA_SHARDS] =
             std::array::from_fn(|shard| present[shard].unwrap_or(any));
-        for (position, want) in requested.iter().enumerate() {
-            if let Some(slot) = data.get_mut(*want) {
+        for (position, target) in requested.iter().enumerate() {
+            if let Some(slot) = data.get_mut(*target) {
                 *slot = stored[position];
             }
         }
@@ -129,11 +129,12 @@ pub(crate) struct Partners {
 impl Plan {
     /// Returns the partner form, if the four requested shards are in different pairs.
     pub(crate) fn partners(&self, requested: &[usize]) -> Option<Partners> {
-        let is_whole = |number: &usize| !requested.iter().any(|shard| PAIRS - shard / 2 == *number);
-        let (whole, 3) = collect_indexes((1..=PAIRS).filter(is_whole)) else {
+        let is_intact =
+            |number: &usize| !requested.iter().any(|shard| PAIRS - shard / 2 == *number);
+        let (intact, 3) = collect_indexes((1..=PAIRS).filter(is_intact)) else {
             return None;
         };
-        let [a, b, c, _] = whole;
+        let [a, b, c, _] = intact;
         let collinear = a ^ b == c;
         let lost = if collinear {
             let first = PAIRS - requested.first()? / 2;
@@ -228,22 +229,22 @@ fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHAR
 /// A lost data shard is its row of the inverse times the syndromes; a lost parity shard is the
 /// parity of the survivors plus that of the lost data.
 fn combination(
-    want: usize,
+    target: usize,
     lost: &[usize],
     parity: &[usize],
     inverse: &Square,
 ) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
     for (position, shard) in lost.iter().enumerate() {
-        let share = match want.checked_sub(DATA_SHARDS) {
-            None => u8::from(*shard == want),
+        let share = match target.checked_sub(DATA_SHARDS) {
+            None => u8::from(*shard == target),
             Some(row) => PARITY_MATRIX[row][*shard],
         };
         for (column, row) in parity.iter().enumerate() {
             coefficients[*row] ^= multiply(share, inverse[position][column]);
         }
     }
-    if let Some(row) = want.checked_sub(DATA_SHARDS) {
+    if let Some(row) = target.checked_sub(DATA_SHARDS) {
         coefficients[row] ^= 1;
     }
     coefficients

@@ -89,7 +89,7 @@ fn all_1471_loss_patterns_of_every_codec() {
 
 /// The reference crate can reconstruct the original data from our parity.
 #[test]
-fn the_reference_rebuilds_what_we_encode() {
+fn reference_crate_reconstructs_from_our_parity() {
     let original = stripe(64 * 5, 3);
     for codec in all() {
         let mut ours = original.clone();
@@ -485,10 +485,10 @@ fn invalid_calls_return_specific_errors() {
         let mut other = [0; 128];
         let mut rebuild =
             |present, requested| codec.reconstruct(&present, &mut [(requested, &mut output[..])]);
-        let mut few = present;
-        few[5] = None;
+        let mut too_few = present;
+        too_few[5] = None;
         assert_eq!(
-            rebuild(few, 1),
+            rebuild(too_few, 1),
             Err(CodecError::TooFewShards { present: 9 })
         );
         assert!(CodecError::TooFewShards { present: 9 }.is_retryable());

@@ -93,11 +93,11 @@ impl Backend for Gateway {
     async fn put(
         &self,
         authorizer: &dyn Authorize,
-        to: Destination,
+        destination: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
-        self.admit(authorizer, &to, source.size()).await?;
-        Gateway::put(self, authorizer, to, source).await
+        self.admit(authorizer, &destination, source.size()).await?;
+        Gateway::put(self, authorizer, destination, source).await
     }
 
     async fn get(
@@ -105,9 +105,9 @@ impl Backend for Gateway {
         authorizer: &dyn Authorize,
         key: &ObjectKey,
         version: Option<VersionRef>,
-        requested: ReadRange,
+        range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        self.get_version(authorizer, key, version, requested)
+        self.get_version(authorizer, key, version, range)
             .await
             .map(OpenObject::boxed)
     }

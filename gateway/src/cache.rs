@@ -247,9 +247,9 @@ impl Doorkeeper {
     fn check_and_insert(&self, range: &StripeRange) -> bool {
         let hash = self.hasher.hash_one(range);
         let tag = (hash >> 32) as u32;
-        let at = hash as usize % self.slots.len().max(1);
+        let index = hash as usize % self.slots.len().max(1);
         self.slots
-            .get(at)
+            .get(index)
             .is_some_and(|range| range.swap(tag, Ordering::Relaxed) == tag)
     }
 }
@@ -429,8 +429,8 @@ mod tests {
             sending.extend(cache.get(whole, whole));
             assert!(cache.used_bytes.load(Ordering::Relaxed) <= 4 << 20);
         }
-        let full = sending.len();
-        assert!((8..=16).contains(&full), "{full}");
+        let in_use = sending.len();
+        assert!((8..=16).contains(&in_use), "{in_use}");
         sending.clear();
         assert!(
             !read(&cache, 100, 256 * KIB)

@@ -26,7 +26,7 @@ use tokio::time::sleep;
 
 /// Maximum number of attempts. Each retry requires a concurrent change to buckets or users, or
 /// other writers using up a bucket's quota.
-const ROUNDS_MAX: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 /// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the
 /// metadata service.
 const COMMITTING_PAUSE: Duration = Duration::from_millis(2);
@@ -122,7 +122,7 @@ impl Gateway {
     where
         F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             if expected_bucket.is_some_and(|bucket| bucket != authorized.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
             }
@@ -178,13 +178,13 @@ impl Gateway {
     where
         F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
-        self.query_at(authorizer, query)
+        self.query_with_ticket(authorizer, query)
             .await
             .map(|(_, response, _)| response.response)
     }
 
     /// Like `index_query`, but also returns the ticket that keeps the result's data readable.
-    pub(crate) async fn query_at<F>(
+    pub(crate) async fn query_with_ticket<F>(
         &self,
         authorizer: &dyn Authorize,
         query: F,
@@ -194,7 +194,7 @@ impl Gateway {
     {
         let unreachable = |error: MetadataError| QueryError::Metadata(error.to_string());
         let mut authorized = self.authorize(authorizer).await?;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             let (group, request) = query(&authorized.bucket);
             let result = self
                 .single_flight
@@ -266,7 +266,7 @@ impl PendingCommand {
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
         match trace::timed("commit", tokio::spawn(self.send(envelope))).await {
-            Ok(decided) => decided,
+            Ok(result) => result,
             // The task panicked or the runtime is shutting down; the tickets were dropped
             // undecided.
             Err(_) => (Err(CommitError::OutcomeUnknown), Vec::new()),

@@ -35,7 +35,7 @@ pub const NAMES: [&str; 10] = [
 
 struct Failpoint {
     name: String,
-    times_left: AtomicU64,
+    hits_left: AtomicU64,
 }
 
 static FAILPOINT: OnceLock<Option<Failpoint>> = OnceLock::new();
@@ -54,7 +54,7 @@ fn parse(text: &str) -> Failpoint {
     let (name, times) = text.rsplit_once(':').unwrap_or((text, "1"));
     Failpoint {
         name: name.to_owned(),
-        times_left: AtomicU64::new(times.parse().unwrap_or(1).max(1)),
+        hits_left: AtomicU64::new(times.parse().unwrap_or(1).max(1)),
     }
 }
 
@@ -68,7 +68,7 @@ pub fn reached(name: &str) {
     let Some(failpoint) = configured().filter(|failpoint| failpoint.name == name) else {
         return;
     };
-    if failpoint.times_left.fetch_sub(1, Ordering::Relaxed) == 1 {
+    if failpoint.hits_left.fetch_sub(1, Ordering::Relaxed) == 1 {
         tracing::warn!(name, "TENFOUR_STOP_AT: failpoint reached; exiting");
         std::process::abort();
     }
@@ -82,12 +82,12 @@ mod tests {
     fn failpoint_parses_with_or_without_count() {
         let configured = parse("put.sending:3");
         assert_eq!(
-            (configured.name.as_str(), configured.times_left.into_inner()),
+            (configured.name.as_str(), configured.hits_left.into_inner()),
             ("put.sending", 3)
         );
         let configured = parse("put.durable");
         assert_eq!(
-            (configured.name.as_str(), configured.times_left.into_inner()),
+            (configured.name.as_str(), configured.hits_left.into_inner()),
             ("put.durable", 1)
         );
     }

@@ -71,10 +71,10 @@ impl DurableStripe {
         holders: [(TargetId, Stored); TOTAL_SHARDS],
         transports: Transports,
     ) -> Self {
-        let elsewhere = ShardIndex::all()
+        let displaced = ShardIndex::all()
             .zip(&holders)
             .filter(|(index, (target, _))| placement.home[index.get()] != *target);
-        let overrides = elsewhere
+        let overrides = displaced
             .map(|(index, (target, _))| Override {
                 index,
                 target: *target,
@@ -122,7 +122,7 @@ pub(crate) async fn fan_out(
         .initial
         .iter()
         .zip(&placement.home)
-        .filter(|(first, home)| first != home)
+        .filter(|(initial, home)| initial != home)
         .count();
     shared
         .counters
@@ -298,19 +298,19 @@ impl<'a> Fanout<'a> {
                 .iter()
                 .filter(|attempt| !attempt.finished)
                 .count();
-            let at_least = if self.attempts.len() > TOTAL_SHARDS {
+            let min_responses = if self.attempts.len() > TOTAL_SHARDS {
                 1
             } else {
                 outstanding
             };
             tokio::select! {
                 biased;
-                responses = inbox.take(at_least) => responses.into_iter().for_each(|response| self.handle_response(response)),
-                acquired = next(&mut acquiring) => {
+                responses = inbox.take(min_responses) => responses.into_iter().for_each(|response| self.handle_response(response)),
+                acquired = await_if_some(&mut acquiring) => {
                     acquiring = None;
                     self.handle_acquired(acquired);
                 }
-                newer = next(&mut map_refresh) => {
+                newer = await_if_some(&mut map_refresh) => {
                     map_refresh = None;
                     self.apply_map(newer);
                 }
@@ -412,7 +412,7 @@ impl<'a> Fanout<'a> {
     /// Accepts standby copies whose first-choice target has failed or exceeded its grace period.
     fn promote_standbys(&mut self) {
         for index in ShardIndex::all() {
-            if self.is_open(index)
+            if self.is_not_durable(index)
                 && !self.is_home_pending(index)
                 && let Some(standby) = self.standby.get_mut(index.get()).and_then(Option::take)
                 && let Some(slot) = self.durable.get_mut(index.get())
@@ -453,7 +453,7 @@ impl<'a> Fanout<'a> {
                 .iter()
                 .rev()
                 .find(|attempt| attempt.index == index);
-            if self.is_open(index)
+            if self.is_not_durable(index)
                 && self.standby[index.get()].is_none()
                 && newest.is_some_and(|attempt| {
                     !attempt.finished && attempt.since.elapsed() >= late_after
@@ -465,12 +465,12 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    fn is_open(&self, index: ShardIndex) -> bool {
+    fn is_not_durable(&self, index: ShardIndex) -> bool {
         self.durable.get(index.get()).is_some_and(Option::is_none)
     }
 
     fn request_substitute(&mut self, index: ShardIndex) {
-        if self.is_open(index) && !self.needs_target.contains(&index) {
+        if self.is_not_durable(index) && !self.needs_target.contains(&index) {
             self.needs_target.push_back(index);
         }
     }
@@ -479,7 +479,7 @@ impl<'a> Fanout<'a> {
     /// buffer for it.
     fn acquire_next(&mut self, deadline: Instant) -> Result<Option<Acquiring<'a>>, FanoutError> {
         while let Some(index) = self.needs_target.pop_front() {
-            if !self.is_open(index) {
+            if !self.is_not_durable(index) {
                 continue;
             }
             let is_pending = self
@@ -521,13 +521,13 @@ impl<'a> Fanout<'a> {
         let Some((credit, mut spare)) = acquired else {
             return self.request_substitute(index);
         };
-        if !self.is_open(index) {
+        if !self.is_not_durable(index) {
             return;
         }
         let copied = self
             .stripe
             .copy_for(index, target, self.map.epoch, spare.bytes());
-        if let Some((guard, record)) = copied.and_then(|bytes| spare.share(bytes)) {
+        if let Some((guard, record)) = copied.and_then(|bytes| spare.freeze(bytes)) {
             if self.placement.home[index.get()] != target {
                 count(&self.shared.counters.substitutes);
             }
@@ -585,7 +585,7 @@ async fn acquire(
     (index, target, acquired.await.ok().flatten())
 }
 
-async fn next<T>(awaited: &mut Option<Pin<Box<dyn Future<Output = T> + Send + '_>>>) -> T {
+async fn await_if_some<T>(awaited: &mut Option<Pin<Box<dyn Future<Output = T> + Send + '_>>>) -> T {
     match awaited {
         Some(awaited) => awaited.await,
         None => std::future::pending().await,

@@ -202,7 +202,7 @@ impl Gather {
                 |since| since + timeout,
             );
             let next_check = next_check.min(deadline);
-            let waited_for = self
+            let awaited_count = self
                 .fetches
                 .iter()
                 .filter(|fetch| self.is_awaited(fetch))
@@ -210,7 +210,7 @@ impl Gather {
             let inbox = self.inbox.clone();
             tokio::select! {
                 biased;
-                responses = inbox.take(waited_for) => self.handle_responses(responses).await,
+                responses = inbox.take(awaited_count) => self.handle_responses(responses).await,
                 () = sleep_until(next_check) => {
                     let responses = inbox.take_now();
                     self.handle_responses(responses).await;
@@ -337,7 +337,7 @@ impl Gather {
         });
         let epoch_and_level = (epoch, self.shared.metadata.level());
         let sent = link.fetch(
-            self.shard_at(index, target),
+            self.shard_ref(index, target),
             epoch_and_level,
             range,
             buffer,
@@ -348,7 +348,7 @@ impl Gather {
         sent.inspect_err(|_| self.fetches.truncate(tag))
     }
 
-    fn shard_at(&self, index: ShardIndex, target: TargetId) -> ShardRef {
+    fn shard_ref(&self, index: ShardIndex, target: TargetId) -> ShardRef {
         ShardRef {
             stripe: self.row.id,
             index,
@@ -422,7 +422,7 @@ impl Gather {
                     if let (Err(_), Some(node)) = (&verified, self.map.node_of(target)) {
                         self.shared
                             .nodes
-                            .recheck(node, self.shard_at(index, target));
+                            .recheck(node, self.shard_ref(index, target));
                     }
                     verified
                 }

@@ -96,7 +96,7 @@ impl Gateway {
             let lookup = self
                 .counters()
                 .lookup
-                .measure(self.query_at(authorizer, build_query));
+                .measure(self.query_with_ticket(authorizer, build_query));
             let found = trace::timed("look up", lookup).await?;
             // The response may reveal that the bucket is versioned. The query did not return a
             // version id in that case, so repeat it.
@@ -106,7 +106,7 @@ impl Gateway {
         };
         let has_versions = authorized.bucket.has_versions();
         // An unversioned bucket has only the null version.
-        let view = view_of(response)?
+        let view = object_view(response)?
             .filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
         let missing = if version.is_some() {
             ReadError::NoSuchVersion
@@ -179,7 +179,7 @@ impl Gateway {
     }
 }
 
-fn view_of(response: IndexResponseAt) -> Result<Option<ObjectView>, ReadError> {
+fn object_view(response: IndexResponseAt) -> Result<Option<ObjectView>, ReadError> {
     match response.response {
         IndexResponse::Object(view) => Ok(view),
         _ => Err(unexpected()),

@@ -244,7 +244,7 @@ impl<'a> Spare<'a> {
     }
 
     /// Freezes the buffer, and returns its guard and its first `bytes` bytes.
-    pub(crate) fn share(mut self, bytes: usize) -> Option<(SpareGuard<'a>, Frozen)> {
+    pub(crate) fn freeze(mut self, bytes: usize) -> Option<(SpareGuard<'a>, Frozen)> {
         let whole = self.buffer.take()?.freeze();
         let record = whole.slice(0..bytes);
         let guard = SpareGuard {
@@ -352,7 +352,7 @@ mod tests {
             .await
             .unwrap();
         drop(memory.spare(100).await);
-        let (lent, slice) = memory.spare(100).await.share(10).unwrap();
+        let (lent, slice) = memory.spare(100).await.freeze(10).unwrap();
         drop(lent);
         assert!(
             timeout(Duration::from_millis(30), memory.spare(100))

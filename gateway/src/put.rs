@@ -63,7 +63,7 @@ impl Gateway {
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
-        check(&to, source.size())?;
+        validate_request(&to, source.size())?;
         if let Destination::Object { headers, .. } = &to {
             let admitted = attributes::admit(headers, self.metadata().level());
             admitted.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
@@ -182,8 +182,8 @@ impl Gateway {
 
         // Verify the client's length, checksums and signature before anything becomes visible. A
         // crash leaves what step 6 left.
-        let digested = etag.finish().await.map_err(internal_error)?;
-        let summary = source.finish(digested).await?;
+        let digests = etag.finish().await.map_err(internal_error)?;
+        let summary = source.finish(digests).await?;
         failpoints::reached(failpoints::VERIFIED);
         Ok((summary, written.into_durable(key.is_some())))
     }
@@ -246,7 +246,7 @@ impl Gateway {
 }
 
 /// Validates the request before any data is read.
-fn check(to: &Destination, bytes: u64) -> Result<(), WriteError> {
+fn validate_request(to: &Destination, bytes: u64) -> Result<(), WriteError> {
     match to {
         _ if bytes > PUT_BYTES_MAX => Err(WriteError::TooLarge),
         Destination::Part { number, .. } if !(1..=PARTS_MAX).contains(number) => {
@@ -320,13 +320,13 @@ async fn write(
     submitter: Option<StripeSubmitter>,
 ) -> Result<WrittenStripe, FanoutError> {
     let mut hashing = None;
-    let started = |stripe: &AddressedStripe| {
+    let on_started = |stripe: &AddressedStripe| {
         hashing = submitter.map(|submitter| submitter.submit(number, stripe));
     };
     let writing = shared
         .counters
         .fanout
-        .measure(fan_out(shared, encoded, started));
+        .measure(fan_out(shared, encoded, on_started));
     let stripe = trace::timed("write stripe", writing).await?;
     failpoints::reached(failpoints::DURABLE);
     // Wait here, so that a stripe's memory is free by the time it counts as written.

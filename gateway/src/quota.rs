@@ -35,8 +35,8 @@ fn is_limited(config: &Config, bucket: Option<&BucketName>) -> bool {
             let bucket_is_limited = config
                 .settings
                 .get(&bucket.id)
-                .is_some_and(|settings| limits_content(Quota::from_settings(settings)));
-            bucket_is_limited || limits_content(quota_of_owner(config, &bucket.owner))
+                .is_some_and(|settings| limits_storage(Quota::from_settings(settings)));
+            bucket_is_limited || limits_storage(quota_of_owner(config, &bucket.owner))
         })
 }
 
@@ -48,7 +48,7 @@ fn quota_of_owner(config: &Config, owner: &str) -> Quota {
     text.map(|text| Quota::parse(text)).unwrap_or_default()
 }
 
-fn limits_content(quota: Quota) -> bool {
+fn limits_storage(quota: Quota) -> bool {
     quota.bytes.is_some() || quota.objects.is_some()
 }
 
@@ -58,7 +58,7 @@ struct PendingWrite<'a> {
     to: &'a Destination,
     bucket: &'a OpenBucket,
     /// A part is checked as one object, but counts as one only when its upload is completed.
-    needs: Usage,
+    required: Usage,
 }
 
 impl Gateway {
@@ -99,38 +99,38 @@ impl Gateway {
             return Ok(());
         }
         let bucket = &self.authorize(authorizer).await?.bucket;
-        let check = PendingWrite {
+        let write = PendingWrite {
             authorizer,
             to,
             bucket,
-            needs: Usage::object(bytes),
+            required: Usage::object(bytes),
         };
         self.check_scope(
-            &check,
+            &write,
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         )
         .await?;
         let owner_quota = quota_of_owner(&self.metadata().config(), &bucket.owner);
-        self.check_scope(&check, QuotaScope::Owner(bucket.owner.clone()), owner_quota)
+        self.check_scope(&write, QuotaScope::Owner(bucket.owner.clone()), owner_quota)
             .await
     }
 
     async fn check_scope(
         &self,
-        check: &PendingWrite<'_>,
+        write: &PendingWrite<'_>,
         scope: QuotaScope,
         quota: Quota,
     ) -> Result<(), WriteError> {
-        if !limits_content(quota) {
+        if !limits_storage(quota) {
             return Ok(());
         }
         let called = Instant::now();
         let cached = self.shared.usage.entry(scope.clone());
-        let found = {
+        let measured = {
             let mut cached = cached.lock().await;
             let has_space = |sample: &UsageSample| {
-                fits(quota, sample.measured.plus(sample.admitted), check.needs)
+                fits(quota, sample.measured.plus(sample.admitted), write.required)
             };
             // Reuse a sample that another request took while this one waited for the lock.
             let is_fresh = |sample: &UsageSample| {
@@ -144,7 +144,7 @@ impl Gateway {
                 let at = Instant::now();
                 // If the query fails, or usage is still being counted, leave enforcement to the
                 // commit.
-                let found = timeout(
+                let measured = timeout(
                     USAGE_QUERY_TIMEOUT.scaled(),
                     self.fetch_usage(&scope, quota),
                 )
@@ -154,7 +154,7 @@ impl Gateway {
                 .flatten();
                 *cached = Some(UsageSample {
                     measured_at: at,
-                    measured: found.unwrap_or_default(),
+                    measured: measured.unwrap_or_default(),
                     admitted: Usage::default(),
                 });
             }
@@ -162,19 +162,19 @@ impl Gateway {
                 return Ok(());
             };
             if has_space(sample) {
-                sample.admitted = sample.admitted.plus(check.added_usage());
+                sample.admitted = sample.admitted.plus(write.added_usage());
                 return Ok(());
             }
             sample.measured
         };
-        if fits(quota, found, check.needs) {
+        if fits(quota, measured, write.required) {
             return Ok(());
         }
-        let extra = check.needs.minus(self.replaced_usage(check).await?);
-        if fits(quota, found, extra) {
+        let extra = write.required.minus(self.replaced_usage(write).await?);
+        if fits(quota, measured, extra) {
             return Ok(());
         }
-        Err(exceeded(check.bucket, &scope, quota, found, extra).into())
+        Err(quota_exceeded_error(write.bucket, &scope, quota, measured, extra).into())
     }
 
     /// Returns the current usage, or `None` while it is still being counted.
@@ -209,8 +209,8 @@ impl Gateway {
     }
 
     /// Returns the usage that the write frees by replacing an existing object or part.
-    async fn replaced_usage(&self, check: &PendingWrite<'_>) -> Result<Usage, QueryError> {
-        let (key, part) = match check.to {
+    async fn replaced_usage(&self, write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
+        let (key, part) = match write.to {
             Destination::Object { key, .. } => (key, None),
             Destination::Part {
                 key,
@@ -218,17 +218,17 @@ impl Gateway {
                 number,
             } => (key, Some((*upload, *number))),
         };
-        let object = match check.bucket.settings.versioning {
+        let object = match write.bucket.settings.versioning {
             Versioning::Enabled => Usage::default(),
             Versioning::Off | Versioning::Suspended => {
-                self.null_version_usage(check.authorizer, key).await?
+                self.null_version_usage(write.authorizer, key).await?
             }
         };
         let Some((upload, number)) = part else {
             return Ok(object);
         };
         let bytes = self
-            .part_bytes(check.authorizer, key, upload, number)
+            .part_bytes(write.authorizer, key, upload, number)
             .await?;
         Ok(Usage {
             objects: object.objects,
@@ -316,7 +316,7 @@ impl Gateway {
             Ok(QuotaCheck::Full(used)) => {
                 // The quota may have changed meanwhile.
                 let quota = Quota::from_settings(&self.metadata().config().settings_of(bucket.id));
-                Err(exceeded(bucket, &scope, quota, used, extra).into())
+                Err(quota_exceeded_error(bucket, &scope, quota, used, extra).into())
             }
             Err(error) => Err(CommitError::Metadata(error.to_string())),
         }
@@ -327,8 +327,8 @@ impl PendingWrite<'_> {
     /// Returns the usage that the write adds.
     fn added_usage(&self) -> Usage {
         match self.to {
-            Destination::Object { .. } => self.needs,
-            Destination::Part { .. } => Usage::parts(self.needs.bytes),
+            Destination::Object { .. } => self.required,
+            Destination::Part { .. } => Usage::parts(self.required.bytes),
         }
     }
 }
@@ -343,7 +343,7 @@ fn fits(quota: Quota, used: Usage, extra: Usage) -> bool {
         && !exceeds(quota.objects, used.objects, extra.objects)
 }
 
-fn exceeded(
+fn quota_exceeded_error(
     bucket: &OpenBucket,
     scope: &QuotaScope,
     quota: Quota,
@@ -456,7 +456,7 @@ mod tests {
             fits(quota, over, Usage::default()),
             "a replacement that adds nothing fits"
         );
-        let text = |scope, extra| match exceeded(&bucket, &scope, quota, used, extra) {
+        let text = |scope, extra| match quota_exceeded_error(&bucket, &scope, quota, used, extra) {
             AccessError::QuotaExceeded(text) => text,
             other => panic!("{other}"),
         };

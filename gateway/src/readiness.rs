@@ -46,12 +46,14 @@ impl Readiness {
             return Err(NotReady::Stopping);
         }
         let mut cached = self.cached.lock().await;
-        if let Some((when, known)) = &*cached
-            && when.elapsed() < RESULT_TTL
+        if let Some((checked_at, cached_result)) = &*cached
+            && checked_at.elapsed() < RESULT_TTL
         {
-            return known.clone();
+            return cached_result.clone();
         }
-        let was_ready = cached.as_ref().is_none_or(|(_, known)| known.is_ok());
+        let was_ready = cached
+            .as_ref()
+            .is_none_or(|(_, cached_result)| cached_result.is_ok());
         let result = match probe_metadata(metadata).await {
             Ok(()) => can_read(&metadata.map(), &nodes.view()),
             Err((group, reason)) => {

@@ -118,12 +118,15 @@ impl StripeBuilder {
     pub(crate) fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let space = self.space();
-            let (now, rest) = bytes.split_at(bytes.len().min(space.len()));
-            let Some(place) = space.get_mut(..now.len()).filter(|place| !place.is_empty()) else {
+            let (head, rest) = bytes.split_at(bytes.len().min(space.len()));
+            let Some(destination) = space
+                .get_mut(..head.len())
+                .filter(|destination| !destination.is_empty())
+            else {
                 return;
             };
-            copy(now, place);
-            self.advance(now.len());
+            copy(head, destination);
+            self.advance(head.len());
             bytes = rest;
         }
     }
@@ -191,8 +194,8 @@ impl EncodedStripe {
             .enumerate()
             .take(DATA_SHARDS)
             .map(|(shard, buffer)| {
-                let place = object_range(self.geometry, shard);
-                buffer.get(place).unwrap_or_default()
+                let range = object_range(self.geometry, shard);
+                buffer.get(range).unwrap_or_default()
             })
     }
 
@@ -250,10 +253,10 @@ impl EncodedStripe {
         for ((((index, mut buffer), target), sums), record) in parts {
             let start = record_start(geometry, index.get());
             let header = shard_header(id, geometry, &digests, epoch, index, *target);
-            let place = buffer
+            let header_buffer = buffer
                 .get_mut(start..start + header_bytes)
                 .ok_or(StripeError::Memory)?;
-            if !header.write(sums, crc64, place) {
+            if !header.write(sums, crc64, header_buffer) {
                 return Err(StripeError::Memory);
             }
             *record = buffer
@@ -507,15 +510,15 @@ mod tests {
     fn copy_differs_only_in_target_and_epoch() {
         let stripe = stripe(50_000);
         let index = ShardIndex::new(11).unwrap();
-        let mut place = vec![0xee; 1 << 20];
+        let mut buffer = vec![0xee; 1 << 20];
         assert_eq!(
-            stripe.copy_for(index, TargetId(77), Epoch(10), &mut place[..100]),
+            stripe.copy_for(index, TargetId(77), Epoch(10), &mut buffer[..100]),
             None
         );
         let bytes = stripe
-            .copy_for(index, TargetId(77), Epoch(10), &mut place)
+            .copy_for(index, TargetId(77), Epoch(10), &mut buffer)
             .unwrap();
-        let copy = &place[..bytes];
+        let copy = &buffer[..bytes];
         let (original, copied) = (
             ShardHeader::read(&stripe.record(index).unwrap(), crc64).unwrap(),
             ShardHeader::read(copy, crc64).unwrap(),

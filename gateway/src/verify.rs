@@ -41,8 +41,8 @@ impl Gateway {
             .map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
         let mut intact = vec![[false; 14]; rows.len()];
         for (position, index) in join_all(requests).await.into_iter().flatten() {
-            if let Some(place) = intact.get_mut(position) {
-                place[index.get()] = true;
+            if let Some(flags) = intact.get_mut(position) {
+                flags[index.get()] = true;
             }
         }
         intact

@@ -170,11 +170,11 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .iter()
             .map(|shard| shard.len())
             .chain(parity.iter().map(|shard| shard.len()));
-        let started = match fits(data[0].len(), lengths) {
+        let submitted = match fits(data[0].len(), lengths) {
             true => self.submit(Work::encode(), |shard| data[shard]),
             false => None,
         };
-        let Some(pending) = started else {
+        let Some(pending) = submitted else {
             return self.cpu.encode(data, parity, sums);
         };
         let mut sums = sums;

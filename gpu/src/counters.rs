@@ -20,13 +20,13 @@ pub(crate) struct Counters {
 impl Counters {
     /// Returns each counter's metric name and value.
     pub(crate) fn all(&self) -> [(&'static str, u64); 5] {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
-            ("gpu_stripes", of(&self.stripes)),
-            ("gpu_bytes", of(&self.bytes)),
-            ("gpu_declined", of(&self.declined)),
-            ("gpu_taken_over", of(&self.cpu_fallbacks)),
-            ("gpu_not_chosen", of(&self.on_cpu)),
+            ("gpu_stripes", load(&self.stripes)),
+            ("gpu_bytes", load(&self.bytes)),
+            ("gpu_declined", load(&self.declined)),
+            ("gpu_taken_over", load(&self.cpu_fallbacks)),
+            ("gpu_not_chosen", load(&self.on_cpu)),
         ]
     }
 }

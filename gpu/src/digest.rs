@@ -25,10 +25,10 @@ pub(crate) fn digest(mut values: Vec<ChainingValue>, last: &[u8]) -> [u8; 32] {
     if values.is_empty() {
         return *blake3::hash(last).as_bytes();
     }
-    let begin = (values.len() * SUBTREE_BYTES) as u64;
+    let offset = (values.len() * SUBTREE_BYTES) as u64;
     values.push(
         blake3::Hasher::new()
-            .set_input_offset(begin)
+            .set_input_offset(offset)
             .update(last)
             .finalize_non_root(),
     );

@@ -322,8 +322,8 @@ impl<D: Device> Driver<D> {
                     continue;
                 };
                 for (job, done) in jobs.into_iter().zip(done) {
-                    if let Err(unwanted) = done.send(job) {
-                        self.shared.release_slot(unwanted.0.slot);
+                    if let Err(undelivered) = done.send(job) {
+                        self.shared.release_slot(undelivered.0.slot);
                     }
                 }
                 progress = true;

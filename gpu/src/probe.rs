@@ -110,11 +110,11 @@ mod tests {
             compute_capability: (9, 0),
             memory_bytes: 80 << 30,
         };
-        let detect = Probe {
+        let probe = Probe {
             driver: Ok((13, 0)),
             compiler: true,
             devices: vec![device],
         };
-        assert!(detect.to_string().contains("device 0: H, sm_90, 81920 MiB"));
+        assert!(probe.to_string().contains("device 0: H, sm_90, 81920 MiB"));
     }
 }

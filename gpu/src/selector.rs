@@ -197,9 +197,9 @@ impl<D: Device> CodecSelector<D> {
     fn run_on_cpu<T>(&self, work: impl FnOnce(&dyn Codec) -> T) -> T {
         self.counters.on_cpu.fetch_add(1, Ordering::Relaxed);
         self.on_cpu.fetch_add(1, Ordering::Relaxed);
-        let done = work(&**self.codec.cpu());
+        let result = work(&**self.codec.cpu());
         self.on_cpu.fetch_sub(1, Ordering::Relaxed);
-        done
+        result
     }
 }
 

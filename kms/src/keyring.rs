@@ -403,11 +403,11 @@ impl KeyVersion {
     }
 }
 
-fn missing_master_error(masters: &MasterKeys, document_name: &str) -> KeyError {
+fn missing_master_error(masters: &MasterKeys, master_name: &str) -> KeyError {
     if masters.is_empty() {
         KeyError::NoMasterKey
     } else {
-        KeyError::WrongMasterKey(document_name.to_owned())
+        KeyError::WrongMasterKey(master_name.to_owned())
     }
 }
 

@@ -420,9 +420,9 @@ impl KeyManager {
 
     /// Returns the keyring of `config` or of the store's cache, whichever is newer.
     fn cached_ring(&self, config: &Config) -> Arc<Keyring> {
-        let known = self.store.cached();
-        Keyring::from_config(if known.version > config.version {
-            &known
+        let cached = self.store.cached();
+        Keyring::from_config(if cached.version > config.version {
+            &cached
         } else {
             config
         })

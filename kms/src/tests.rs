@@ -69,9 +69,12 @@ impl KeyManager {
 
 #[tokio::test]
 async fn first_object_creates_shared_default_key() {
-    let [one, other, without, wrong] = gateways([OLD, OLD, "", NEW]);
+    let [one, other, no_master, wrong] = gateways([OLD, OLD, "", NEW]);
     assert_eq!(
-        without.generate(&EncryptionRequest::S3).await.unwrap_err(),
+        no_master
+            .generate(&EncryptionRequest::S3)
+            .await
+            .unwrap_err(),
         KeyError::NoMasterKey
     );
     let (key, encryption) = one.generate(&EncryptionRequest::S3).await.unwrap();
@@ -83,7 +86,7 @@ async fn first_object_creates_shared_default_key() {
         1
     );
     assert_eq!(
-        without.unwrap_key(&encryption).await,
+        no_master.unwrap_key(&encryption).await,
         Err(KeyError::NoMasterKey)
     );
     let name = one.masters.iter().next().unwrap().name().to_owned();

@@ -234,9 +234,9 @@ where
         tokio::spawn(async move {
             let mut latencies = Vec::new();
             while started.elapsed() < RUN_DURATION {
-                let initiated = Instant::now();
+                let call_started = Instant::now();
                 operation(Arc::clone(&caller), number, latencies.len() as u64).await;
-                latencies.push(initiated.elapsed());
+                latencies.push(call_started.elapsed());
             }
             latencies
         })

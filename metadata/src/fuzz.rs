@@ -33,21 +33,21 @@ use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
 /// A stream yields the same frames however it is split, and each frame re-encodes to its original
 /// bytes.
 pub fn frames(bytes: &[u8]) -> bool {
-    let Some((&cut, stream)) = bytes.split_first() else {
+    let Some((&split_at, stream)) = bytes.split_first() else {
         return false;
     };
     let (whole, taken) = take_frames(stream, stream.len());
-    let (again, _) = take_frames(stream, usize::from(cut) % (stream.len() + 1));
-    assert_eq!(whole, again, "split at {cut}");
+    let (again, _) = take_frames(stream, usize::from(split_at) % (stream.len() + 1));
+    assert_eq!(whole, again, "split at {split_at}");
     assert_eq!(whole.concat(), stream.get(..taken).unwrap_or_default());
     !whole.is_empty()
 }
 
 /// Parses a stream that arrives in two chunks. Returns the re-encoded frames and their total size.
-fn take_frames(stream: &[u8], cut: usize) -> (Vec<Vec<u8>>, usize) {
+fn take_frames(stream: &[u8], split_at: usize) -> (Vec<Vec<u8>>, usize) {
     let mut frames = Vec::new();
     let mut buffer = BytesMut::new();
-    let (first, second) = stream.split_at(cut);
+    let (first, second) = stream.split_at(split_at);
     let mut chunks = [first, second].into_iter();
     loop {
         match take_frame(&mut buffer, MESSAGE_BYTES_MAX) {
@@ -212,14 +212,14 @@ fn installs(stream: &[u8]) -> bool {
 /// Formats of incremental backups. The first byte selects change log records, an increment, or a
 /// catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
-    let Some((&which, bytes)) = bytes.split_first() else {
+    let Some((&kind, bytes)) = bytes.split_first() else {
         return false;
     };
-    match which % 3 {
+    match kind % 3 {
         0 => {
-            let (notes, keys) = read_records(bytes);
-            assert!(keys <= bytes.len(), "{notes} notes with {keys} keys");
-            notes > 0
+            let (records, keys) = read_records(bytes);
+            assert!(keys <= bytes.len(), "{records} notes with {keys} keys");
+            records > 0
         }
         1 => {
             let mut rows = 0;
@@ -448,7 +448,7 @@ mod tests {
         let kind = EventKind::Deleted;
         let [user, address, request, name, owner, rule, target] =
             ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
-        let notice = EventNotification {
+        let notification = EventNotification {
             kind,
             user,
             address,
@@ -463,7 +463,7 @@ mod tests {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
             attributes: attributes.clone(),
-            notification: Some(notice.clone()),
+            notification: Some(notification.clone()),
             is_retained_by_default: true,
         };
         let object = Precondition::Match(vec![ETag {
@@ -553,9 +553,9 @@ mod tests {
             version,
             size: 5,
             etag: None,
-            notification: notice,
+            notification,
         };
-        let gone: IndexReply = Ok(IndexDone::VersionDeleted {
+        let deleted: IndexReply = Ok(IndexDone::VersionDeleted {
             id: Some(version),
             is_marker: true,
         });
@@ -621,7 +621,7 @@ mod tests {
                 "config",
                 encode_with_kind(5, &ClusterResponse::Config(Arc::new(config))),
             ),
-            ("version-deleted", encode_with_kind(6, &gone)),
+            ("version-deleted", encode_with_kind(6, &deleted)),
         ]
     }
 
@@ -927,7 +927,7 @@ mod tests {
         changes.set(Space::Objects, b"photos/1".to_vec(), Some(b"one".to_vec()));
         changes.set(Space::Objects, b"photos/2".to_vec(), None);
         store.commit_entries(&(5..=6), changes).unwrap();
-        let notes = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
+        let records = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
         let (changed, mut stream) = (store.changed(4, 6).unwrap().unwrap(), Vec::new());
         write_increment(&*store.freeze().unwrap(), &changed, &mut stream).unwrap();
         let part = |(group, applied)| GroupSnapshot {
@@ -950,9 +950,9 @@ mod tests {
             since: vec![(MetaGroupId(1), 200)],
             ..Backup::from(catalogue.clone())
         };
-        let encode_with_kind = |which: u8, bytes: Vec<u8>| [vec![which], bytes].concat();
+        let encode_with_kind = |kind: u8, bytes: Vec<u8>| [vec![kind], bytes].concat();
         let seeds = [
-            ("notes", encode_with_kind(0, notes)),
+            ("notes", encode_with_kind(0, records)),
             ("increment", encode_with_kind(1, stream)),
             ("first-catalogue", encode_with_kind(2, catalogue.to_bytes())),
             ("catalogue", encode_with_kind(2, increment.to_bytes())),

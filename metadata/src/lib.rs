@@ -17,6 +17,6 @@ mod table;
 
 pub use raft::{RaftTiming, index_groups};
 pub use server::{
-    HandOutError, JoinHandler, JoinRequest, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer,
+    JoinDenied, JoinHandler, JoinRequest, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer,
     MetadataServerConfig, StartError,
 };

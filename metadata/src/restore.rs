@@ -219,12 +219,12 @@ pub fn restore(
         let parent = staged.parent().unwrap_or(dir);
         tenfour_metadata_client::dir::create(parent).map_err(|error| dir_error(parent, error))?;
     }
-    let built = locations
+    let rebuilt = locations
         .iter()
         .map(|(id, location)| (id, &location.address));
     let members: BTreeMap<u64, Replica> = others
         .iter()
-        .chain(built)
+        .chain(rebuilt)
         .map(|(id, address)| {
             // Replicas that are not rebuilt get a new incarnation too, which marks their stores as
             // lost.
@@ -273,20 +273,20 @@ pub fn restore(
 fn unfinished_marker(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<String>, RestoreError> {
-    let (mut markers, mut is_left) = (Vec::new(), false);
+    let (mut markers, mut has_unpublished) = (Vec::new(), false);
     for location in locations.values() {
         let unpublished = read_marker(&staging_dir(&location.dir))?;
-        is_left |= unpublished.is_some();
+        has_unpublished |= unpublished.is_some();
         match unpublished {
             Some(marker) => markers.push(marker),
             None => markers.extend(read_marker(&location.dir)?),
         }
     }
-    let is_one = markers.len() == locations.len()
+    let all_match = markers.len() == locations.len()
         && markers
             .windows(2)
             .all(|pair| matches!(pair, [a, b] if a == b));
-    Ok(markers.pop().filter(|_| is_left && is_one))
+    Ok(markers.pop().filter(|_| has_unpublished && all_match))
 }
 
 fn staging_dir(dir: &Path) -> PathBuf {

@@ -42,14 +42,14 @@ impl BackupRetention {
                     Ok(ClusterResponse::BackupsBefore(before)) => before,
                     _ => None,
                 };
-                if let Ok(ClusterResponse::StateMark(Some(bootstrap))) =
+                if let Ok(ClusterResponse::StateMark(Some(state_mark))) =
                     metadata.cluster_query(ClusterQuery::StateMark).await
                 {
                     start_removals(
                         &opened.borrow(),
                         &mut removals,
                         backups,
-                        bootstrap.mark,
+                        state_mark.mark,
                         before,
                     );
                 }
@@ -110,10 +110,10 @@ async fn remove_obsolete<M: RecordMemory>(
 ) -> usize {
     let known = target.run_blocking(Target::metadata_incarnation).await;
     let is_known = matches!(known, Ok(Ok(Some(known))) if known.mark == mark);
-    let Some(spared) = (if is_known { Some(0) } else { before }) else {
+    let Some(keep_up_to) = (if is_known { Some(0) } else { before }) else {
         return 0;
     };
-    let is_obsolete = |backup| backup > spared && backups.is_obsolete(backup);
+    let is_obsolete = |backup| backup > keep_up_to && backups.is_obsolete(backup);
     let lowest = |index| ShardKey {
         stripe: chunk_stripe_id(0, 0),
         index,

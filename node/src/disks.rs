@@ -52,7 +52,7 @@ type OpenFn = dyn Fn(&TargetConfig, &Progress) -> Result<Target<Buffer>, OpenErr
 /// Returns the configured disks that are not fully in service, with the reasons.
 pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<OfflineDisk> {
     let (targets, disk_states) = (inner.targets(), inner.disk_states.borrow().clone());
-    let out = |target: &TargetConfig| {
+    let describe_closed = |target: &TargetConfig| {
         let (is_opening, reason) = match (targets.get(&target.id), disk_states.get(&target.id)?) {
             (None, DiskState::Opening(progress)) => (true, describe_progress("opening", progress)),
             (None, DiskState::Hung) => (false, "the disk is not responding".to_owned()),
@@ -63,7 +63,7 @@ pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<Offli
         };
         Some(offline_disk(target, is_opening, reason))
     };
-    let closed = config.targets.iter().filter_map(out);
+    let closed = config.targets.iter().filter_map(describe_closed);
     let open = config.targets.iter().filter_map(|target| {
         let open = targets.get(&target.id)?;
         match (open.poison_reason(), open.rebuild_progress()) {
@@ -145,14 +145,14 @@ impl DiskOpener {
     /// Resolves when the node can serve: all disks have opened or failed, or one is open and the
     /// others are slow, or none is open after `first_disk_timeout`.
     pub(crate) async fn ready(&self, first_disk_timeout: Duration) -> Result<(), StartError> {
-        let one_is_open = async {
+        let first_target_open = async {
             self.shared.inner.wait_for_any_target().await;
             sleep(STRAGGLER_TIMEOUT.scaled()).await;
         };
         tokio::select! {
             biased;
             () = self.shared.wait_until_settled() => self.shared.startup_error().map_or(Ok(()), Err),
-            () = one_is_open => {
+            () = first_target_open => {
                 tracing::warn!(disks = ?self.opening(), "some disks are slow to open; serving the others meanwhile");
                 Ok(())
             }
@@ -305,11 +305,12 @@ impl Shared {
         was_in_use: bool,
     ) -> Result<Target<Buffer>, StartError> {
         let progress = Arc::<Progress>::default();
-        let _stopped = CancelOnDrop(Arc::clone(&progress));
+        let _cancel_guard = CancelOnDrop(Arc::clone(&progress));
         let (sender, mut receiver) = oneshot::channel();
-        let (this, target_config, read) = (Arc::clone(self), target.clone(), Arc::clone(&progress));
-        let open = move || drop(sender.send((this.open)(&target_config, &read)));
-        let failed = |source: OpenError| {
+        let (this, target_config, thread_progress) =
+            (Arc::clone(self), target.clone(), Arc::clone(&progress));
+        let open = move || drop(sender.send((this.open)(&target_config, &thread_progress)));
+        let start_error = |source: OpenError| {
             let (target, dir) = (target.id, target.dir.clone());
             StartError::Target {
                 target,
@@ -320,7 +321,7 @@ impl Shared {
         std::thread::Builder::new()
             .name(format!("open-{}", target.id))
             .spawn(open)
-            .map_err(|error| failed(error.into()))?;
+            .map_err(|error| start_error(error.into()))?;
         // A disk that was in use stays reported as out of service, not as opening, until it
         // responds. Otherwise each retry would reset the alert.
         let until = Instant::now()
@@ -331,14 +332,20 @@ impl Shared {
             };
         while progress.steps() == 0 && Instant::now() < until {
             if let Ok(opened) = timeout(RETRY_INTERVAL, &mut receiver).await {
-                return opened.map_err(|_| StartError::Panicked)?.map_err(failed);
+                return opened
+                    .map_err(|_| StartError::Panicked)?
+                    .map_err(start_error);
             }
         }
         self.set_state(target, DiskState::Opening(Arc::clone(&progress)));
         let (mut steps, mut is_lost) = (progress.steps(), false);
         loop {
             match timeout(self.hung_after, &mut receiver).await {
-                Ok(opened) => return opened.map_err(|_| StartError::Panicked)?.map_err(failed),
+                Ok(opened) => {
+                    return opened
+                        .map_err(|_| StartError::Panicked)?
+                        .map_err(start_error);
+                }
                 Err(_) if !is_lost && progress.steps() == steps => {
                     tracing::error!(
                         target_id = %target.id,

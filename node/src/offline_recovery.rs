@@ -137,18 +137,18 @@ impl RecoveryDisks {
 
     /// Returns all backups, newest first. Blocks.
     pub fn backups(&self) -> Vec<FoundBackup> {
-        let mut widths: BTreeMap<StripeId, u16> = BTreeMap::new();
+        let mut shard_masks: BTreeMap<StripeId, u16> = BTreeMap::new();
         for target in &self.targets {
             for StoredCopy { key, .. } in
                 copies_from(&**target, chunk_stripe_id(0, 0), BATCH_COPIES)
             {
-                *widths.entry(key.stripe).or_default() |= 1 << key.index.get();
+                *shard_masks.entry(key.stripe).or_default() |= 1 << key.index.get();
             }
         }
-        let mut numbers: Vec<u64> = widths.keys().map(|stripe| stripe.lease.0).collect();
+        let mut numbers: Vec<u64> = shard_masks.keys().map(|stripe| stripe.lease.0).collect();
         numbers.dedup();
         let found = numbers.into_iter().rev().map(|number| {
-            let backup = self.backup(number, &widths);
+            let backup = self.backup(number, &shard_masks);
             FoundBackup { number, backup }
         });
         found.collect()
@@ -157,17 +157,17 @@ impl RecoveryDisks {
     fn backup(
         &self,
         number: u64,
-        widths: &BTreeMap<StripeId, u16>,
+        shard_masks: &BTreeMap<StripeId, u16>,
     ) -> Result<Backup, IncompleteBackup> {
         let first = chunk_stripe_id(number, 0);
-        if !widths.contains_key(&first) {
+        if !shard_masks.contains_key(&first) {
             return Err(IncompleteBackup::Unfinished);
         }
         let backup =
             Backup::from_bytes(&self.read_chunk(first)?).map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Seal)?;
         let is_lost = |stripe: &StripeId| {
-            widths
+            shard_masks
                 .get(stripe)
                 .is_none_or(|shards| (shards.count_ones() as usize) < DATA_SHARDS)
         };

@@ -59,7 +59,7 @@ pub(crate) struct Peer {
 
 #[derive(Default)]
 struct PendingRequests {
-    last: u32,
+    last_id: u32,
     /// `None` once the connection has ended.
     responses: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
 }
@@ -90,7 +90,7 @@ impl Peer {
             _ => return Err(PeerError::UnexpectedMessage),
         }
         let pending = Arc::new(Mutex::new(PendingRequests {
-            last: 0,
+            last_id: 0,
             responses: Some(HashMap::new()),
         }));
         let receiver_task =
@@ -141,15 +141,15 @@ impl Peer {
         deadline: Duration,
         message: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, FetchError> {
-        let (response, responded) = oneshot::channel();
-        let request = self.register(response).ok_or(FetchError::ConnectionLost)?;
+        let (sender, receiver) = oneshot::channel();
+        let request = self.register(sender).ok_or(FetchError::ConnectionLost)?;
         let exchange = async {
             let sent = self
                 .connection
                 .post_send(Bytes::from(message(request).to_bytes()))
                 .await;
             drop(sent.map_err(|_| FetchError::ConnectionLost)?);
-            responded.await.map_err(|_| FetchError::ConnectionLost)
+            receiver.await.map_err(|_| FetchError::ConnectionLost)
         };
         timeout(deadline.scaled(), exchange)
             .await
@@ -161,8 +161,8 @@ impl Peer {
 
     fn register(&self, response: oneshot::Sender<FromNode>) -> Option<u32> {
         let mut pending = self.pending.lock();
-        pending.last = pending.last.wrapping_add(1);
-        let request = pending.last;
+        pending.last_id = pending.last_id.wrapping_add(1);
+        let request = pending.last_id;
         pending.responses.as_mut()?.insert(request, response);
         Some(request)
     }
@@ -189,13 +189,13 @@ async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingReq
         let Some(request) = response.request() else {
             break;
         };
-        let exchange = pending
+        let sender = pending
             .lock()
             .responses
             .as_mut()
             .and_then(|responses| responses.remove(&request));
         // The caller may have been cancelled.
-        exchange.map(|exchange| exchange.send(response));
+        sender.map(|sender| sender.send(response));
     }
     pending.lock().responses = None;
 }

@@ -33,21 +33,21 @@ impl RateLimiter {
 
     /// Returns whether `count` more units would finish in time, given the current reservations.
     pub(crate) fn can_finish_within(&self, count: usize, within: Duration) -> bool {
-        let bound = self.per_second.load(Ordering::Relaxed);
+        let rate = self.per_second.load(Ordering::Relaxed);
         let nanoseconds = (count as u64)
             .saturating_mul(1_000_000_000)
-            .checked_div(bound);
-        let waits = self.next.lock().saturating_duration_since(Instant::now());
-        nanoseconds.is_none_or(|duration_ns| waits + Duration::from_nanos(duration_ns) <= within)
+            .checked_div(rate);
+        let backlog = self.next.lock().saturating_duration_since(Instant::now());
+        nanoseconds.is_none_or(|duration_ns| backlog + Duration::from_nanos(duration_ns) <= within)
     }
 
     /// Reserves `count` units and returns their start time, or `None` if unlimited. Later callers
     /// wait for their duration.
     fn reserve(&self, count: usize, now: Instant) -> Option<Instant> {
-        let bound = self.per_second.load(Ordering::Relaxed);
+        let rate = self.per_second.load(Ordering::Relaxed);
         let nanoseconds = (count as u64)
             .saturating_mul(1_000_000_000)
-            .checked_div(bound)?;
+            .checked_div(rate)?;
         let mut next = self.next.lock();
         let start = (*next).max(now);
         *next = start + Duration::from_nanos(nanoseconds);
@@ -63,21 +63,21 @@ mod tests {
     fn rate_is_enforced_and_idle_time_is_not_banked() {
         let limiter = RateLimiter::new(1000);
         let (started, half) = (Instant::now(), Duration::from_millis(500));
-        let turns: Vec<_> = (0..5)
+        let start_times: Vec<_> = (0..5)
             .filter_map(|_| limiter.reserve(500, started))
             .collect();
         assert_eq!(
-            turns,
+            start_times,
             (0..5)
                 .map(|before| started + half * before)
                 .collect::<Vec<_>>()
         );
         let later = started + Duration::from_secs(60);
-        let turns: Vec<_> = (0..3)
+        let start_times: Vec<_> = (0..3)
             .filter_map(|_| limiter.reserve(1000, later))
             .collect();
         assert_eq!(
-            turns,
+            start_times,
             (0..3)
                 .map(|before| later + 2 * half * before)
                 .collect::<Vec<_>>()

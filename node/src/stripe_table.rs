@@ -27,7 +27,7 @@ pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
 }
 
 /// Returns the stripe's row, if it still exists.
-pub(crate) async fn row_of(
+pub(crate) async fn fetch_row(
     metadata: &Metadata,
     stripe: StripeId,
 ) -> Result<Option<StripeRow>, RowsError> {
@@ -74,7 +74,7 @@ pub(crate) struct RowScan {
     fallback: Fallback,
     /// Index groups that remain to be scanned.
     groups: Vec<MetaGroupId>,
-    all: Vec<MetaGroupId>,
+    known_groups: Vec<MetaGroupId>,
     after: Option<StripeId>,
 }
 
@@ -95,7 +95,7 @@ impl RowScan {
             selectors,
             fallback,
             groups,
-            all,
+            known_groups: all,
             after: None,
         }
     }
@@ -123,9 +123,10 @@ impl RowScan {
     /// halves.
     fn next_group(&mut self) -> Option<MetaGroupId> {
         if self.groups.is_empty() && !self.selectors.is_empty() {
-            let now = self.metadata.index_groups();
-            if now != self.all {
-                (self.groups, self.all) = (now.iter().rev().copied().collect(), now);
+            let current = self.metadata.index_groups();
+            if current != self.known_groups {
+                (self.groups, self.known_groups) =
+                    (current.iter().rev().copied().collect(), current);
             }
         }
         self.groups.last().copied()

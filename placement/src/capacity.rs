@@ -66,11 +66,11 @@ pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
 
 /// Returns the capacity of one kind of failure domain: `widest_bytes` while stripes survive
 /// `widest` losses, and `shard_bytes` while they survive `last`.
-fn capacity_for_tolerances(free: &[u64], widest: usize, last: usize) -> FreeCapacity {
+fn capacity_for_tolerances(free: &[u64], widest: usize, min_tolerance: usize) -> FreeCapacity {
     let mut left = free.to_vec();
     left.sort_unstable_by(|a, b| b.cmp(a));
     let mut free_capacity = FreeCapacity::default();
-    while !left.is_empty() && even_node_tolerance(left.len()) >= last {
+    while !left.is_empty() && even_node_tolerance(left.len()) >= min_tolerance {
         free_capacity.shard_bytes = free_capacity.shard_bytes.saturating_add(fill(&mut left));
         if even_node_tolerance(left.len()) >= widest {
             free_capacity.widest_bytes = free_capacity.shard_bytes;
@@ -90,7 +90,7 @@ fn shares(nodes: usize) -> (u64, u64) {
 /// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes
 /// used. `left` is sorted by descending free space, before and after.
 fn fill(left: &mut [u64]) -> u64 {
-    let (each, more) = shares(left.len());
+    let (base_shards, nodes_with_extra) = shares(left.len());
     let (max, min) = (
         left.first().copied().unwrap_or(0),
         left.last().copied().unwrap_or(0),
@@ -101,7 +101,7 @@ fn fill(left: &mut [u64]) -> u64 {
     // A node's space beyond its base share, capped at one extra shard per stripe.
     let excess = |free: u64, stripes: u64, level: u64| {
         u128::from(
-            free.saturating_sub(stripes.saturating_mul(each))
+            free.saturating_sub(stripes.saturating_mul(base_shards))
                 .saturating_sub(level)
                 .min(stripes),
         )
@@ -110,15 +110,16 @@ fn fill(left: &mut [u64]) -> u64 {
         left.iter()
             .map(|free| excess(*free, stripes, level))
             .sum::<u128>()
-            >= u128::from(stripes) * u128::from(more)
+            >= u128::from(stripes) * u128::from(nodes_with_extra)
     };
-    let stripes_max = (total / TOTAL_SHARDS as u64).min(min.checked_div(each).unwrap_or(u64::MAX));
+    let stripes_max =
+        (total / TOTAL_SHARDS as u64).min(min.checked_div(base_shards).unwrap_or(u64::MAX));
     let stripes = max_satisfying(stripes_max, |stripes| fits(stripes, 0));
     // The extra shards go to the emptiest nodes, which levels their free space.
     let level = max_satisfying(max, |level| fits(stripes, level));
     for free in left.iter_mut() {
         let used = stripes
-            .saturating_mul(each)
+            .saturating_mul(base_shards)
             .saturating_add(excess(*free, stripes, level) as u64);
         *free = free.saturating_sub(used);
     }
@@ -185,23 +186,23 @@ mod tests {
 
     #[test]
     fn full_disks_limit_capacity_although_every_node_has_free_space() {
-        let left = |free: &[&[u64]]| {
+        let capacity = |free: &[&[u64]]| {
             free_capacity_by_disk(&free.iter().map(|disks| disks.to_vec()).collect::<Vec<_>>())
                 .shard_bytes
         };
-        assert_eq!(left(&[&[700; 4]]), 2800);
+        assert_eq!(capacity(&[&[700; 4]]), 2800);
         assert_eq!(
-            left(&[&[0, 700, 700, 700]]),
+            capacity(&[&[0, 700, 700, 700]]),
             0,
             "three disks survive no loss"
         );
-        assert_eq!(left(&[&[0, 700, 700, 700, 700]]), 2800);
+        assert_eq!(capacity(&[&[0, 700, 700, 700, 700]]), 2800);
         assert_eq!(
-            left(&[&[0, 700, 700]]),
+            capacity(&[&[0, 700, 700]]),
             1400,
             "there was no tolerance to keep"
         );
-        assert_eq!(left(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
+        assert_eq!(capacity(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
     }
 
     /// Writes stripes one at a time over all nodes with space, emptiest first, and returns their

@@ -59,22 +59,23 @@ impl ClusterMap {
         if shards_by_node.len() == TOTAL_SHARDS {
             return Vec::new();
         }
-        let open = self
+        let writable = self
             .targets
             .iter()
             .filter(|(id, _)| self.accepts_shards(**id) && has_space(**id));
-        let nodes = open
+        let nodes = writable
             .map(|(_, target)| target.node)
             .collect::<BTreeSet<_>>()
             .len()
             .clamp(1, TOTAL_SHARDS);
         let mut fullest: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
         fullest.sort_by_key(|shards| Reverse(shards.len()));
-        let even = |rank: usize| TOTAL_SHARDS / nodes + usize::from(rank < TOTAL_SHARDS % nodes);
+        let fair_share =
+            |rank: usize| TOTAL_SHARDS / nodes + usize::from(rank < TOTAL_SHARDS % nodes);
         fullest
             .into_iter()
             .enumerate()
-            .flat_map(|(rank, shards)| shards.into_iter().skip(even(rank)))
+            .flat_map(|(rank, shards)| shards.into_iter().skip(fair_share(rank)))
             .collect()
     }
 

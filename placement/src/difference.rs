@@ -154,9 +154,9 @@ fn diff_entries<K: Ord + Copy, V: PartialEq + Clone>(
 
 fn apply_changes<K: Ord + Copy, V: Clone>(
     map: &mut BTreeMap<K, V>,
-    diff_entries: &BTreeMap<K, Option<V>>,
+    changes: &BTreeMap<K, Option<V>>,
 ) {
-    for (key, value) in diff_entries {
+    for (key, value) in changes {
         match value {
             Some(value) => map.insert(*key, value.clone()),
             None => map.remove(key),

@@ -84,7 +84,7 @@ fn select_moves(
     accepts: impl Fn(TargetId) -> bool,
 ) -> PendingMoves {
     let moves = diff(&map.groups, &rebalance(&map.groups, map));
-    let left = moves.len();
+    let remaining = moves.len();
     let mut rows: BTreeMap<_, Vec<Move>> = BTreeMap::new();
     for step in moves {
         rows.entry(step.group).or_default().push(step);
@@ -124,10 +124,7 @@ fn select_moves(
         budget = budget.saturating_sub(moves.len());
         next.extend(moves);
     }
-    PendingMoves {
-        remaining: left,
-        next,
-    }
+    PendingMoves { remaining, next }
 }
 
 /// Returns the rows after node `to` replaces node `from`. The slots of `from` are distributed over
@@ -204,9 +201,9 @@ pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
                 continue;
             };
             counts.remove(current);
-            let returns = counts.crowding(previous) <= counts.crowding(current);
-            counts.add(if returns { previous } else { current });
-            if returns {
+            let should_return = counts.crowding(previous) <= counts.crowding(current);
+            counts.add(if should_return { previous } else { current });
+            if should_return {
                 *slot = successor(slot, original, map);
             }
         }

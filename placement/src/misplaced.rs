@@ -31,12 +31,12 @@ impl ClusterMap {
         index: ShardIndex,
         accepts: impl Fn(TargetId) -> bool,
     ) -> bool {
-        let comes_home = |misplaced: &Override| {
+        let can_return_home = |misplaced: &Override| {
             self.home(row, misplaced.index)
                 .is_some_and(|home| self.is_usable(home) && accepts(home))
                 && !self.should_stay_misplaced(row, misplaced.index)
         };
-        if row.override_for(index).is_some() || !row.overrides.iter().any(comes_home) {
+        if row.override_for(index).is_some() || !row.overrides.iter().any(can_return_home) {
             return false;
         }
         let survives = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
@@ -368,14 +368,14 @@ mod tests {
                     continue;
                 }
                 narrowed += 1;
-                let mut whole = map.clone();
-                whole.groups[group.0 as usize].slots[moving.get()]
+                let mut repaired = map.clone();
+                repaired.groups[group.0 as usize].slots[moving.get()]
                     .sources
                     .clear();
                 assert_eq!(
                     (
                         map.redundancy(&row).survives,
-                        whole.redundancy(&row).survives
+                        repaired.redundancy(&row).survives
                     ),
                     (Some(1), Some(0))
                 );

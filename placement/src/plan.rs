@@ -99,7 +99,7 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
 /// If there is no eligible target, the rows are unchanged.
 pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = Domains::for_holding_targets(map);
-    if !domains.targets.iter().any(|place| place.is_open) {
+    if !domains.targets.iter().any(|target| target.is_open) {
         return old.to_vec();
     }
     let number = |slot: &Slot| {
@@ -199,7 +199,7 @@ impl<'a> Table<'a> {
             if !self.rows[group].contains(&VACANT) {
                 continue;
             }
-            self.count(group, &mut counts);
+            self.add_row_counts(group, &mut counts);
             ranking.draw(group);
             for position in 0..TOTAL_SHARDS {
                 if self.rows[group][position] == VACANT {
@@ -207,11 +207,11 @@ impl<'a> Table<'a> {
                         .next(&counts)
                         .unwrap_or_else(|| self.best_for(group, &counts));
                     counts.add(target);
-                    self.put((group, position), target);
+                    self.assign((group, position), target);
                     ranking.add_slot(target, self.load[target] - 1);
                 }
             }
-            self.uncount(group, &mut counts);
+            self.remove_row_counts(group, &mut counts);
         }
     }
 
@@ -240,13 +240,13 @@ impl<'a> Table<'a> {
     fn widen(&mut self) {
         let mut counts = Counts::new(self.domains);
         for group in 0..self.rows.len() {
-            self.count(group, &mut counts);
+            self.add_row_counts(group, &mut counts);
             while let Some((position, target)) = self.best_widening_swap(group, &mut counts) {
                 counts.remove(self.rows[group][position] as usize);
                 counts.add(target);
-                self.put((group, position), target);
+                self.assign((group, position), target);
             }
-            self.uncount(group, &mut counts);
+            self.remove_row_counts(group, &mut counts);
         }
     }
 
@@ -301,7 +301,7 @@ impl<'a> Table<'a> {
                 stuck[source] = path.is_empty();
                 moved |= !path.is_empty();
                 for (at, to) in path {
-                    let from = self.put(at, to);
+                    let from = self.assign(at, to);
                     slots_of[from].remove(&at);
                     slots_of[to].insert(at);
                 }
@@ -335,11 +335,11 @@ impl<'a> Table<'a> {
             others.retain(|target| *target != source);
             !others.is_empty()
         });
-        let mut front = vec![source];
+        let mut frontier = vec![source];
         let mut counts = Counts::new(self.domains);
         for _ in 0..PATH_MAX {
             let mut next = Vec::new();
-            for &target in &front {
+            for &target in &frontier {
                 self.exchanges(target, slots_of, &mut counts, &mut others, |to, at| {
                     reached[to] = Some((target, at));
                     next.push(to);
@@ -356,7 +356,7 @@ impl<'a> Table<'a> {
             {
                 return trace_path(source, best, &reached);
             }
-            front = next;
+            frontier = next;
         }
         Vec::new()
     }
@@ -433,7 +433,7 @@ impl<'a> Table<'a> {
     }
 
     /// Assigns a slot to `target`. Returns the previous target, or `target` if the slot was vacant.
-    fn put(&mut self, (group, position): SlotPosition, target: usize) -> usize {
+    fn assign(&mut self, (group, position): SlotPosition, target: usize) -> usize {
         let before = std::mem::replace(&mut self.rows[group][position], target as u32);
         self.load[target] += 1;
         if before == VACANT {
@@ -444,14 +444,14 @@ impl<'a> Table<'a> {
     }
 
     /// Adds a row's shards to `counts`.
-    fn count(&self, group: usize, counts: &mut Counts<'_>) {
+    fn add_row_counts(&self, group: usize, counts: &mut Counts<'_>) {
         let row = self.rows[group].iter().filter(|number| **number != VACANT);
         row.for_each(|number| counts.add(*number as usize));
     }
 
     /// Removes a row's shards from `counts`. Cheaper than resetting it, since its size is that of
     /// the cluster.
-    fn uncount(&self, group: usize, counts: &mut Counts<'_>) {
+    fn remove_row_counts(&self, group: usize, counts: &mut Counts<'_>) {
         let row = self.rows[group].iter().filter(|number| **number != VACANT);
         row.for_each(|number| counts.remove(*number as usize));
     }
@@ -460,11 +460,11 @@ impl<'a> Table<'a> {
 /// Returns the gain in width when a shard's crowding changes from `now` to `then`, for nodes, racks
 /// and targets.
 fn spread_gain(now: Crowding, then: Crowding) -> (i32, i32, i32) {
-    let less = |now: u16, then: u16| i32::from(now) - i32::from(then);
+    let decrease = |now: u16, then: u16| i32::from(now) - i32::from(then);
     (
-        less(now.0, then.0),
-        less(now.1, then.1),
-        less(now.2, then.2),
+        decrease(now.0, then.0),
+        decrease(now.1, then.1),
+        decrease(now.2, then.2),
     )
 }
 

@@ -34,11 +34,13 @@ impl Redundancy {
 
 impl ClusterMap {
     pub fn redundancy(&self, row: &StripeRow) -> Redundancy {
-        let found: Vec<TargetId> = ShardIndex::all()
+        let holders: Vec<TargetId> = ShardIndex::all()
             .filter_map(|index| self.shard_holder(row, index))
             .collect();
-        let missing = ShardIndex::all().count() - found.len();
-        let nodes = found.into_iter().filter_map(|target| self.node_of(target));
+        let missing = ShardIndex::all().count() - holders.len();
+        let nodes = holders
+            .into_iter()
+            .filter_map(|target| self.node_of(target));
         Redundancy {
             missing,
             misplaced: row.overrides.len(),

@@ -156,28 +156,32 @@ impl<'a> Counts<'a> {
     }
 
     pub(crate) fn add(&mut self, target: usize) {
-        let at = &self.domains.targets[target];
-        if self.node[at.node] == 0 && self.domains.is_open(at.node) {
-            self.unused[at.rack] -= 1;
+        let location = &self.domains.targets[target];
+        if self.node[location.node] == 0 && self.domains.is_open(location.node) {
+            self.unused[location.rack] -= 1;
         }
         self.target[target] += 1;
-        self.node[at.node] += 1;
-        self.rack[at.rack] += 1;
+        self.node[location.node] += 1;
+        self.rack[location.rack] += 1;
     }
 
     pub(crate) fn remove(&mut self, target: usize) {
-        let at = &self.domains.targets[target];
+        let location = &self.domains.targets[target];
         self.target[target] -= 1;
-        self.node[at.node] -= 1;
-        self.rack[at.rack] -= 1;
-        if self.node[at.node] == 0 && self.domains.is_open(at.node) {
-            self.unused[at.rack] += 1;
+        self.node[location.node] -= 1;
+        self.rack[location.rack] -= 1;
+        if self.node[location.node] == 0 && self.domains.is_open(location.node) {
+            self.unused[location.rack] += 1;
         }
     }
 
     pub(crate) fn crowding(&self, target: usize) -> Crowding {
-        let at = &self.domains.targets[target];
-        (self.node[at.node], self.rack[at.rack], self.target[target])
+        let location = &self.domains.targets[target];
+        (
+            self.node[location.node],
+            self.rack[location.rack],
+            self.target[target],
+        )
     }
 
     /// Returns the number of shards in a rack.

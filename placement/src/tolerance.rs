@@ -129,7 +129,7 @@ impl ClusterMap {
     /// While slots move, older stripes are on their sources and newer ones on their targets, so the
     /// worse of the two counts.
     fn group_tolerance(&self, group: &PlacementGroup, overrides: &[Override]) -> Option<Tolerance> {
-        let with = |holder: &dyn Fn(&Slot) -> Option<TargetId>| {
+        let tolerance_with = |holder: &dyn Fn(&Slot) -> Option<TargetId>| {
             self.tolerance_on(ShardIndex::all().filter_map(|index| {
                 match overrides.iter().find(|entry| entry.index == index) {
                     Some(entry) => Some(entry.target).filter(|target| self.is_usable(*target)),
@@ -137,11 +137,11 @@ impl ClusterMap {
                 }
             }))
         };
-        let older = with(&|slot| self.guaranteed_holder(slot))?;
+        let older = tolerance_with(&|slot| self.guaranteed_holder(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
             return Some(older);
         }
-        Some(older.lowest(with(&|slot| {
+        Some(older.lowest(tolerance_with(&|slot| {
             self.guaranteed_holder(slot).map(|_| slot.target)
         })?))
     }

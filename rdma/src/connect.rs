@@ -20,9 +20,13 @@ impl Domain {
         let parsed = advertised
             .iter()
             .filter_map(|text| text.parse::<Advertised>().ok());
-        let usable =
-            parsed.filter(|each| each.is_reachable() && self.supports(each.endpoint.provider()));
-        spread(usable.map(|each| each.endpoint).collect(), rotation)
+        let usable = parsed.filter(|candidate| {
+            candidate.is_reachable() && self.supports(candidate.endpoint.provider())
+        });
+        spread(
+            usable.map(|candidate| candidate.endpoint).collect(),
+            rotation,
+        )
     }
 
     /// Connects, authenticates with the cluster key, and waits for the peer to accept or reject.
@@ -44,11 +48,11 @@ impl Domain {
             let endpoints = to.resolved().await?;
             // Split the deadline among the addresses, so that one that drops packets cannot use all
             // of it.
-            let share = deadline / endpoints.len().max(1) as u32;
+            let per_address_timeout = deadline / endpoints.len().max(1) as u32;
             let mut connected = Err(ConnectError::Timeout);
             for endpoint in &endpoints {
                 connected = timeout(
-                    share,
+                    per_address_timeout,
                     self.connect_at(endpoint, options.private_data.clone()),
                 )
                 .await

@@ -40,7 +40,7 @@ struct Links {
     all: Vec<WeakLink>,
     /// Number of connections being established.
     reserved: usize,
-    watched: bool,
+    has_watchdog: bool,
 }
 
 impl Domain {
@@ -189,7 +189,7 @@ impl Reservation {
         let shared = &self.domain.shared;
         let mut links = shared.links.lock();
         links.all.push(link.downgrade());
-        if !std::mem::replace(&mut links.watched, true) {
+        if !std::mem::replace(&mut links.has_watchdog, true) {
             let interval = WATCH_INTERVAL.min(shared.local.config.tunables.operation_timeout / 2);
             tokio::spawn(watchdog(
                 Arc::downgrade(shared),
@@ -237,7 +237,7 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
         let Some(shared) = shared.upgrade() else {
             return;
         };
-        let mut late = Vec::new();
+        let mut timed_out = Vec::new();
         {
             let mut links = shared.links.lock();
             links.all.retain(|weak| {
@@ -249,16 +249,16 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
                 if link.queue_pair().sends.oldest_age()
                     > Some(shared.local.config.tunables.operation_timeout)
                 {
-                    late.push(link);
+                    timed_out.push(link);
                 }
                 true
             });
             if links.all.is_empty() {
-                links.watched = false;
+                links.has_watchdog = false;
                 return;
             }
         }
-        for link in late {
+        for link in timed_out {
             let error = OperationError::RetryExceeded;
             link.fail(ConnectionError::Operation(error), error);
         }

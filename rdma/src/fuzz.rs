@@ -77,7 +77,7 @@ pub fn setup(bytes: &[u8]) -> bool {
     sealed
         .iter_mut()
         .zip(signed.iter().chain(mac.as_bytes()))
-        .for_each(|(place, byte)| *place = *byte);
+        .for_each(|(slot, byte)| *slot = *byte);
     decodes(&sealed, &key) | as_sent
 }
 

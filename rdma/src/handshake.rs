@@ -42,7 +42,7 @@ const OPENING_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 /// A flag in the last byte of a nonce. Release be64bb09 sends an X25519 public key there, in which
 /// this bit is always clear, and ignores it on receipt (RFC 7748, section 5). Release d270f17 sends
 /// random bytes, but never encrypts.
-const SPEAKS_TLS: u8 = 0x80;
+const SUPPORTS_TLS: u8 = 0x80;
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 const CONTEXT: &str = "tenfour handshake v1";
 
@@ -172,7 +172,7 @@ impl Session {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        if self.peer_nonce[NONCE_BYTES - 1] & SPEAKS_TLS == 0 {
+        if self.peer_nonce[NONCE_BYTES - 1] & SUPPORTS_TLS == 0 {
             let secret = self.ephemeral.agree(&self.peer_nonce, self.key.expose());
             return Ok(KeyExchange::Legacy(Box::new(
                 secret.map_err(|_| HandshakeError::Protocol)?,
@@ -278,7 +278,7 @@ fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> 
         |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
     let ephemeral = EphemeralKeyPair::generate().map_err(rng_error)?;
     bytes.extend_from_slice(&ephemeral.public);
-    bytes[MAGIC.len() + NONCE_BYTES - 1] |= SPEAKS_TLS;
+    bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS;
     bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
     bytes.extend_from_slice(hello);
     Ok((bytes, ephemeral))
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_without_tls_gets_legacy_records_in_either_role() {
+    async fn peer_without_tls_gets_legacy_records_in_either_role() {
         let key = ClusterKey::generate();
         for is_initiator in [true, false] {
             let (mut left, mut right) = duplex(4096);
@@ -448,7 +448,7 @@ mod tests {
     #[tokio::test]
     async fn clearing_the_tls_flag_in_transit_fails_the_handshake() {
         let key = ClusterKey::generate();
-        for mask in [[SPEAKS_TLS, 0], [0, SPEAKS_TLS], [SPEAKS_TLS; 2]] {
+        for mask in [[SUPPORTS_TLS, 0], [0, SUPPORTS_TLS], [SUPPORTS_TLS; 2]] {
             let ((mut left, mut relay_left), (mut relay_right, mut right)) =
                 (duplex(4096), duplex(4096));
             let relay = async move {
@@ -475,7 +475,7 @@ mod tests {
     /// The key of the client listener is public, so a relay can complete both handshakes. The login
     /// then fails, because it covers the binding.
     #[tokio::test]
-    async fn a_relay_that_knows_the_key_leaves_the_ends_with_different_bindings() {
+    async fn relay_with_key_causes_different_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
         let ((left, relay_left), (relay_right, right)) = (duplex(4096), duplex(4096));
         let binding = |mut stream: DuplexStream, is_initiator| async move {

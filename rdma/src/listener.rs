@@ -33,8 +33,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Domain {
     /// Listens on an endpoint.
-    pub async fn listen(&self, at: &Endpoint) -> Result<Listener, ListenError> {
-        Listener::bind(self.clone(), at).await
+    pub async fn listen(&self, listen_endpoint: &Endpoint) -> Result<Listener, ListenError> {
+        Listener::bind(self.clone(), listen_endpoint).await
     }
 
     /// Listens on all these endpoints. Logs and skips optional ones that fail, and addresses that
@@ -82,23 +82,27 @@ pub struct Listener {
 }
 
 impl Listener {
-    async fn bind(domain: Domain, at: &Endpoint) -> Result<Self, ListenError> {
-        let failed = |source: io::Error| match source.kind() {
+    async fn bind(domain: Domain, listen_endpoint: &Endpoint) -> Result<Self, ListenError> {
+        let to_listen_error = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => ListenError::InUse {
-                endpoint: at.to_string(),
+                endpoint: listen_endpoint.to_string(),
             },
             _ => ListenError::Io {
-                endpoint: at.to_string(),
+                endpoint: listen_endpoint.to_string(),
                 source,
             },
         };
-        if !domain.supports(at.provider()) {
+        if !domain.supports(listen_endpoint.provider()) {
             return Err(ListenError::WrongProvider {
-                endpoint: at.provider(),
+                endpoint: listen_endpoint.provider(),
             });
         }
         let (mut socket, mut last_error) = (None, io::Error::from(io::ErrorKind::AddrNotAvailable));
-        for endpoint in at.resolve_for_listen().await.map_err(failed)? {
+        for endpoint in listen_endpoint
+            .resolve_for_listen()
+            .await
+            .map_err(to_listen_error)?
+        {
             match Socket::bind(&domain, &endpoint).await {
                 Ok(bound) => {
                     socket = Some(bound);
@@ -107,15 +111,15 @@ impl Listener {
                 Err(error) => last_error = error,
             }
         }
-        let socket = socket.ok_or_else(|| failed(last_error))?;
-        let endpoint = at.with_port_of(match &socket {
-            Socket::Tcp(listener) => Endpoint::Tcp(listener.local_addr().map_err(failed)?),
-            Socket::Shm(..) => at.clone(),
+        let socket = socket.ok_or_else(|| to_listen_error(last_error))?;
+        let endpoint = listen_endpoint.with_port_of(match &socket {
+            Socket::Tcp(listener) => Endpoint::Tcp(listener.local_addr().map_err(to_listen_error)?),
+            Socket::Shm(..) => listen_endpoint.clone(),
             #[cfg(feature = "verbs")]
             Socket::Verbs(listener) => Endpoint::Verbs(listener.local_address()),
         });
-        let (deliver, incoming) = mpsc::channel(INCOMING_MAX);
-        let task = tokio::spawn(accept_all(domain, socket, deliver));
+        let (sender, incoming) = mpsc::channel(INCOMING_MAX);
+        let task = tokio::spawn(accept_all(domain, socket, sender));
         Ok(Self {
             endpoint,
             incoming,
@@ -154,8 +158,11 @@ enum Socket {
 }
 
 impl Socket {
-    async fn bind(#[allow(unused_variables)] domain: &Domain, at: &Endpoint) -> io::Result<Self> {
-        match at {
+    async fn bind(
+        #[allow(unused_variables)] domain: &Domain,
+        listen_endpoint: &Endpoint,
+    ) -> io::Result<Self> {
+        match listen_endpoint {
             Endpoint::Shm(path) => Ok(Self::Shm(shm::bind(path)?, path.clone())),
             Endpoint::Tcp(address) => Ok(Self::Tcp(TcpListener::bind(address).await?)),
             #[cfg(feature = "verbs")]
@@ -213,7 +220,7 @@ impl Stream {
     }
 }
 
-async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<Incoming>) {
+async fn accept_all(domain: Domain, mut socket: Socket, sender: mpsc::Sender<Incoming>) {
     let (unauthenticated, limiter) = (
         UnauthenticatedPeers::new(INCOMING_MAX),
         Arc::<Mutex<LogLimiter>>::default(),
@@ -239,7 +246,7 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
                 continue;
             }
         };
-        let (domain, deliver, peer) = (domain.clone(), deliver.clone(), unauthenticated.admit());
+        let (domain, sender, peer) = (domain.clone(), sender.clone(), unauthenticated.admit());
         let limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
             let authenticated = timeout(HANDSHAKE_DEADLINE.scaled(), async {
@@ -252,7 +259,7 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
             let delivered = peer.unless_evicted(async {
                 match authenticated.await {
                     Ok(Ok(Some(incoming))) => {
-                        drop(deliver.send(incoming).await);
+                        drop(sender.send(incoming).await);
                         None
                     }
                     Ok(Ok(None)) => {

@@ -58,7 +58,7 @@ impl Port {
             Some(read_attribute(&format!("gid_attrs/ndevs/{index}"))).filter(|it| !it.is_empty())
         };
         // A multi-port device has one interface per port, numbered from 0 in `dev_port`.
-        let is_of_port = |interface: &&String| {
+        let belongs_to_port = |interface: &&String| {
             let dev_port = text(&format!("device/net/{interface}/dev_port")).parse::<u32>();
             dev_port.is_ok_and(|dev_port| number.parse() == Ok(dev_port + 1))
         };
@@ -66,7 +66,7 @@ impl Port {
             let interfaces = list_dir(&dir.join("device/net"));
             interfaces
                 .iter()
-                .find(is_of_port)
+                .find(belongs_to_port)
                 .or(interfaces.first())
                 .cloned()
         };

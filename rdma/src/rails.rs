@@ -23,7 +23,7 @@ const ANY_PORT: u16 = 9;
 
 /// A snapshot of the host's rails.
 pub(crate) struct Rails {
-    all: Vec<Rail>,
+    rails: Vec<Rail>,
     /// Returns the source address that packets to a destination would use.
     source_address_for: fn(IpAddr) -> Option<IpAddr>,
 }
@@ -99,7 +99,7 @@ impl Rails {
             }
         };
         Self {
-            all: ports(root).into_iter().map(rail).collect(),
+            rails: ports(root).into_iter().map(rail).collect(),
             source_address_for,
         }
     }
@@ -117,13 +117,13 @@ impl Rails {
             }
             found
         };
-        self.all.iter().filter_map(address).collect()
+        self.rails.iter().filter_map(address).collect()
     }
 
     /// Returns the NUMA nodes of the active ports closest to this process.
     #[cfg(feature = "verbs")]
     pub(crate) fn numa_nodes(&self) -> Vec<usize> {
-        let active = || self.all.iter().filter(|rail| rail.is_active);
+        let active = || self.rails.iter().filter(|rail| rail.is_active);
         let nearest = active().map(|rail| rail.distance).min();
         let near = active().filter(|rail| Some(rail.distance) == nearest);
         let mut nodes: Vec<usize> = near.filter_map(|rail| rail.numa_node).collect();
@@ -135,10 +135,10 @@ impl Rails {
     fn route_to(&self, endpoint: &Endpoint) -> Route {
         let source = endpoint
             .ip()
-            .filter(|_| !self.all.is_empty())
+            .filter(|_| !self.rails.is_empty())
             .and_then(self.source_address_for);
         let rail = source.and_then(|source| {
-            self.all
+            self.rails
                 .iter()
                 .find(|rail| rail.addresses.contains(&source))
         });
@@ -194,8 +194,8 @@ fn sort_by_route(
         .collect();
     for alternatives in routed.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
         alternatives.sort_by_key(|(route, _)| *route);
-        for equals in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
-            equals.rotate_left(rotation % equals.len());
+        for ties in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
+            ties.rotate_left(rotation % ties.len());
         }
     }
     routed.into_iter().map(|(_, endpoint)| endpoint).collect()

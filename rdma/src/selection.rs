@@ -85,7 +85,7 @@ impl From<Endpoint> for ListenEndpoint {
 /// because none of its endpoints is required.
 pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
     let mut providers = Vec::new();
-    for provider in addresses.iter().map(|at| at.endpoint.provider()) {
+    for provider in addresses.iter().map(|listen| listen.endpoint.provider()) {
         if !providers.contains(&provider) {
             providers.push(provider);
         }
@@ -93,7 +93,7 @@ pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provide
     let is_required = |provider| {
         addresses
             .iter()
-            .any(|at| at.required && at.endpoint.provider() == provider)
+            .any(|listen| listen.required && listen.endpoint.provider() == provider)
     };
     let optional = providers
         .iter()
@@ -179,19 +179,19 @@ impl Fabric {
                 ListenSpec::Any(candidates) => endpoints.extend(
                     candidates
                         .into_iter()
-                        .filter(|at| providers.contains(&at.provider()))
+                        .filter(|candidate| providers.contains(&candidate.provider()))
                         // The address may not belong to any RDMA device.
-                        .map(|at| ListenEndpoint {
-                            required: self != Self::Auto || at.provider() != Provider::Verbs,
-                            endpoint: at,
+                        .map(|candidate| ListenEndpoint {
+                            required: self != Self::Auto || candidate.provider() != Provider::Verbs,
+                            endpoint: candidate,
                         }),
                 ),
             }
         }
-        endpoints.sort_by_key(|at| {
+        endpoints.sort_by_key(|candidate| {
             PREFERENCE
                 .iter()
-                .position(|each| *each == at.endpoint.provider())
+                .position(|each| *each == candidate.endpoint.provider())
         });
         if endpoints.is_empty() {
             let needs = match self {
@@ -237,7 +237,12 @@ impl ListenSpec {
                 .map(|address| SocketAddr::new(address, port));
             return Ok(Self::Any(
                 addresses
-                    .flat_map(|at| [Endpoint::Verbs(at), Endpoint::Tcp(at)])
+                    .flat_map(|socket_address| {
+                        [
+                            Endpoint::Verbs(socket_address),
+                            Endpoint::Tcp(socket_address),
+                        ]
+                    })
                     .collect(),
             ));
         }

@@ -86,7 +86,7 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
 /// One line for each disk that is out of service. Disks of nodes that were taken out are reported
 /// with their node instead.
 pub fn offline_disks(status: &ClusterStatus) -> Vec<String> {
-    let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
+    let describe_node_disks = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
         let reported = status
             .disks_out
             .get(node)
@@ -101,7 +101,11 @@ pub fn offline_disks(status: &ClusterStatus) -> Vec<String> {
         out.map(|target| describe(*node, target.target, reported))
             .collect::<Vec<_>>()
     };
-    status.targets.iter().flat_map(of_node).collect()
+    status
+        .targets
+        .iter()
+        .flat_map(describe_node_disks)
+        .collect()
 }
 
 /// Describes one offline disk. Nodes of earlier versions report no reason.

@@ -64,7 +64,7 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
 }
 
 pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
-    let one = |(target, backlog): (&String, &Backlog)| {
+    let entry = |(target, backlog): (&String, &Backlog)| {
         let Backlog {
             waiting,
             dropped,
@@ -76,7 +76,7 @@ pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
             json!({ "waiting": waiting, "dropped": dropped, "error": error }),
         )
     };
-    Value::Object(backlogs.iter().map(one).collect())
+    Value::Object(backlogs.iter().map(entry).collect())
 }
 
 #[cfg(test)]

@@ -137,12 +137,12 @@ pub async fn drain(
         )));
     }
     change(metadata, ClusterCommand::DrainNode { node }).await?;
-    let share = map.slots_referencing(&targets_of(&map, node)) as u64;
+    let slot_count = map.slots_referencing(&targets_of(&map, node)) as u64;
     Ok(format!(
-        "draining node {number}: {share} of {} slots will move, about {}; it keeps serving until \
+        "draining node {number}: {slot_count} of {} slots will move, about {}; it keeps serving until \
          they are complete on other nodes",
         slots(&map),
-        ByteSize(stored / (slots(&map) as u64).max(1) * share)
+        ByteSize(stored / (slots(&map) as u64).max(1) * slot_count)
     ))
 }
 
@@ -160,8 +160,8 @@ pub async fn replace(
             new.0
         )));
     }
-    let share = map.slots_referencing(&targets_of(&map, old)) as u64;
-    let bytes = stored_bytes(metadata).await? / (slots(&map) as u64).max(1) * share;
+    let slot_count = map.slots_referencing(&targets_of(&map, old)) as u64;
+    let bytes = stored_bytes(metadata).await? / (slots(&map) as u64).max(1) * slot_count;
     let new_targets = map.targets.values().filter(|target| target.node == new);
     let capacity_bytes = new_targets
         .map(|target| u64::from(target.weight) << 30)
@@ -177,7 +177,7 @@ pub async fn replace(
     }
     change(metadata, ClusterCommand::ReplaceNode { from: old, to: new }).await?;
     Ok(format!(
-        "node {} is replacing node {}: {share} slots, about {}",
+        "node {} is replacing node {}: {slot_count} slots, about {}",
         new.0,
         old.0,
         ByteSize(bytes)

@@ -2,7 +2,7 @@
 
 use crate::ReportError;
 use crate::stripes::stored_bytes;
-use crate::units::{ByteSize, remaining};
+use crate::units::{ByteSize, format_remaining};
 use serde_json::json;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::Rebalancing;
@@ -79,7 +79,7 @@ impl RemainingMoves {
                 "PAUSED: run `tenfour admin rebalance --resume` to continue".to_owned()
             }
             (_, None) => "time left unknown".to_owned(),
-            (_, Some(seconds)) => format!("about {} left", remaining(seconds)),
+            (_, Some(seconds)) => format!("about {} left", format_remaining(seconds)),
         };
         let rate = self
             .rebalancing

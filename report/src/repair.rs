@@ -6,12 +6,12 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
 /// Sums the repair progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> RepairProgress {
     let mut all = RepairProgress::default();
-    for each in status.repair.values() {
-        all.shards_left += each.shards_left;
-        all.shards_rebuilt += each.shards_rebuilt;
-        all.bytes_rebuilt += each.bytes_rebuilt;
-        all.bytes_read += each.bytes_read;
-        all.bytes_per_second += each.bytes_per_second;
+    for progress in status.repair.values() {
+        all.shards_left += progress.shards_left;
+        all.shards_rebuilt += progress.shards_rebuilt;
+        all.bytes_rebuilt += progress.bytes_rebuilt;
+        all.bytes_read += progress.bytes_read;
+        all.bytes_per_second += progress.bytes_per_second;
     }
     all
 }
@@ -27,23 +27,24 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     let active = status
         .repair
         .values()
-        .filter(|each| each.shards_left > 0 && each.bytes_per_second > 0);
+        .filter(|progress| progress.shards_left > 0 && progress.bytes_per_second > 0);
     let average_rate = all.bytes_per_second.checked_div(active.count() as u64)?;
-    let seconds = |each: &RepairProgress| {
+    let seconds = |progress: &RepairProgress| {
         // Assume the average rate for a node that is between rounds.
-        let rate = if each.bytes_per_second > 0 {
-            each.bytes_per_second
+        let rate = if progress.bytes_per_second > 0 {
+            progress.bytes_per_second
         } else {
             average_rate
         };
-        each.shards_left
+        progress
+            .shards_left
             .saturating_mul(shard_bytes)
             .checked_div(rate)
     };
     status
         .repair
         .values()
-        .filter(|each| each.shards_left > 0)
+        .filter(|progress| progress.shards_left > 0)
         .filter_map(seconds)
         .max()
 }
@@ -54,10 +55,10 @@ pub fn to_text(status: &ClusterStatus) -> String {
     let nodes = status
         .repair
         .values()
-        .filter(|each| each.shards_left > 0)
+        .filter(|progress| progress.shards_left > 0)
         .count();
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
-    let now = match all.shards_left {
+    let current = match all.shards_left {
         0 => "nothing to do".to_owned(),
         left => format!(
             "{left} shards left on {nodes} nodes, {:.1} MiB/s now",
@@ -65,7 +66,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
         ),
     };
     format!(
-        "repair: {now}; rebuilt since the nodes started: {} shards, {:.1} MiB",
+        "repair: {current}; rebuilt since the nodes started: {} shards, {:.1} MiB",
         all.shards_rebuilt,
         mib(all.bytes_rebuilt)
     )

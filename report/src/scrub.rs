@@ -11,20 +11,20 @@ pub fn sum(status: &ClusterStatus) -> ScrubProgress {
         ended_seconds_ago,
         ..ScrubProgress::default()
     };
-    for each in status.scrub.values() {
-        all.fulfilled = all.fulfilled.min(each.fulfilled);
-        all.running += each.running;
-        all.bytes_read += each.bytes_read;
-        all.bytes_to_read += each.bytes_to_read;
+    for progress in status.scrub.values() {
+        all.fulfilled = all.fulfilled.min(progress.fulfilled);
+        all.running += progress.running;
+        all.bytes_read += progress.bytes_read;
+        all.bytes_to_read += progress.bytes_to_read;
         all.ended_seconds_ago = all
             .ended_seconds_ago
-            .zip(each.ended_seconds_ago)
+            .zip(progress.ended_seconds_ago)
             .map(|(longest, ago)| longest.max(ago));
-        all.whole += each.whole;
-        all.damaged += each.damaged;
-        all.unreadable += each.unreadable;
-        all.missing += each.missing;
-        all.left += each.left;
+        all.whole += progress.whole;
+        all.damaged += progress.damaged;
+        all.unreadable += progress.unreadable;
+        all.missing += progress.missing;
+        all.left += progress.left;
     }
     all
 }
@@ -36,7 +36,7 @@ pub fn bad_shards(all: &ScrubProgress) -> u64 {
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(all: &ScrubProgress) -> String {
-    let now = match all.running {
+    let current = match all.running {
         0 => "resting".to_owned(),
         disks => {
             let percent = 100 * all.bytes_read / all.bytes_to_read.max(1);
@@ -51,7 +51,7 @@ pub fn to_text(all: &ScrubProgress) -> String {
         ),
     };
     format!(
-        "scrub: {now}; {last}; bad shards since the nodes started: {}, awaiting repair: {}",
+        "scrub: {current}; {last}; bad shards since the nodes started: {}, awaiting repair: {}",
         bad_shards(all),
         all.left
     )

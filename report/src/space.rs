@@ -82,36 +82,36 @@ fn accepts_shards(map: &ClusterMap, node: NodeId, target: TargetId) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ObjectSpace {
     /// Bytes until PUTs are rejected.
-    pub all: u64,
-    /// The part of `all` that can be stored with the same node tolerance as when no disk is full.
+    pub total: u64,
+    /// The part of `total` that can be stored with the same node tolerance as when no disk is full.
     pub at_full_width: u64,
 }
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
 pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
-    let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
+    let node_free_bytes = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
         let writable = targets
             .iter()
             .filter(|target| target.healthy && accepts_shards(&status.map, *node, target.target));
-        Some(writable.map(free).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
+        Some(writable.map(free_bytes).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
     };
     let space = free_capacity_by_disk(
         &status
             .targets
             .iter()
-            .filter_map(of_node)
+            .filter_map(node_free_bytes)
             .collect::<Vec<_>>(),
     );
     // Ten of fourteen shards are data.
     let objects = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
     ObjectSpace {
-        all: objects(space.shard_bytes),
+        total: objects(space.shard_bytes),
         at_full_width: objects(space.widest_bytes),
     }
 }
 
 /// Returns a target's free bytes, minus the allowance for unused segment ends.
-fn free(target: &TargetStatus) -> u64 {
+fn free_bytes(target: &TargetStatus) -> u64 {
     let unusable = target.capacity_bytes / UNUSABLE_DIVISOR;
     target
         .capacity_bytes
@@ -139,14 +139,16 @@ pub fn to_text(status: &ClusterStatus) -> String {
         return "space: no disk in service has reported yet".to_owned();
     };
     let left = object_bytes_left(status);
-    let objects = match (left.all, left.at_full_width) {
+    let objects = match (left.total, left.at_full_width) {
         (0, _) => "NO space for objects: too few nodes or disks have free space".to_owned(),
-        (all, wide) if wide == all => format!("room for about {} of objects", ByteSize(all)),
-        (all, wide) => {
+        (all, full_width) if full_width == all => {
+            format!("room for about {} of objects", ByteSize(all))
+        }
+        (all, full_width) => {
             format!(
                 "room for about {} of objects, {} of it at full width",
                 ByteSize(all),
-                ByteSize(wide)
+                ByteSize(full_width)
             )
         }
     };
@@ -163,7 +165,7 @@ pub fn as_json(status: &ClusterStatus) -> Value {
     let (space, left) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({
         "used_bytes": space.used_bytes, "capacity_bytes": space.capacity_bytes,
-        "object_bytes_left": left.all, "object_bytes_left_at_full_width": left.at_full_width,
+        "object_bytes_left": left.total, "object_bytes_left_at_full_width": left.at_full_width,
         "fullest": space.fullest.map(|(node, target)| json!({
             "node": node.0, "target": target.target.0, "used_percent": fill_ratio(target) * 100.0,
         })),
@@ -284,15 +286,15 @@ mod tests {
         }
         let empty = object_bytes_left(&status(&map, [0; 14]));
         assert_eq!(
-            (empty.all >> 20, empty.at_full_width),
-            (6300, empty.all),
+            (empty.total >> 20, empty.at_full_width),
+            (6300, empty.total),
             "nearly 640 MiB for each of the ten data shards"
         );
         let full = status(&map, [635; 14]);
         assert_eq!(
             object_bytes_left(&full),
             ObjectSpace {
-                all: 0,
+                total: 0,
                 at_full_width: 0
             }
         );

@@ -79,7 +79,7 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
 /// Counts the misplaced shards on these targets.
 pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<usize, ReportError> {
     loop {
-        let (mut found, groups) = (0, metadata.index_groups());
+        let (mut count, groups) = (0, metadata.index_groups());
         for group in &groups {
             let mut after = None;
             while let Some(rows) = page(
@@ -94,7 +94,7 @@ pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<u
             {
                 after = rows.last().map(|row| row.id);
                 let overrides = rows.iter().flat_map(|row| &row.overrides);
-                found += overrides
+                count += overrides
                     .filter(|entry| targets.contains(&entry.target))
                     .count();
             }
@@ -102,7 +102,7 @@ pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<u
         // Retry if a group was split during the scan, since rows may have been missed in both
         // halves.
         if metadata.index_groups() == groups {
-            return Ok(found);
+            return Ok(count);
         }
     }
 }
@@ -208,23 +208,23 @@ impl StripeRedundancy {
         query: fn(Option<StripeId>) -> IndexQuery,
         timeout: Duration,
     ) -> Self {
-        let mut found = Self::default();
+        let mut totals = Self::default();
         let deadline = Instant::now() + timeout;
         for group in groups {
             let mut after = None;
             loop {
                 let Ok(Ok(rows)) = timeout_at(deadline, page(metadata, *group, query(after))).await
                 else {
-                    return found;
+                    return totals;
                 };
                 let Some(rows) = rows else { break };
                 after = rows.last().map(|row| row.id);
-                rows.iter().for_each(|row| found.add(map, row));
+                rows.iter().for_each(|row| totals.add(map, row));
             }
         }
         Self {
             complete: true,
-            ..found
+            ..totals
         }
     }
 
@@ -293,11 +293,11 @@ mod tests {
             text,
             "stripes below full width: 4 of 9; 3 of them cannot be read now"
         );
-        let cut = StripeRedundancy {
+        let partial = StripeRedundancy {
             stripes: None,
             counts_exact: false,
             ..width(0, 0, None)
         };
-        assert!(to_text(&cut).ends_with("(not all stripes were counted)"));
+        assert!(to_text(&partial).ends_with("(not all stripes were counted)"));
     }
 }

@@ -193,7 +193,7 @@ pub fn format_elapsed(seconds: u64) -> String {
 }
 
 /// Formats a remaining time, rounding up.
-pub fn remaining(seconds: u64) -> String {
+pub fn format_remaining(seconds: u64) -> String {
     match seconds {
         0..90 => format!("{} s", seconds.max(1)),
         90..5_400 => format!("{} min", seconds.div_ceil(60)),

@@ -6,7 +6,7 @@ use crate::health::state_of;
 use crate::model::Health;
 use crate::rebalancing::describe_pending_nodes;
 use crate::space::{SpaceUsage, object_bytes_left};
-use crate::units::remaining;
+use crate::units::format_remaining;
 use crate::{events, repair};
 use serde_json::{Value, json};
 use tenfour_placement::{ClusterMap, NodeState, Tolerance};
@@ -66,11 +66,11 @@ impl Verdict {
             check_garbage,
             check_events,
         ];
-        let mut found: Vec<Finding> = vec![check_nodes(health)];
-        found.extend(checks.iter().filter_map(|finding| finding(health)));
+        let mut findings: Vec<Finding> = vec![check_nodes(health)];
+        findings.extend(checks.iter().filter_map(|check| check(health)));
         // The sort is stable, so the finding about nodes comes first among equally severe ones.
-        found.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
-        let (state, sentence) = found.remove(0);
+        findings.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
+        let (state, sentence) = findings.remove(0);
         let (status, map) = (&health.status, &health.status.map);
         let disks = offline_disks(status)
             .into_iter()
@@ -85,7 +85,7 @@ impl Verdict {
         Self {
             state,
             sentence,
-            findings: found.into_iter().map(|(_, text)| text).collect(),
+            findings: findings.into_iter().map(|(_, text)| text).collect(),
             details,
         }
     }
@@ -166,7 +166,7 @@ fn check_nodes(health: &Health) -> Finding {
         None => State::Critical,
         Some(Tolerance { nodes: 0, .. }) if planned.nodes > 0 => State::Critical,
         Some(Tolerance { disks: 0, .. }) if planned.disks > 0 || !is_all_up => State::Critical,
-        Some(now) if !is_all_up || !now.covers(planned) => State::Warning,
+        Some(current) if !is_all_up || !current.covers(planned) => State::Warning,
         Some(_) => State::Ok,
     };
     let count = members.len();
@@ -192,12 +192,12 @@ fn check_nodes(health: &Health) -> Finding {
             )
         }
     };
-    let may_be_lost = match tolerance {
+    let tolerance_text = match tolerance {
         None if is_all_up => {
             "some objects cannot be read: too few of their shards are available".to_owned()
         }
         None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
-        Some(now) => describe_tolerance(*now, planned, is_all_up),
+        Some(current) => describe_tolerance(*current, planned, is_all_up),
     };
     let repair = match (
         state,
@@ -205,13 +205,13 @@ fn check_nodes(health: &Health) -> Finding {
         repair::seconds_left(status),
     ) {
         (State::Ok, ..) | (_, 0, _) => String::new(),
-        (_, _, Some(seconds)) => format!("; repair needs about {} more", remaining(seconds)),
+        (_, _, Some(seconds)) => format!("; repair needs about {} more", format_remaining(seconds)),
         (_, left, None) => format!("; repair has {left} shards left"),
     };
-    (state, format!("{subject}; {may_be_lost}{repair}."))
+    (state, format!("{subject}; {tolerance_text}{repair}."))
 }
 
-fn describe_tolerance(now: Tolerance, planned: Tolerance, is_all_up: bool) -> String {
+fn describe_tolerance(current: Tolerance, planned: Tolerance, is_all_up: bool) -> String {
     let more = if is_all_up { "" } else { " more" };
     let any = |count, unit| {
         format!(
@@ -219,7 +219,7 @@ fn describe_tolerance(now: Tolerance, planned: Tolerance, is_all_up: bool) -> St
             if count == 1 { "" } else { "s" }
         )
     };
-    match (now.nodes, now.disks) {
+    match (current.nodes, current.disks) {
         (0, 0) if is_all_up && planned.disks == 0 => "no node or disk may be lost".to_owned(),
         (0, 0) => "no further node or disk may be lost".to_owned(),
         (0, disks) => format!("{} may be lost, but no node", any(disks, "disk")),
@@ -281,10 +281,10 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     usage.fullest?;
     let left = object_bytes_left(status);
     let stored = usage.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
-    let percent = (u128::from(left.all) * 100 / u128::from(left.all + stored).max(1)) as u64;
+    let percent = (u128::from(left.total) * 100 / u128::from(left.total + stored).max(1)) as u64;
     let low_space = || format!("{percent} % of the capacity for objects is free");
     let (state, text) = match percent {
-        _ if left.all == 0 => (
+        _ if left.total == 0 => (
             State::Critical,
             "There is no space for objects, so PUTs are rejected".to_owned(),
         ),
@@ -577,7 +577,7 @@ mod tests {
         let mut status = cluster(1, 4, GIB);
         first_disk(&mut status).capacity_bytes = GIB / 2;
         let one_full = health(status.clone());
-        assert_eq!(object_bytes_left(&one_full.status).all, 0);
+        assert_eq!(object_bytes_left(&one_full.status).total, 0);
         assert_eq!(Verdict::new(&one_full).state, State::Critical);
         status
             .targets

@@ -93,8 +93,8 @@ impl FromStr for HostPort {
             .rsplit_once(':')
             .filter(|(name, _)| is_host_name(name))
             .ok_or_else(error)?;
-        let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-        let port = port.parse().ok().filter(|_| digits).ok_or_else(error)?;
+        let is_numeric = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
+        let port = port.parse().ok().filter(|_| is_numeric).ok_or_else(error)?;
         Ok(Self::Name(HostName {
             name: name.to_ascii_lowercase(),
             port,

@@ -129,8 +129,8 @@ impl VariantCounts {
     /// Returns the level that introduced a value's variant.
     pub fn level_of(self, value: &impl Serialize) -> Level {
         let variant = variant_index(value);
-        let before = self.0.iter().filter(|count| variant >= **count).count();
-        Level(Level::FIRST.0 + before as u16)
+        let earlier_levels = self.0.iter().filter(|count| variant >= **count).count();
+        Level(Level::FIRST.0 + earlier_levels as u16)
     }
 }
 

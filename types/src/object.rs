@@ -31,14 +31,14 @@ impl BucketName {
         let allowed = |byte: u8| {
             byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'.' | b'-')
         };
-        let ends = |byte: Option<&u8>| {
+        let is_valid_end = |byte: Option<&u8>| {
             byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
         };
         let bytes = name.as_bytes();
         let valid = (3..=BUCKET_NAME_BYTES_MAX).contains(&bytes.len())
             && bytes.iter().all(|&byte| allowed(byte))
-            && ends(bytes.first())
-            && ends(bytes.last())
+            && is_valid_end(bytes.first())
+            && is_valid_end(bytes.last())
             && !name.contains("..")
             && name.parse::<std::net::Ipv4Addr>().is_err();
         if valid {

@@ -376,11 +376,11 @@ mod tests {
             index,
             digest: Digest([255; DIGEST_BYTES]),
         };
-        let held = vec![(name, u32::MAX); usize::from(COPIES_MAX)];
+        let entries = vec![(name, u32::MAX); usize::from(COPIES_MAX)];
         let response = FromNode::Copies {
             request: u32::MAX,
             result: Ok(Copies {
-                entries: held,
+                entries,
                 next: Some(name),
             }),
         };

@@ -188,16 +188,16 @@ pub fn encode_path(path: &str) -> String {
 }
 
 fn encode(text: &str, keep: &[u8]) -> String {
-    let mut check_encode = String::with_capacity(text.len());
+    let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) || keep.contains(&byte) {
-            check_encode.push(char::from(byte));
+            encoded.push(char::from(byte));
         } else {
             // Writing to a string cannot fail.
-            let _ = write!(check_encode, "%{byte:02X}");
+            let _ = write!(encoded, "%{byte:02X}");
         }
     }
-    check_encode
+    encoded
 }
 
 /// SHA-256 in lower-case hexadecimal.

@@ -41,7 +41,7 @@ impl WireEncryption {
         let set = PROCESS_MODE.load(Ordering::Relaxed);
         Self::ALL
             .into_iter()
-            .find(|each| *each as u8 == set)
+            .find(|mode| *mode as u8 == set)
             .unwrap_or_default()
     }
 }
@@ -60,7 +60,7 @@ impl FromStr for WireEncryption {
     type Err = WireEncryptionError;
 
     fn from_str(text: &str) -> Result<Self, WireEncryptionError> {
-        let found = Self::ALL.into_iter().find(|each| each.to_string() == text);
+        let found = Self::ALL.into_iter().find(|mode| mode.to_string() == text);
         found.ok_or_else(|| WireEncryptionError(text.to_owned()))
     }
 }
@@ -71,10 +71,10 @@ mod tests {
 
     #[test]
     fn modes_parse_by_name() {
-        for each in WireEncryption::ALL {
-            assert_eq!(each.to_string().parse(), Ok(each));
-            each.set_for_process();
-            assert_eq!(WireEncryption::of_process(), each);
+        for mode in WireEncryption::ALL {
+            assert_eq!(mode.to_string().parse(), Ok(mode));
+            mode.set_for_process();
+            assert_eq!(WireEncryption::of_process(), mode);
         }
         WireEncryption::default().set_for_process();
         let rejected = "on".parse::<WireEncryption>().unwrap_err().to_string();

@@ -69,17 +69,18 @@ impl Modules {
 
     /// Resolves `path`, as used in `module`, to a module. Returns `None` if it leaves the crate.
     fn resolve(&self, module: &[String], path: &[String], depth: usize) -> Option<Module> {
-        let above = path.iter().take_while(|part| *part == "super").count();
+        let super_count = path.iter().take_while(|part| *part == "super").count();
         let (mut at, mut rest) = match path.first()?.as_str() {
             "crate" => (Vec::new(), &path[1..]),
             "self" => (module.to_vec(), &path[1..]),
             "super" => (
-                module[..module.len().checked_sub(above)?].to_vec(),
-                &path[above..],
+                module[..module.len().checked_sub(super_count)?].to_vec(),
+                &path[super_count..],
             ),
             child => {
-                let below = [module, &[child.to_owned()]].concat();
-                self.is_module(&below).then(|| (module.to_vec(), path))?
+                let child_module = [module, &[child.to_owned()]].concat();
+                self.is_module(&child_module)
+                    .then(|| (module.to_vec(), path))?
             }
         };
         while let Some((next, tail)) = rest.split_first() {
@@ -102,13 +103,13 @@ impl Modules {
     /// Returns the imports that form cycles between sibling modules.
     fn cycles(&self) -> Vec<String> {
         // For each parent module: which child uses which sibling, and through which import.
-        let mut dirs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> =
+        let mut graphs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
         for (from, uses) in &self.uses {
             for to in uses.iter().filter_map(|path| self.resolve(from, path, 0)) {
                 let shared = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
                 if let (Some(user), Some(used)) = (from.get(shared), to.get(shared)) {
-                    let users = dirs.entry(from[..shared].to_vec()).or_default();
+                    let users = graphs.entry(from[..shared].to_vec()).or_default();
                     let reason = format!("{} uses {}", from.join("::"), to.join("::"));
                     users
                         .entry(user.clone())
@@ -119,7 +120,7 @@ impl Modules {
             }
         }
         let mut found = Vec::new();
-        for users in dirs.values() {
+        for users in graphs.values() {
             for (user, used) in users {
                 let back_edges = used
                     .iter()
@@ -133,13 +134,13 @@ impl Modules {
 
 /// Whether `from` uses `to`, directly or transitively.
 fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, to: &str) -> bool {
-    let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
-    while let Some(next) = open.pop() {
+    let (mut seen, mut pending) = (BTreeSet::new(), vec![from]);
+    while let Some(next) = pending.pop() {
         if next == to {
             return true;
         }
         if seen.insert(next) {
-            open.extend(
+            pending.extend(
                 users
                     .get(next)
                     .into_iter()

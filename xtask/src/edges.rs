@@ -105,7 +105,11 @@ struct Edge {
 
 /// Returns a message for every dependency that the tables do not allow.
 fn violations(edges: &[Edge]) -> Vec<String> {
-    let known = |name: &str| ALLOWED_DEPENDENCIES.iter().any(|(known, _)| *known == name);
+    let is_workspace_crate = |name: &str| {
+        ALLOWED_DEPENDENCIES
+            .iter()
+            .any(|(is_workspace_crate, _)| *is_workspace_crate == name)
+    };
     let mut found = Vec::new();
     for Edge { from, to } in edges {
         let internal = ALLOWED_DEPENDENCIES
@@ -118,7 +122,9 @@ fn violations(edges: &[Edge]) -> Vec<String> {
             .map(|(_, allowed)| *allowed);
         match (internal, external) {
             (None, _) => found.push(format!("{from} is not in the table of crates")),
-            (Some(allowed), _) if known(to) && !allowed.split(' ').any(|name| name == to) => {
+            (Some(allowed), _)
+                if is_workspace_crate(to) && !allowed.split(' ').any(|name| name == to) =>
+            {
                 found.push(format!("{from} must not depend on {to}"));
             }
             (_, Some(users)) if !users.contains(&from.as_str()) => {
@@ -233,14 +239,14 @@ fn forbidden_dependency_is_detected() {
 #[test]
 fn allowed_dependencies_are_acyclic() {
     for (position, (name, allowed)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
-        for known in allowed.split_whitespace() {
-            let above = ALLOWED_DEPENDENCIES
+        for dependency in allowed.split_whitespace() {
+            let is_listed_earlier = ALLOWED_DEPENDENCIES
                 .iter()
                 .take(position)
-                .any(|(earlier, _)| *earlier == known);
+                .any(|(earlier, _)| *earlier == dependency);
             assert!(
-                above,
-                "{name} may depend on {known}, which is not listed before it"
+                is_listed_earlier,
+                "{name} may depend on {dependency}, which is not listed before it"
             );
         }
     }

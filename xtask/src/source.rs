@@ -26,9 +26,10 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
                 .to_string_lossy()
                 .into_owned();
             // Skip build output: `node_modules`, and `target` unless it is a module inside `src`.
-            let is_built = name == "node_modules" || (name == "target" && !dir.ends_with("src"));
+            let is_build_output =
+                name == "node_modules" || (name == "target" && !dir.ends_with("src"));
             if entry.is_dir()
-                && !is_built
+                && !is_build_output
                 && !name.starts_with('.')
                 && !name.starts_with("tenfour-data")
             {

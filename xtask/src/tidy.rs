@@ -100,10 +100,10 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
 fn paths_in_documents_exist() {
     let mut missing = Vec::new();
     for (document, text) in files("md") {
-        let lost = referenced_paths(&document, &text)
+        let broken = referenced_paths(&document, &text)
             .into_iter()
             .filter(|path| !path.exists());
-        missing.extend(lost.map(|path| format!("{document} names {}", path.display())));
+        missing.extend(broken.map(|path| format!("{document} names {}", path.display())));
     }
     assert!(missing.is_empty(), "\n  {}", missing.join("\n  "));
     assert_eq!(
@@ -173,40 +173,50 @@ fn every_file_follows_the_lint_rules() {
 
 #[test]
 fn lint_rules_have_no_false_results() {
-    let faults = |path: &str, body: &str| problems(path, &format!("//! Head.\n{body}")).len();
-    assert_eq!(faults("node/src/log.rs", "fn f() { unsafe { g() } }"), 1);
-    assert_eq!(faults("node/src/log.rs", "#![allow(unsafe_code)]"), 1);
+    let violation_count =
+        |path: &str, body: &str| problems(path, &format!("//! Head.\n{body}")).len();
     assert_eq!(
-        faults("node/src/disk/ring.rs", "fn f() { unsafe { g() } }"),
-        0
-    );
-    assert_eq!(faults("node/src/disk.rs", "fn f() { unsafe { g() } }"), 0);
-    assert_eq!(
-        faults("node/src/disks/ring.rs", "fn f() { unsafe { g() } }"),
+        violation_count("node/src/log.rs", "fn f() { unsafe { g() } }"),
         1
     );
     assert_eq!(
-        faults(
+        violation_count("node/src/log.rs", "#![allow(unsafe_code)]"),
+        1
+    );
+    assert_eq!(
+        violation_count("node/src/disk/ring.rs", "fn f() { unsafe { g() } }"),
+        0
+    );
+    assert_eq!(
+        violation_count("node/src/disk.rs", "fn f() { unsafe { g() } }"),
+        0
+    );
+    assert_eq!(
+        violation_count("node/src/disks/ring.rs", "fn f() { unsafe { g() } }"),
+        1
+    );
+    assert_eq!(
+        violation_count(
             "node/src/log.rs",
             "// unsafe\nconst A: &str = \"unsafe \\\" unsafe\"; /* unsafe */"
         ),
         0
     );
     assert_eq!(
-        faults(
+        violation_count(
             "node/src/log.rs",
             "const A: &str = r#\"a\" unsafe\"#; const B: char = '\"'; fn f<'a>() {}"
         ),
         0
     );
     assert_eq!(
-        faults(
+        violation_count(
             "node/src/log.rs",
             "const B: char = '\"'; fn f() { unsafe { g() } } const C: char = '\"';"
         ),
         1
     );
-    assert_eq!(faults("node/src/log.rs", "fn f() { todo!() }"), 1);
-    assert_eq!(faults("node/src/log.rs", "// FIXME: later"), 1);
+    assert_eq!(violation_count("node/src/log.rs", "fn f() { todo!() }"), 1);
+    assert_eq!(violation_count("node/src/log.rs", "// FIXME: later"), 1);
     assert_eq!(self::problems("node/src/log.rs", "use std::fs;\n").len(), 1);
 }

@@ -113,7 +113,7 @@ impl Directory {
     /// Returns the identity of a user, or of a session of a role. Fails for groups, which are not
     /// principals.
     pub fn identity(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
-        let found = match holder {
+        let resolved = match holder {
             PolicyHolder::User(name) => {
                 self.user(name)?;
                 self.identity_by_name(&name.to_ascii_lowercase())
@@ -127,7 +127,7 @@ impl Directory {
                 None
             }
         };
-        found.ok_or_else(|| {
+        resolved.ok_or_else(|| {
             IamError::InvalidInput("The entity's policies cannot be parsed.".to_owned())
         })
     }
@@ -185,19 +185,20 @@ impl Directory {
                 access_key, name, ..
             } => self.federated_identity(access_key, name)?,
         };
-        let limits = session
+        let session_policies = session
             .policies
             .iter()
             .map(|text| compile_policy("the session".to_owned(), text));
-        let mut limits: Vec<Arc<NamedPolicy>> = limits.collect::<Option<_>>()?;
-        if limits.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
-            limits.push(compile_policy(
+        let mut session_policies: Vec<Arc<NamedPolicy>> =
+            session_policies.collect::<Option<_>>()?;
+        if session_policies.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
+            session_policies.push(compile_policy(
                 "the session, which has no policy,".to_owned(),
                 EMPTY_POLICY,
             )?);
         }
         Some(Identity {
-            session: limits,
+            session: session_policies,
             ..subject
         })
     }

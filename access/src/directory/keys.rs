@@ -43,9 +43,9 @@ impl Directory {
     /// Resolves the holder of each key. `keys` must be sorted, and include every key that competes
     /// for a name with one of them.
     pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
-        let mut names: BTreeMap<String, usize> = BTreeMap::new();
+        let mut name_counts: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
-            *names
+            *name_counts
                 .entry(key.display_name.to_ascii_lowercase())
                 .or_default() += 1;
         }
@@ -63,7 +63,8 @@ impl Directory {
                 // The user's document is unparsable, so its permissions are unknown.
                 continue;
             } else {
-                let is_unique = names.get(&name) == Some(&1) && !self.users.contains_key(&name);
+                let is_unique =
+                    name_counts.get(&name) == Some(&1) && !self.users.contains_key(&name);
                 let has_valid_name = is_unique && is_user_name(key.display_name);
                 Some(self.add_implicit_user(
                     if has_valid_name {

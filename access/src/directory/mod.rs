@@ -30,7 +30,7 @@ pub use documents::{
 pub use error::IamError;
 pub use identity::Identity;
 pub use keys::KeyView;
-pub use names::{is_user_name, printable};
+pub use names::{escape_unprintable, is_user_name};
 pub use permissions::PolicyHolder;
 pub use policies::no_such_version;
 pub use roles::RoleUpdate;

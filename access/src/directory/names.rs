@@ -25,7 +25,7 @@ pub fn is_user_name(name: &str) -> bool {
 
 /// Escapes the characters that control a terminal, reorder or break a line, or are not allowed in
 /// XML. Stored display names may contain them.
-pub fn printable(text: &str) -> Cow<'_, str> {
+pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     let is_unsafe = |character: char| {
         character.is_control()
             || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{fffe}' | '\u{ffff}')
@@ -116,9 +116,12 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(printable("Ann O'Neil, Büro \\ 1"), "Ann O'Neil, Büro \\ 1");
         assert_eq!(
-            printable("a\x1b[31m\n\u{9b}\u{202e}\u{ffff}"),
+            escape_unprintable("Ann O'Neil, Büro \\ 1"),
+            "Ann O'Neil, Büro \\ 1"
+        );
+        assert_eq!(
+            escape_unprintable("a\x1b[31m\n\u{9b}\u{202e}\u{ffff}"),
             r"a\u{1b}[31m\n\u{9b}\u{202e}\u{ffff}"
         );
     }

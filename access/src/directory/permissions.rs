@@ -28,7 +28,7 @@ impl PolicyHolder<'_> {
         }
     }
 
-    fn characters_max(self) -> usize {
+    fn inline_size_limit(self) -> usize {
         match self {
             Self::User(_) => limits::USER,
             Self::Group(_) => limits::GROUP,
@@ -71,12 +71,12 @@ impl Directory {
     }
 
     pub fn inline_policy(&self, holder: PolicyHolder<'_>, name: &str) -> Result<&str, IamError> {
-        let found = self
+        let policy = self
             .permissions(holder)?
             .inline
             .get(name)
             .map(String::as_str);
-        found.ok_or_else(|| no_such_policy(holder, name))
+        policy.ok_or_else(|| no_such_policy(holder, name))
     }
 
     /// Creates or replaces an inline policy.
@@ -90,7 +90,7 @@ impl Directory {
         self.change(holder, |permissions| {
             Policy::parse_identity(text)?;
             permissions.inline.insert(name.to_owned(), text.to_owned());
-            let limit = holder.characters_max();
+            let limit = holder.inline_size_limit();
             if permissions
                 .inline
                 .values()

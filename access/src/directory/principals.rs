@@ -28,7 +28,7 @@ impl Directory {
         };
         let (kind, path) = resource.split_once('/').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
-        let found = match kind {
+        let candidate = match kind {
             "user" => self
                 .user(name)
                 .ok()
@@ -51,7 +51,7 @@ impl Directory {
             }
             _ => None,
         };
-        match found {
+        match candidate {
             Some((actual, id)) if actual == arn => Resolved::Id(id),
             Some((actual, _)) => {
                 Resolved::Missing(format!("{arn} does not exist; did you mean {actual}?"))
@@ -200,9 +200,9 @@ impl Directory {
     /// The findings in all inline, managed and trust policies, each with a description of its
     /// policy.
     pub fn all_findings(&self) -> Vec<(String, Finding)> {
-        let mut all = Vec::new();
+        let mut findings = Vec::new();
         let mut check = |name: String, policy| {
-            all.extend(
+            findings.extend(
                 self.findings(policy)
                     .into_iter()
                     .map(|finding| (name.clone(), finding)),
@@ -233,7 +233,7 @@ impl Directory {
                 role.trust_policy(),
             );
         }
-        all
+        findings
     }
 }
 

@@ -194,12 +194,12 @@ fn unparsable_policy_denies() {
     assert!(store.may_read("A"));
     let document = store.documents["user/ann"].clone();
     // A policy in a future format, which might contain a deny.
-    let later = document.replace(
+    let future_format = document.replace(
         r#""inline":{"#,
         r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#,
     );
-    assert_ne!(later, document);
-    store.documents.insert("user/ann".into(), later);
+    assert_ne!(future_format, document);
+    store.documents.insert("user/ann".into(), future_format);
     assert!(!store.may_read("A"));
     store.documents.insert("user/ann".into(), "{".into());
     assert!(
@@ -382,20 +382,23 @@ fn federated_user_is_limited_by_issuer_and_session() {
         };
         directory.identity_for_session(&session)
     };
-    let page = session("alice", &[READ]).unwrap();
+    let federated = session("alice", &[READ]).unwrap();
     assert_eq!(
-        page.principal.arn,
+        federated.principal.arn,
         "arn:aws:sts::000000000000:federated-user/page"
     );
     assert_eq!(
-        (page.principal.id.as_str(), page.principal.name.as_deref()),
+        (
+            federated.principal.id.as_str(),
+            federated.principal.name.as_deref()
+        ),
         ("000000000000:page", None)
     );
     assert_eq!(
-        directory.tags_of(&page.principal),
+        directory.tags_of(&federated.principal),
         Some(&directory.user("alice").unwrap().entity.tags)
     );
-    assert!(may_read(&page) && !may_read(&session("alice", &[]).unwrap()));
+    assert!(may_read(&federated) && !may_read(&session("alice", &[]).unwrap()));
     assert!(
         may_read(&session("root", &[READ]).unwrap()) && !may_read(&session("root", &[]).unwrap())
     );

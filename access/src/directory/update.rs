@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_group_takes_effect_for_unchanged_users() {
+    fn group_change_applies_to_unchanged_users() {
         let policy =
             r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"*","Resource":"*"}}"#;
         let group = |name: &str| json!({ "rights": { "inline": { name: policy } } }).to_string();

@@ -107,12 +107,12 @@ impl Directory {
         if key::<User>(&old_name) != key::<User>(new_name) {
             changes = changes.and_remove::<User>(&old_name);
         }
-        let renamed = |changes: Changes, access_key: &str| {
+        let rename_key = |changes: Changes, access_key: &str| {
             changes.and_key(access_key, KeyChange::Rename(new_name.to_owned()))
         };
         Ok(self
             .records_of(&user)
-            .fold(changes.and_put(&user)?, renamed))
+            .fold(changes.and_put(&user)?, rename_key))
     }
 
     /// Applies `change` to a user's tags.

@@ -82,16 +82,16 @@ impl Arn {
 
     /// Returns bigrams that occur in every matching ARN.
     pub(super) fn bigrams(&self) -> Bigrams {
-        let mut all = Bigrams::default();
+        let mut bigrams = Bigrams::default();
         match self {
             Self::All => {}
-            Self::Whole(pattern) => pattern.literals().for_each(|text| all.add(text)),
+            Self::Whole(pattern) => pattern.literals().for_each(|text| bigrams.add(text)),
             Self::Parts(parts) => parts
                 .iter()
                 .flat_map(Pattern::literals)
-                .for_each(|text| all.add(text)),
+                .for_each(|text| bigrams.add(text)),
         }
-        all
+        bigrams
     }
 
     pub(super) fn matches(&self, text: &str, request: &Request<'_>) -> bool {

@@ -15,14 +15,14 @@ const WORDS: usize = 4;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreparedRequest<'a> {
     pub(crate) request: Request<'a>,
-    pub(super) resource: Bigrams,
+    pub(super) resource_bigrams: Bigrams,
 }
 
 impl<'a> PreparedRequest<'a> {
     pub(crate) fn new(request: Request<'a>) -> Self {
         Self {
             request,
-            resource: Bigrams::from_text(request.resource),
+            resource_bigrams: Bigrams::from_text(request.resource),
         }
     }
 }
@@ -36,9 +36,9 @@ impl Bigrams {
     pub(super) const ALL: Self = Self([u64::MAX; WORDS]);
 
     pub(crate) fn from_text(text: &str) -> Self {
-        let mut all = Self::default();
-        all.add(text);
-        all
+        let mut bigrams = Self::default();
+        bigrams.add(text);
+        bigrams
     }
 
     pub(super) fn add(&mut self, text: &str) {

@@ -23,7 +23,7 @@ pub(super) struct Condition {
     quantifier: Quantifier,
     if_exists: bool,
     is_negated: bool,
-    pub(super) test: Operator,
+    pub(super) operator: Operator,
 }
 
 /// Which of the request's values must satisfy the condition.
@@ -126,7 +126,7 @@ impl Condition {
             quantifier,
             if_exists,
             is_negated,
-            test,
+            operator: test,
         })
     }
 
@@ -136,7 +136,7 @@ impl Condition {
         let values = request
             .values(&self.key)
             .filter(|values| values.iter().next().is_some());
-        if let Operator::Null(expected) = &self.test {
+        if let Operator::Null(expected) = &self.operator {
             return expected.contains(&values.is_none());
         }
         // A set that contains only empty strings counts as empty.
@@ -151,7 +151,7 @@ impl Condition {
 
     /// Whether the condition holds for a request that lacks its key.
     pub(super) fn holds_without_key(&self) -> bool {
-        match (&self.test, self.quantifier) {
+        match (&self.operator, self.quantifier) {
             (Operator::Null(expected), _) => expected.contains(&true),
             (_, Quantifier::All) => true,
             (_, Quantifier::Any) => self.if_exists,
@@ -161,7 +161,7 @@ impl Condition {
 
     fn holds_for(&self, values: Values<'_>, request: &Request<'_>) -> Option<bool> {
         let holds = |value| {
-            self.test
+            self.operator
                 .matches(value, request)
                 .map(|matches| matches != self.is_negated)
         };

@@ -46,13 +46,13 @@ pub(super) enum Token {
 
 impl Pattern {
     pub(super) fn parse(text: &str, syntax: Syntax) -> Result<Self, ParseError> {
-        let chunks = tokens(text, syntax)?;
-        Ok(match &*chunks {
+        let parsed = tokens(text, syntax)?;
+        Ok(match &*parsed {
             [] => Self::Exact("".into()),
             [Token::AnyString] => Self::All,
             [Token::Text(text)] => Self::Exact(text.clone()),
             [Token::Text(text), Token::AnyString] => Self::Prefix(text.clone()),
-            _ => Self::Tokens(chunks.into()),
+            _ => Self::Tokens(parsed.into()),
         })
     }
 
@@ -141,7 +141,7 @@ fn resolve<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
 }
 
 fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
-    let (mut chunks, mut literal, mut rest) = (Vec::new(), String::new(), text);
+    let (mut parsed, mut literal, mut rest) = (Vec::new(), String::new(), text);
     let mut wildcards = 0;
     while let Some(character) = rest.chars().next() {
         let after = &rest[character.len_utf8()..];
@@ -154,8 +154,8 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
                 match variable {
                     Token::Text(text) => literal.push_str(&text),
                     variable => {
-                        flush(&mut chunks, &mut literal);
-                        chunks.push(variable);
+                        flush(&mut parsed, &mut literal);
+                        parsed.push(variable);
                         wildcards += 1;
                     }
                 }
@@ -167,21 +167,21 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
                 continue;
             }
         };
-        flush(&mut chunks, &mut literal);
+        flush(&mut parsed, &mut literal);
         // Collapse consecutive `*`.
-        if token != Token::AnyString || chunks.last() != Some(&Token::AnyString) {
-            chunks.push(token);
+        if token != Token::AnyString || parsed.last() != Some(&Token::AnyString) {
+            parsed.push(token);
             wildcards += 1;
         }
         rest = after;
     }
-    flush(&mut chunks, &mut literal);
+    flush(&mut parsed, &mut literal);
     if wildcards > WILDCARDS_MAX {
         return Err(ParseError::new(format!(
             "A value must have at most {WILDCARDS_MAX} wildcards and variables"
         )));
     }
-    Ok(chunks)
+    Ok(parsed)
 }
 
 fn flush(tokens: &mut Vec<Token>, literal: &mut String) {
@@ -231,7 +231,7 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
     let (mut tokens, mut text) = (tokens, text);
     // Backtracking point: the tokens after the last `*`, and the position at which they were last
     // tried.
-    let mut last: Option<(&[Token], &str)> = None;
+    let mut backtrack: Option<(&[Token], &str)> = None;
     loop {
         let next = match tokens.split_first() {
             None if text.is_empty() => return true,
@@ -241,7 +241,7 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
                 let Some(from) = skip_to_candidate(rest, text) else {
                     return false;
                 };
-                last = Some((rest, from));
+                backtrack = Some((rest, from));
                 Some((rest, from))
             }
             Some((Token::AnyChar, rest)) => skip_char(text).map(|text| (rest, text)),
@@ -252,12 +252,12 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
                 text.strip_prefix(expected).map(|text| (rest, text))
             }
         };
-        (tokens, text) = match (next, last) {
+        (tokens, text) = match (next, backtrack) {
             (Some(next), _) => next,
             (None, Some((after, from))) => {
                 let from = skip_char(from).and_then(|from| skip_to_candidate(after, from));
                 let Some(from) = from else { return false };
-                last = Some((after, from));
+                backtrack = Some((after, from));
                 (after, from)
             }
             (None, None) => return false,

@@ -45,7 +45,7 @@ impl PolicyPrincipal {
         match element {
             Json::String(text) if text == "*" => Ok([Self::Wildcard].into()),
             Json::Object(kinds) if !kinds.is_empty() => {
-                let mut all = Vec::new();
+                let mut entries = Vec::new();
                 for (kind, names) in kinds {
                     let invalid =
                         || ParseError::new(format!("Invalid principal in policy: {kind:?}"));
@@ -55,10 +55,10 @@ impl PolicyPrincipal {
                         .ok_or_else(invalid)?
                     {
                         let text = format!("Invalid principal in policy: {kind:?}:{name:?}");
-                        all.push(Self::parse_one(kind, name).ok_or(ParseError::new(text))?);
+                        entries.push(Self::parse_one(kind, name).ok_or(ParseError::new(text))?);
                     }
                 }
-                Ok(all.into())
+                Ok(entries.into())
             }
             _ => Err(ParseError::new("Invalid principal in policy")),
         }
@@ -117,7 +117,7 @@ impl PolicyPrincipal {
     /// Returns how this entry matches `principal`, if it does.
     pub(super) fn matches(&self, principal: &Principal) -> Option<PrincipalMatch> {
         let directly = |matches: bool| matches.then_some(PrincipalMatch::Direct);
-        let named = match self {
+        let own_match = match self {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
             Self::Arn(arn) if **arn == *principal.arn => Some(PrincipalMatch::Direct),
@@ -142,7 +142,7 @@ impl PolicyPrincipal {
             }
             Self::OtherAccount(_) => None,
         };
-        named.or_else(|| {
+        own_match.or_else(|| {
             self.matches(principal.issuer.as_deref()?)
                 .map(|_| PrincipalMatch::Role)
         })
@@ -151,10 +151,11 @@ impl PolicyPrincipal {
 
 /// Returns the strongest match among a statement's principals.
 pub(super) fn strongest_match(
-    all: &[PolicyPrincipal],
+    entries: &[PolicyPrincipal],
     principal: &Principal,
 ) -> Option<PrincipalMatch> {
-    all.iter()
+    entries
+        .iter()
         .filter_map(|entry| entry.matches(principal))
         .max()
 }
@@ -162,10 +163,10 @@ pub(super) fn strongest_match(
 /// Whether a `NotPrincipal` list exempts `principal`. Policies list the account alongside the
 /// individual principals to exempt, so it exempts the whole account only if no individual is named.
 /// A session is not exempted through its role or user: it must be named itself.
-pub(super) fn is_exempt(all: &[PolicyPrincipal], principal: &Principal) -> bool {
-    match strongest_match(all, principal) {
+pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> bool {
+    match strongest_match(entries, principal) {
         Some(PrincipalMatch::Direct | PrincipalMatch::Wildcard) => true,
-        Some(PrincipalMatch::Account) => !all.iter().any(|entry| {
+        Some(PrincipalMatch::Account) => !entries.iter().any(|entry| {
             matches!(
                 entry,
                 PolicyPrincipal::Arn(_)

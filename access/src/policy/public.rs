@@ -26,7 +26,7 @@ const RESTRICTING_KEYS: [&str; 12] = [
 
 /// Whether a statement grants public access.
 pub(super) fn is_public(statement: &Statement) -> bool {
-    let names_public = statement.principals.as_ref().is_some_and(|principals| {
+    let has_public_principal = statement.principals.as_ref().is_some_and(|principals| {
         principals.is_negated
             || principals.list.iter().any(|principals| {
                 matches!(
@@ -35,7 +35,7 @@ pub(super) fn is_public(statement: &Statement) -> bool {
                 )
             })
     });
-    statement.allows && names_public && !statement.conditions.iter().any(restricts_access)
+    statement.allows && has_public_principal && !statement.conditions.iter().any(restricts_access)
 }
 
 fn restricts_access(condition: &Condition) -> bool {
@@ -50,7 +50,7 @@ fn restricts_access(condition: &Condition) -> bool {
     if !condition.is_positive() || condition.holds(&unsigned, true) {
         return false;
     }
-    match &condition.test {
+    match &condition.operator {
         Operator::Ip(networks) => {
             &*condition.key == "aws:sourceip"
                 && !networks.iter().any(super::values::Network::is_public)

@@ -101,7 +101,7 @@ impl Statement {
     /// Whether the action, resource and conditions match the request. The principal is not checked.
     pub(super) fn covers(&self, query: &PreparedRequest<'_>) -> bool {
         let request = &query.request;
-        self.resource_bigrams.is_subset_of(&query.resource)
+        self.resource_bigrams.is_subset_of(&query.resource_bigrams)
             && self
                 .actions
                 .matches(|action| action.matches(request.action, request))
@@ -303,12 +303,12 @@ impl<'a> Elements<'a> {
                 .at("Condition"));
             }
         };
-        let mut all = Vec::new();
+        let mut parsed = Vec::new();
         for (operator, keys) in operators {
             let conditions = Condition::parse_all(operator, keys, has_variables);
-            all.extend(conditions.map_err(|error| error.at(operator).at("Condition"))?);
+            parsed.extend(conditions.map_err(|error| error.at(operator).at("Condition"))?);
         }
-        Ok(all.into())
+        Ok(parsed.into())
     }
 }
 

@@ -452,102 +452,102 @@ fn unparsable_values_fail_closed() {
 fn resources_match_as_documented() {
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_resource.html
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html
-    let new = "2012-10-17";
+    let current_version = "2012-10-17";
     let cases = [
         (
             "Resource",
-            new,
+            current_version,
             "arn:aws:s3:::my_corporate_bucket/*",
             "arn:aws:s3:::my_corporate_bucket/a/b",
             true,
         ),
         (
             "Resource",
-            new,
+            current_version,
             "arn:aws:s3:::my_corporate_bucket/*",
             "arn:aws:s3:::my_corporate_bucket",
             false,
         ),
         (
             "Resource: resources are case sensitive",
-            new,
+            current_version,
             "arn:aws:s3:::b/A",
             "arn:aws:s3:::b/a",
             false,
         ),
         (
             "Resource: a wildcard cannot span segments",
-            new,
+            current_version,
             "arn:aws:*:::b/x",
             "arn:aws:s3:::c/:::b/x",
             false,
         ),
         (
             "Resource: a wildcard cannot span segments",
-            new,
+            current_version,
             "arn:aws:*:::b/x",
             "arn:aws:s3:::b/x",
             true,
         ),
         (
             "Resource: all of the last segment",
-            new,
+            current_version,
             "arn:aws:s3:::b/*:z",
             "arn:aws:s3:::b/x:y:z",
             true,
         ),
         (
             "policy-vars-resourceelement",
-            new,
+            current_version,
             "arn:aws:s3:::b/${aws:username}/*",
             "arn:aws:s3:::b/alice/x",
             true,
         ),
         (
             "policy-vars-resourceelement",
-            new,
+            current_version,
             "arn:aws:s3:::b/${aws:username}/*",
             "arn:aws:s3:::b/bob/x",
             false,
         ),
         (
             "policy-vars-infotouse: names are case-insensitive",
-            new,
+            current_version,
             "arn:aws:s3:::b/${AWS:UserName}",
             "arn:aws:s3:::b/alice",
             true,
         ),
         (
             "policy-vars-specialchars",
-            new,
+            current_version,
             "arn:aws:s3:::b/${*}${?}${$}",
             "arn:aws:s3:::b/*?$",
             true,
         ),
         (
             "policy-vars-specialchars",
-            new,
+            current_version,
             "arn:aws:s3:::b/${*}",
             "arn:aws:s3:::b/x",
             false,
         ),
         (
             "policy-vars-default-values",
-            new,
+            current_version,
             "arn:aws:s3:::b/${aws:PrincipalTag/team, 'all'}",
             "arn:aws:s3:::b/all",
             true,
         ),
         (
             "a value's wildcard is no wildcard",
-            new,
+            current_version,
             "arn:aws:s3:::b/${s3:prefix}",
             "arn:aws:s3:::b/x",
             false,
         ),
         (
             "a variable without a value",
-            new,
+            current_version,
             "arn:aws:s3:::b/${aws:TokenIssueTime}*",
             "arn:aws:s3:::b/x",
             false,
@@ -568,9 +568,9 @@ fn resources_match_as_documented() {
         ),
     ];
     let keys = context(&[("s3:prefix", "*")]);
-    for (heading, version, named, requested, expected) in cases {
+    for (heading, version, pattern, requested, expected) in cases {
         let text = format!(
-            r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{named}"}}}}"#
+            r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{pattern}"}}}}"#
         );
         let policy = tenfour_access::Policy::parse_identity(&text).unwrap();
         let policies = [std::sync::Arc::new(tenfour_access::NamedPolicy {
@@ -591,7 +591,7 @@ fn resources_match_as_documented() {
         let decision = tenfour_access::decide(&rules, &request);
         assert_eq!(
             decision.is_allowed, expected,
-            "{heading}: {named} and {requested}"
+            "{heading}: {pattern} and {requested}"
         );
     }
 }

@@ -94,7 +94,7 @@ impl Case {
             id: "AROA1".into(),
             name: "job".into(),
         };
-        let (of, policy) = match caller {
+        let (subject, policy) = match caller {
             Caller::Anonymous => {
                 let principal = Principal::anonymous();
                 return Identity {
@@ -121,7 +121,7 @@ impl Case {
         let policies = policy.into_iter().collect();
         let session = Session {
             access_key: "ASIA".into(),
-            of,
+            of: subject,
             policies,
             context: Vec::new(),
             issued_s: 0,

@@ -22,14 +22,14 @@ fn allow(principal: &str) -> String {
 /// `policy-eval-denyallow`.
 #[test]
 fn explicit_deny_always_wins() {
-    let (alice, public_allow, none) = (user("alice"), allow(r#""*""#), Scenario::default());
+    let (alice, public_allow, empty) = (user("alice"), allow(r#""*""#), Scenario::default());
     let denied_bucket = format!("{public_allow}, {}", bucket("Deny", r#""Principal": "*""#));
     let allowed = Scenario {
         identity: GET,
         bucket: &public_allow,
         owns: true,
         granted: true,
-        ..none
+        ..empty
     };
     assert!(allowed.can_get(&alice));
     let both = format!("{GET}, {DENY}");
@@ -58,10 +58,13 @@ fn explicit_deny_always_wins() {
         );
     }
     assert!(
-        !none.can_get(&alice),
+        !empty.can_get(&alice),
         "by default, all requests are implicitly denied"
     );
-    assert!(none.can_get(&root()), "with the exception of the root user");
+    assert!(
+        empty.can_get(&root()),
+        "with the exception of the root user"
+    );
 }
 
 /// From the same page: permissions are the intersection of identity policies, boundary and session
@@ -69,33 +72,33 @@ fn explicit_deny_always_wins() {
 /// which allows only sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
-    let none = Scenario::default();
+    let empty = Scenario::default();
     for (scenario, expected) in [
         (
             Scenario {
                 identity: GET,
-                ..none
+                ..empty
             },
             true,
         ),
         (
             Scenario {
                 identity: PUT,
-                ..none
+                ..empty
             },
             false,
         ),
         (
             Scenario {
                 boundary: GET,
-                ..none
+                ..empty
             },
             false,
         ),
         (
             Scenario {
                 session: &[GET],
-                ..none
+                ..empty
             },
             false,
         ),
@@ -104,7 +107,7 @@ fn boundaries_and_session_policies_restrict_access() {
                 identity: GET,
                 boundary: GET,
                 session: &[GET, GET],
-                ..none
+                ..empty
             },
             true,
         ),
@@ -112,7 +115,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: GET,
                 boundary: PUT,
-                ..none
+                ..empty
             },
             false,
         ),
@@ -120,7 +123,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: GET,
                 session: &[GET, PUT],
-                ..none
+                ..empty
             },
             true,
         ),
@@ -128,7 +131,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: GET,
                 session: &[PUT, GET],
-                ..none
+                ..empty
             },
             true,
         ),
@@ -136,16 +139,22 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: GET,
                 session: &[PUT, PUT],
-                ..none
+                ..empty
             },
             false,
         ),
-        (Scenario { owns: true, ..none }, true),
+        (
+            Scenario {
+                owns: true,
+                ..empty
+            },
+            true,
+        ),
         (
             Scenario {
                 owns: true,
                 session: &[PUT],
-                ..none
+                ..empty
             },
             false,
         ),
@@ -153,14 +162,14 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 owns: true,
                 boundary: PUT,
-                ..none
+                ..empty
             },
             false,
         ),
         (
             Scenario {
                 granted: true,
-                ..none
+                ..empty
             },
             true,
         ),
@@ -168,7 +177,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 granted: true,
                 session: &[PUT],
-                ..none
+                ..empty
             },
             false,
         ),
@@ -185,7 +194,7 @@ fn boundaries_and_session_policies_restrict_access() {
     assert!(
         !Scenario {
             session: &[PUT],
-            ..none
+            ..empty
         }
         .can_get(&root()),
         "session policies must also limit root's sessions"
@@ -193,7 +202,7 @@ fn boundaries_and_session_policies_restrict_access() {
     assert!(
         Scenario {
             session: &[GET],
-            ..none
+            ..empty
         }
         .can_get(&root())
     );

@@ -63,7 +63,7 @@ impl TestRequest {
         }
     }
 
-    fn holds(&self, operator: &str, key: &str, expected: &[&str]) -> bool {
+    fn condition_holds(&self, operator: &str, key: &str, expected: &[&str]) -> bool {
         let values = self.values(key);
         let one = |value: &str| match operator
             .trim_start_matches("ForAllValues:")
@@ -92,7 +92,7 @@ impl TestRequest {
 
     /// Returns whether the statement's action, resource and conditions match this request. Ignores
     /// the principal.
-    fn is_covered(&self, statement: &Value) -> bool {
+    fn matches_statement(&self, statement: &Value) -> bool {
         let action =
             |pattern: &str| matches_glob(&pattern.to_lowercase(), &self.action.to_lowercase());
         let resource = |pattern: &str| {
@@ -115,7 +115,7 @@ impl TestRequest {
                 keys.as_object()
                     .into_iter()
                     .flatten()
-                    .all(|(key, expected)| self.holds(operator, key, &texts(expected)))
+                    .all(|(key, expected)| self.condition_holds(operator, key, &texts(expected)))
             });
         actions && resources && conditions
     }
@@ -124,7 +124,7 @@ impl TestRequest {
     /// ARN or `*`.
     fn match_strength(&self, principals: &Value) -> u8 {
         let principal = &self.principal;
-        let of = |name: &str| match name {
+        let strength = |name: &str| match name {
             "*" => 3,
             "000000000000" if principal.kind != PrincipalKind::Anonymous => 1,
             name if name == principal.arn => 3,
@@ -133,7 +133,7 @@ impl TestRequest {
         };
         texts(&principals["AWS"])
             .into_iter()
-            .map(of)
+            .map(strength)
             .max()
             .unwrap_or(0)
     }
@@ -141,13 +141,13 @@ impl TestRequest {
     fn allows(&self, statements: &[Value]) -> bool {
         statements
             .iter()
-            .any(|statement| statement["Effect"] == "Allow" && self.is_covered(statement))
+            .any(|statement| statement["Effect"] == "Allow" && self.matches_statement(statement))
     }
 
     fn is_denied(&self, statements: &[Value]) -> bool {
         statements.iter().any(|statement| {
             statement["Effect"] == "Deny"
-                && self.is_covered(statement)
+                && self.matches_statement(statement)
                 && (statement["Principal"].is_null()
                     || self.match_strength(&statement["Principal"]) > 0)
         })
@@ -171,29 +171,30 @@ impl Policies {
             return true;
         }
         let limits = [&self.boundary, &self.session];
-        let is_within = limits
+        let within_limits = limits
             .iter()
             .all(|policy| policy.is_empty() || request.allows(policy));
         if kind == PrincipalKind::Root {
-            return is_within && !request.is_denied(&self.session);
+            return within_limits && !request.is_denied(&self.session);
         }
         let all = [&self.identity, &self.boundary, &self.session, &self.bucket];
         if all.iter().any(|policy| request.is_denied(policy)) {
             return false;
         }
-        let allowing =
-            |statement: &&Value| statement["Effect"] == "Allow" && request.is_covered(statement);
-        let named = self
+        let allowing = |statement: &&Value| {
+            statement["Effect"] == "Allow" && request.matches_statement(statement)
+        };
+        let best_match = self
             .bucket
             .iter()
             .filter(allowing)
             .map(|statement| request.match_strength(&statement["Principal"]))
             .max();
         let names_itself = self.session.is_empty() || kind == PrincipalKind::AssumedRole;
-        match named.unwrap_or(0) {
+        match best_match.unwrap_or(0) {
             3 if names_itself => true,
-            2 | 3 => is_within,
-            _ => is_within && (self.owns || request.allows(&self.identity)),
+            2 | 3 => within_limits,
+            _ => within_limits && (self.owns || request.allows(&self.identity)),
         }
     }
 }
@@ -214,7 +215,7 @@ fn condition() -> impl Strategy<Value = Value> {
         "ForAllValues:StringLike",
         "ForAnyValue:StringEquals",
     ];
-    let of = |operator: &'static str| {
+    let with_operator = |operator: &'static str| {
         let (keys, values) = if operator.starts_with("For") {
             (&["aws:TagKeys"][..], &["a", "b", "a*"][..])
         } else {
@@ -228,7 +229,7 @@ fn condition() -> impl Strategy<Value = Value> {
     };
     let null = select(&["true", "false"][..])
         .prop_map(|expected| json!({"Null": {"s3:prefix": expected}}));
-    prop_oneof![3 => Just(json!({})), 1 => null, 3 => select(operators.to_vec()).prop_flat_map(of)]
+    prop_oneof![3 => Just(json!({})), 1 => null, 3 => select(operators.to_vec()).prop_flat_map(with_operator)]
 }
 
 fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
@@ -390,7 +391,7 @@ proptest! {
 /// This input would take a backtracking matcher exponential time. Matching must be O(text length ×
 /// pattern length).
 #[test]
-fn wildcards_take_no_exponential_time() {
+fn wildcard_matching_is_not_exponential() {
     let pattern = format!("{}b", "*a".repeat(120));
     let condition =
         json!({ "StringLike": { "x:y": [pattern, "*?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?ab"] } });

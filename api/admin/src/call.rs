@@ -43,7 +43,7 @@ pub struct Call {
     /// The session, if the call was signed with temporary credentials.
     pub session: Option<Arc<Session>>,
     /// How the request arrived, such as its source address and use of TLS.
-    pub arrival: RequestContext,
+    pub request_context: RequestContext,
     /// Condition keys for policy evaluation.
     pub context: Context,
 }
@@ -69,11 +69,11 @@ pub struct Parameters(HashMap<String, String>);
 
 impl FromIterator<(String, String)> for Parameters {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(pairs: I) -> Self {
-        let mut known = HashMap::new();
+        let mut parameters = HashMap::new();
         for (name, value) in pairs {
-            known.entry(name).or_insert(value);
+            parameters.entry(name).or_insert(value);
         }
-        Self(known)
+        Self(parameters)
     }
 }
 
@@ -122,16 +122,16 @@ impl Parameters {
 }
 
 /// Builds the global condition keys that apply to every call.
-pub(super) fn context(parts: &Parts, arrival: &RequestContext) -> Context {
+pub(super) fn context(parts: &Parts, request_context: &RequestContext) -> Context {
     let now_ms = now_ms();
     let mut context = Context::default();
-    if let Some(address) = arrival.address {
+    if let Some(address) = request_context.address {
         context.add("aws:SourceIp", address.to_canonical().to_string());
     }
-    if let Some(region) = &arrival.region {
+    if let Some(region) = &request_context.region {
         context.add("aws:RequestedRegion", &**region);
     }
-    context.add("aws:SecureTransport", arrival.is_tls.to_string());
+    context.add("aws:SecureTransport", request_context.is_tls.to_string());
     context.add("aws:CurrentTime", iso_date(now_ms));
     context.add("aws:EpochTime", (now_ms / 1000).to_string());
     for (name, header) in [

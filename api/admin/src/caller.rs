@@ -87,7 +87,7 @@ pub fn authorize(
         );
         ApiError::new("AccessDenied", 403, text)
     });
-    call.arrival.record_verdict(Verdict {
+    call.request_context.record_verdict(Verdict {
         principal: principal.clone(),
         action: action.to_owned(),
         resource: resource.to_owned(),

@@ -26,12 +26,12 @@ pub struct Form {
     /// Parameters from the query string and the body.
     pub parameters: Parameters,
     /// Holds the body's memory reservation until the form is dropped.
-    _slot: Option<Arc<BodyState>>,
+    _body_state: Option<Arc<BodyState>>,
 }
 
 /// Reads the parameters of the query and, for a POST, those of the body. A signature covers both.
 pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
-    let (bytes, slot) = read_limited_body(parts, body, memory).await?;
+    let (bytes, body_state) = read_limited_body(parts, body, memory).await?;
     let query = parts.uri.query().unwrap_or_default().as_bytes();
     let body = if parts.method == Method::GET {
         &[][..]
@@ -41,7 +41,7 @@ pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Resul
     Ok(Form {
         parameters: parameters(&[query, body])?,
         bytes,
-        _slot: slot,
+        _body_state: body_state,
     })
 }
 
@@ -51,12 +51,12 @@ pub async fn read_json(
     body: Incoming,
     memory: &MemoryBudget,
 ) -> Result<Form, ApiError> {
-    let (bytes, slot) = read_limited_body(parts, body, memory).await?;
+    let (bytes, body_state) = read_limited_body(parts, body, memory).await?;
     let parameters = parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
     Ok(Form {
         bytes,
         parameters,
-        _slot: slot,
+        _body_state: body_state,
     })
 }
 
@@ -116,11 +116,11 @@ async fn receive_body(
         .get::<BodyProgress>()
         .cloned()
         .unwrap_or_default();
-    let (body, slot) =
+    let (body, body_state) =
         buffered::verified_body(body, limits, ExpectedDigests::default(), false, progress);
     match body.collect().await {
-        Ok(read) => Ok((read.to_bytes(), Some(slot))),
-        Err(error) => Err(match slot.error() {
+        Ok(read) => Ok((read.to_bytes(), Some(body_state))),
+        Err(error) => Err(match body_state.error() {
             Some(error) => Rejection::from(error.clone()).into(),
             None => ApiError::new("IncompleteBody", 400, error.to_string()),
         }),

@@ -85,14 +85,14 @@ impl Api {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
         }
-        let kind = parts
+        let content_type = parts
             .headers
             .get(header::CONTENT_TYPE)
-            .and_then(|kind| kind.to_str().ok());
+            .and_then(|content_type| content_type.to_str().ok());
         let is_form = || {
-            kind.is_some_and(|kind| {
-                let kind = kind.split(';').next().unwrap_or_default().trim();
-                kind.eq_ignore_ascii_case("application/x-www-form-urlencoded")
+            content_type.is_some_and(|content_type| {
+                let content_type = content_type.split(';').next().unwrap_or_default().trim();
+                content_type.eq_ignore_ascii_case("application/x-www-form-urlencoded")
             })
         };
         let query_has = |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
@@ -114,21 +114,23 @@ impl Api {
         mut parts: Parts,
         body: Incoming,
     ) -> Result<HttpResponse, Rejection> {
-        let arrival = parts
+        let request_context = parts
             .extensions
             .get()
             .cloned()
             .unwrap_or_else(|| RequestContext::new(None, ""));
         if parts.uri.path().starts_with(admin::PREFIX) {
-            return Ok(admin::handle(self, &mut parts, body, arrival).await);
+            return Ok(admin::handle(self, &mut parts, body, request_context).await);
         }
-        let id = arrival.id.clone();
+        let id = request_context.id.clone();
         let mut service = Service::Iam;
         let mut action = String::new();
         let outcome = async {
             let form = form::read(&parts, body, &self.memory).await?;
             service = call::service(&form.parameters)?;
-            let call = self.call(&mut parts, form, service.name(), arrival).await?;
+            let call = self
+                .call(&mut parts, form, service.name(), request_context)
+                .await?;
             action.clone_from(&call.action);
             match service {
                 Service::Iam => iam::handle(self, &call).await,
@@ -148,7 +150,7 @@ impl Api {
         parts: &mut Parts,
         form: form::Form,
         service: &'static str,
-        arrival: RequestContext,
+        request_context: RequestContext,
     ) -> Result<Call, ApiError> {
         session::admit(parts, &*self.backend).map_err(signature::token_error)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
@@ -156,7 +158,7 @@ impl Api {
         let requester = signer.map(|signer| {
             let requester = Requester::new(&signer.access_key, &signer.secret_key);
             requester
-                .with_request_context(Some(&arrival))
+                .with_request_context(Some(&request_context))
                 .with_session(session.as_ref())
         });
         let identity = match &requester {
@@ -168,14 +170,14 @@ impl Api {
             None => None,
         };
         let action = form.parameters.get("Action").unwrap_or_default().to_owned();
-        let context = call::context(parts, &arrival);
+        let context = call::context(parts, &request_context);
         Ok(Call {
             action,
             parameters: form.parameters,
             requester,
             identity,
             session,
-            arrival,
+            request_context,
             context,
         })
     }

@@ -32,8 +32,8 @@ impl AdminConfig {
 }
 
 impl RouteProvider for AdminConfig {
-    fn api(&self, uses: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
-        Box::new(Api::new(uses, http, self.issuers()))
+    fn api(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
+        Box::new(Api::new(key_usage, http, self.issuers()))
     }
 
     fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {

@@ -52,13 +52,13 @@ pub async fn admit(
     requested: &RequestedAcl,
     headers: &mut Headers,
 ) -> Result<(), Rejection> {
-    let known = backend.config();
-    let owns = || {
+    let cached_config = backend.config();
+    let writer_owns_bucket = || {
         access
-            .check(&known)
-            .is_ok_and(|bucket| access.writer(&known) == Some(bucket.owner))
+            .check(&cached_config)
+            .is_ok_and(|bucket| access.writer(&cached_config) == Some(bucket.owner))
     };
-    if requested.is_default(false) || requested.is_default(true) && owns() {
+    if requested.is_default(false) || requested.is_default(true) && writer_owns_bucket() {
         return Ok(());
     }
     let config = backend.refresh_config().await?;
@@ -120,11 +120,14 @@ pub async fn init_bucket(
     let resource = format!("arn:aws:s3:::{name}");
     // Authorize this first, because the audit log names a request by its first action.
     requester.authorize(&config, "s3:CreateBucket", &resource)?;
-    let sets = [
+    let extra_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),
         (!requested.is_default(true), "s3:PutBucketAcl"),
     ];
-    for (_, action) in sets.iter().filter(|(is_requested, _)| *is_requested) {
+    for (_, action) in extra_actions
+        .iter()
+        .filter(|(is_requested, _)| *is_requested)
+    {
         requester.authorize(&config, action, &resource)?;
     }
     let defaults = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));

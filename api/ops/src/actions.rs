@@ -20,12 +20,12 @@ pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 /// Returns the actions that an operation requires. `is_version` is true if the request names a
 /// version id.
 pub fn for_operation(operation: &str, is_version: bool) -> Option<Actions> {
-    let of_version = if is_version {
+    let version_actions = if is_version {
         for_version_operation(operation)
     } else {
         None
     };
-    of_version
+    version_actions
         .or_else(|| for_object_operation(operation))
         .or_else(|| for_bucket_operation(operation))
 }

@@ -12,9 +12,9 @@ use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 /// in the meantime.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Applies `change` to a version, or to the current one if `version` is `None`. Returns the version
+/// Applies `change` to a version, or to the current one if `change_attributes` is `None`. Returns the version
 /// id if the bucket is versioned.
-pub async fn version(
+pub async fn change_attributes(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
@@ -24,17 +24,17 @@ pub async fn version(
     let mut attempts = 1;
     loop {
         let access = &*reading::with_object_state(backend, access, key, version).await?;
-        let changed = if access.is_object_absent() {
+        let result = if access.is_object_absent() {
             // Any object that exists now is not the one that was authorized.
             Err(not_found_error(backend, access, key, version).await)
         } else {
             amend(backend, access, key, version, &change).await
         };
-        if changed.is_ok()
+        if result.is_ok()
             || attempts == ATTEMPTS_MAX
             || !access.depends_on_object(&backend.config())
         {
-            return changed;
+            return result;
         }
         attempts += 1;
     }
@@ -45,9 +45,12 @@ async fn not_found_error(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
-    version: Option<VersionRef>,
+    change_attributes: Option<VersionRef>,
 ) -> OpError {
-    let error = match backend.get(access, key, version, ReadRange::Head).await {
+    let error = match backend
+        .get(access, key, change_attributes, ReadRange::Head)
+        .await
+    {
         Ok(_)
         | Err(
             ReadError::NoSuchKey
@@ -69,7 +72,7 @@ async fn amend(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
-    version: Option<VersionRef>,
+    change_attributes: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
     // Taken from the bucket state against which the command was last authorized.
@@ -82,18 +85,18 @@ async fn amend(
             AttributeChange::Grants(_) => Some(EventKind::AclPut),
             _ => None,
         };
-        let notice = kind.and_then(|kind| bucket.notification(kind, key, now_ms()));
+        let notification = kind.and_then(|kind| bucket.notification(kind, key, now_ms()));
         let (key, change) = (key.clone(), change.clone());
         IndexCommand::ChangeAttributes {
             bucket: bucket.id,
             key,
-            version,
+            version: change_attributes,
             change,
-            notice,
+            notice: notification,
         }
     };
-    let done = backend.commit(access, key, &command).await;
-    match done.map_err(|error| reading::hide_absence(backend, access, key, error))? {
+    let result = backend.commit(access, key, &command).await;
+    match result.map_err(|error| reading::hide_absence(backend, access, key, error))? {
         IndexDone::Version(id) => Ok(Some(id).filter(|_| has_versions.into_inner())),
         _ => Err(OpError::unexpected("ChangeAttributes")),
     }

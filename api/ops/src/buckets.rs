@@ -65,11 +65,14 @@ pub async fn create(
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
     let identity = requester.authorize(&config, "s3:CreateBucket", &resource)?;
-    let with_lock = [
+    let object_lock_actions = [
         "s3:PutBucketVersioning",
         "s3:PutBucketObjectLockConfiguration",
     ];
-    for action in with_lock.iter().filter(|_| settings.object_lock.is_some()) {
+    for action in object_lock_actions
+        .iter()
+        .filter(|_| settings.object_lock.is_some())
+    {
         requester.authorize(&config, action, &resource)?;
     }
     let owner = account(&config, &identity)?.access_key;
@@ -158,16 +161,16 @@ pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(),
 }
 
 async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
-    let one = listing::PageRequest {
+    let first_entry = listing::PageRequest {
         limit: 1,
         ..listing::PageRequest::default()
     };
     let is_empty = match settings(backend, access).await?.versioning {
-        Versioning::Off => listing::page(backend, access, &one)
+        Versioning::Off => listing::page(backend, access, &first_entry)
             .await?
             .entries
             .is_empty(),
-        _ => listing::versions(backend, access, &one, None)
+        _ => listing::versions(backend, access, &first_entry, None)
             .await?
             .entries
             .is_empty(),
@@ -183,13 +186,13 @@ async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Res
 /// keeps the bucket alive, but uploads aborted by then are lost. Closing the bucket first would
 /// prevent that, but a closed bucket also rejects aborts.
 async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
-    let mut page = UploadsRequest {
+    let mut request = UploadsRequest {
         limit: LIST_KEYS_MAX as u32,
         ..UploadsRequest::default()
     };
     loop {
-        let found = upload_listing::list(backend, access, &page).await?;
-        for batch in found.uploads.chunks(CONCURRENT_ABORTS_MAX) {
+        let listing = upload_listing::list(backend, access, &request).await?;
+        for batch in listing.uploads.chunks(CONCURRENT_ABORTS_MAX) {
             ensure_no_objects(backend, access).await?;
             let aborts = batch.iter().map(async |upload| {
                 let key = ObjectKey::new(&upload.key)
@@ -203,8 +206,8 @@ async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<
                 }
             }
         }
-        match found.next {
-            Some(next) => page.after = Some(next),
+        match listing.next {
+            Some(next) => request.after = Some(next),
             None => return Ok(()),
         }
     }

@@ -150,10 +150,10 @@ impl Hashers {
     }
 
     /// Returns the checksums. `digested` holds the encoder's digests of the same data.
-    pub fn finish(self, digested: &ComputedDigests) -> Vec<Checksum> {
+    pub fn finish(self, digests: &ComputedDigests) -> Vec<Checksum> {
         let checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
             Some(hasher) => Some(hasher.finish()),
-            None => digested.crc64.map(|crc64| Checksum {
+            None => digests.crc64.map(|crc64| Checksum {
                 kind,
                 value: crc_bytes(kind, crc64),
                 parts: None,
@@ -186,7 +186,7 @@ pub fn from_parts(
     parts: &[(u64, Option<&Checksum>)],
 ) -> Option<Checksum> {
     if full_object {
-        return combined(kind, parts);
+        return combine_crcs(kind, parts);
     }
     let mut hasher = Hasher::new(kind);
     for (_, checksum) in parts {
@@ -198,7 +198,7 @@ pub fn from_parts(
     })
 }
 
-fn combined(kind: ChecksumKind, parts: &[(u64, Option<&Checksum>)]) -> Option<Checksum> {
+fn combine_crcs(kind: ChecksumKind, parts: &[(u64, Option<&Checksum>)]) -> Option<Checksum> {
     let algorithm = algorithm(kind)?;
     let mut whole: Option<u64> = None;
     for &(size, checksum) in parts {
@@ -266,12 +266,12 @@ mod tests {
 
     #[test]
     fn the_multipart_etag_is_the_md5_of_md5s() {
-        let checksum_of = |bytes: &[u8]| ETag {
+        let etag_of = |bytes: &[u8]| ETag {
             md5: md5::Md5::digest(bytes).into(),
             parts: None,
         };
         // Computed with Python's hashlib.
-        let etag = multipart_etag([checksum_of(b"a"), checksum_of(b"b")]);
+        let etag = multipart_etag([etag_of(b"a"), etag_of(b"b")]);
         assert_eq!(etag.to_string(), "96e024ba2074fe77e8e965ba43a704be-2");
     }
 

@@ -139,14 +139,14 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
 /// Returns `s3:ObjectCreationOperation`, which lets policies that require conditional writes exempt
 /// the multipart operations that take no condition.
 pub fn from_operation(operation: &str) -> Vec<ConditionValue> {
-    let makes_object = match operation {
+    let creates_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,
         "CreateMultipartUpload" | "UploadPart" | "UploadPartCopy" => false,
         _ => return Vec::new(),
     };
     vec![(
         "s3:ObjectCreationOperation".to_owned(),
-        makes_object.to_string(),
+        creates_object.to_string(),
     )]
 }
 

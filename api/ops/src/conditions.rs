@@ -54,7 +54,7 @@ pub struct Conditions {
 /// The `If-Range` validator. If it does not match, the whole object is returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IfRange {
-    Is(ETag),
+    ETag(ETag),
     /// The exact modification time, in seconds since the Unix epoch.
     Date(i64),
     /// A validator that no object can match.
@@ -64,7 +64,7 @@ pub enum IfRange {
 impl IfRange {
     pub fn matches(&self, manifest: &Manifest) -> bool {
         match self {
-            Self::Is(tag) => *tag == manifest.etag,
+            Self::ETag(tag) => *tag == manifest.etag,
             Self::Date(seconds) => {
                 u64::try_from(*seconds).is_ok_and(|date| date == manifest.modified_ms / 1000)
             }

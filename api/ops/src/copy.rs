@@ -49,7 +49,7 @@ pub struct CopyOrigin {
     /// Preconditions on the source.
     pub conditions: Conditions,
     /// The source's SSE-C key.
-    pub customer: Option<CustomerKey>,
+    pub customer_key: Option<CustomerKey>,
 }
 
 impl CopyOrigin {
@@ -88,7 +88,7 @@ pub struct CopyTarget {
 
 /// Limits the number of concurrent copies.
 pub struct CopyLimiter {
-    free: Semaphore,
+    permits: Semaphore,
     queue_timeout: Duration,
 }
 
@@ -97,13 +97,13 @@ impl CopyLimiter {
     pub fn new(memory_bytes: usize) -> Self {
         let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, COPIES_MAX);
         Self {
-            free: Semaphore::new(concurrency),
+            permits: Semaphore::new(concurrency),
             queue_timeout: COPY_QUEUE_TIMEOUT.scaled(),
         }
     }
 
     async fn acquire(&self) -> Result<SemaphorePermit<'_>, OpError> {
-        let permit = timeout(self.queue_timeout, self.free.acquire()).await;
+        let permit = timeout(self.queue_timeout, self.permits.acquire()).await;
         permit
             .ok()
             .and_then(Result::ok)
@@ -160,7 +160,7 @@ where
         backend,
         &origin.access,
         &mut object,
-        origin.customer.as_ref(),
+        origin.customer_key.as_ref(),
         ReadScope::Bytes,
     )
     .await?;
@@ -203,9 +203,9 @@ pub struct Relay {
 
 impl Relay {
     /// Reads `size` bytes from `sink`, and computes the checksums of the kinds in `checksum_kinds`.
-    pub fn new(from: Box<dyn Sink>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
+    pub fn new(sink: Box<dyn Sink>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
         Self {
-            sink: from,
+            sink,
             buffered: Bytes::new(),
             size,
             bytes_read: 0,
@@ -269,7 +269,7 @@ impl Source for Relay {
         self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
@@ -278,8 +278,8 @@ impl Source for Relay {
             .take()
             .ok_or_else(|| SourceError::Malformed("the source was already finished".into()))?;
         Ok(Summary {
-            etag: digested.etag,
-            checksums: hashers.finish(&digested),
+            etag: digests.etag,
+            checksums: hashers.finish(&digests),
         })
     }
 }
@@ -371,10 +371,10 @@ mod tests {
         drop(permit);
         assert!(copies.acquire().await.is_ok());
         assert_eq!(
-            CopyLimiter::new(usize::MAX).free.available_permits(),
+            CopyLimiter::new(usize::MAX).permits.available_permits(),
             COPIES_MAX
         );
-        assert_eq!(CopyLimiter::new(0).free.available_permits(), 1);
+        assert_eq!(CopyLimiter::new(0).permits.available_permits(), 1);
     }
 
     #[tokio::test]

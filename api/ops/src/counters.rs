@@ -222,9 +222,9 @@ pub struct Stage {
 impl Stage {
     /// Runs and times synchronous work.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
-        let begin = Instant::now();
+        let start = Instant::now();
         let result = work();
-        let nanos = begin.elapsed().as_nanos() as u64;
+        let nanos = start.elapsed().as_nanos() as u64;
         self.add(nanos, nanos);
         result
     }
@@ -260,12 +260,12 @@ impl<F: Future> Future for Measured<'_, F> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let now = Instant::now();
-        let begin = *self.started.get_or_insert(now);
+        let start = *self.started.get_or_insert(now);
         let polled = self.work.as_mut().poll(context);
         self.busy_nanos += now.elapsed().as_nanos() as u64;
         if polled.is_ready() {
             self.stage
-                .add(begin.elapsed().as_nanos() as u64, self.busy_nanos);
+                .add(start.elapsed().as_nanos() as u64, self.busy_nanos);
         }
         polled
     }

@@ -2,7 +2,7 @@
 
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
-use crate::retention::{has_just_ended, with_governance_bypass};
+use crate::retention::{has_just_expired, with_governance_bypass};
 use crate::transfer::OpenBucket;
 use crate::{Backend, OpError, actions, condition_keys, now_ms, reading};
 use futures::StreamExt as _;
@@ -56,9 +56,9 @@ impl Deletion {
         } else {
             EventKind::Deleted
         };
-        let notice = bucket.notification(kind, &key, deleted_ms);
+        let notification = bucket.notification(kind, &key, deleted_ms);
         // The plain command suffices in unversioned buckets, and every level supports it.
-        if notice.is_none()
+        if notification.is_none()
             && !bucket.has_versions()
             && is_plain
             && !matches!(version, Some(VersionRef::Id(_)))
@@ -73,7 +73,7 @@ impl Deletion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
-            notification: notice,
+            notification,
             is_retained_by_default: false,
         };
         IndexCommand::DeleteVersion {
@@ -99,7 +99,7 @@ pub struct Deleted {
 }
 
 /// Deletes an object or version. Succeeds if it does not exist, unless the conditions require it.
-pub async fn one(
+pub async fn delete_one(
     backend: &dyn Backend,
     access: &AccessRequest,
     deletion: &Deletion,
@@ -124,13 +124,13 @@ pub async fn one(
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
         deletion.command(bucket, deleted_ms)
     };
-    let mut done = backend.commit(&access, &deletion.key, &command).await;
-    if matches!(done, Err(OpError::Locked))
-        && has_just_ended(backend, &access, &deletion.key, deletion.version).await
+    let mut result = backend.commit(&access, &deletion.key, &command).await;
+    if matches!(result, Err(OpError::Locked))
+        && has_just_expired(backend, &access, &deletion.key, deletion.version).await
     {
-        done = backend.commit(&access, &deletion.key, &command).await;
+        result = backend.commit(&access, &deletion.key, &command).await;
     }
-    match done? {
+    match result? {
         IndexDone::VersionDeleted { id, is_marker } => Ok(Deleted {
             version_id: id.filter(|_| has_versions.into_inner()),
             is_marker,
@@ -140,12 +140,12 @@ pub async fn one(
 }
 
 /// Runs several deletions and returns their results in order. Each is authorized separately.
-pub async fn many(
+pub async fn delete_many(
     backend: &dyn Backend,
     access: &AccessRequest,
     deletions: Vec<Deletion>,
 ) -> Vec<Result<Deleted, OpError>> {
-    let deletes = deletions.into_iter().map(|deletion| {
+    let results = deletions.into_iter().map(|deletion| {
         let actions =
             actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
         let version = deletion.version.map(|version| match version {
@@ -161,14 +161,14 @@ pub async fn many(
         ];
         let access = access.replacing_condition_keys(&["s3:if-match"], condition_values.concat());
         async move {
-            let outcome = one(backend, &access, &deletion).await;
-            if let (Err(error), Some(arrival)) = (&outcome, access.requester().arrival()) {
+            let outcome = delete_one(backend, &access, &deletion).await;
+            if let (Err(error), Some(arrival)) = (&outcome, access.requester().request_context()) {
                 arrival.trail().fail(Rejection::from(error.clone()).code());
             }
             outcome
         }
     });
-    futures::stream::iter(deletes)
+    futures::stream::iter(results)
         .buffered(CONCURRENT_DELETES_MAX)
         .collect()
         .await

@@ -71,7 +71,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     if !query.action.to_ascii_lowercase().starts_with("s3:") {
         return explain_without_bucket(config, &requester, query);
     }
-    let (addresses, facts): (Vec<_>, Vec<_>) = query
+    let (addresses, condition_values): (Vec<_>, Vec<_>) = query
         .context
         .iter()
         .cloned()
@@ -100,7 +100,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
             let access = requester
                 .access_request(bucket, None)
                 .for_actions(&[action], key)
-                .with_condition_keys(facts);
+                .with_condition_keys(condition_values);
             access
                 .with_object(Some(Attributes::default()))
                 .check(config)
@@ -126,15 +126,15 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
 /// and their number and length are bounded.
 fn intern_action(action: &str) -> Option<&'static str> {
     static INTERNED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut known = INTERNED.lock();
-    if let Some(known) = known.get(action) {
-        return Some(known);
+    let mut names = INTERNED.lock();
+    if let Some(names) = names.get(action) {
+        return Some(names);
     }
-    if known.len() >= ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
+    if names.len() >= ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
         return None;
     }
     let interned: &'static str = action.to_owned().leak();
-    known.insert(interned);
+    names.insert(interned);
     Some(interned)
 }
 

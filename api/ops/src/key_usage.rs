@@ -171,11 +171,11 @@ pub fn last_use_query(key: &ObjectKey) -> IndexQuery {
 
 /// Parses the response to `last_use_query`.
 pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
-    let IndexResponse::Object(Some(known)) = response else {
+    let IndexResponse::Object(Some(object)) = response else {
         return None;
     };
-    let text = |name| {
-        known
+    let header = |name| {
+        object
             .manifest
             .headers
             .get(name)
@@ -183,9 +183,9 @@ pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
             .to_owned()
     };
     Some(LastUse {
-        at_ms: known.manifest.modified_ms,
-        service: text(SERVICE),
-        region: text(REGION),
+        at_ms: object.manifest.modified_ms,
+        service: header(SERVICE),
+        region: header(REGION),
     })
 }
 

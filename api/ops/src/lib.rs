@@ -130,7 +130,7 @@ pub trait Backend: Send + Sync + 'static {
     async fn put(
         &self,
         authorizer: &dyn Authorize,
-        to: Destination,
+        destination: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError>;
     /// Reads an object, or one of its versions.
@@ -139,7 +139,7 @@ pub trait Backend: Send + Sync + 'static {
         authorizer: &dyn Authorize,
         key: &ObjectKey,
         version: Option<VersionRef>,
-        requested: ReadRange,
+        range: ReadRange,
     ) -> Result<OpenObject, ReadError>;
     /// Commits one command to a key's index group. If the authorization turns out to be stale,
     /// `command` is called again with a new id.
@@ -312,8 +312,8 @@ impl OpError {
     }
 
     /// Returns the error for a metadata response of the wrong type.
-    pub fn unexpected(what: &str) -> Self {
-        Self::Metadata(format!("unexpected response to {what}"))
+    pub fn unexpected(request: &str) -> Self {
+        Self::Metadata(format!("unexpected response to {request}"))
     }
 }
 

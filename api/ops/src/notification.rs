@@ -161,9 +161,9 @@ impl NotificationRules {
         if self.0.len() > RULES_MAX {
             return Err(RuleError::TooMany);
         }
-        for (at, rule) in self.0.iter().enumerate() {
+        for (index, rule) in self.0.iter().enumerate() {
             rule.check()?;
-            for other in self.0.iter().skip(at + 1) {
+            for other in self.0.iter().skip(index + 1) {
                 if rule.id == other.id {
                     return Err(RuleError::DuplicateId);
                 }
@@ -227,8 +227,9 @@ fn decode(filter: &str) -> Cow<'_, str> {
 
 /// Whether some event matches both names.
 fn events_overlap(one: &str, other: &str) -> bool {
-    let covers = |all: &str, name: &str| {
-        all.strip_suffix('*')
+    let covers = |pattern: &str, name: &str| {
+        pattern
+            .strip_suffix('*')
             .is_some_and(|kind| name.starts_with(kind))
     };
     one == other || covers(one, other) || covers(other, one)

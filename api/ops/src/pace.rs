@@ -168,23 +168,23 @@ impl Drop for StalledWaiter<'_> {
 mod tests {
     use super::*;
 
-    const MOMENT: Duration = Duration::from_millis(5);
+    const TICK: Duration = Duration::from_millis(5);
 
     #[tokio::test]
     async fn idle_client_times_out() {
-        let mut guard = SlowClientGuard::new(MOMENT, MOMENT);
+        let mut guard = SlowClientGuard::new(TICK, TICK);
         assert_eq!(guard.wait(async { 1 }).await, Some(1));
         assert_eq!(guard.wait(std::future::pending::<()>()).await, None);
     }
 
     #[tokio::test]
     async fn slow_client_is_dropped_after_grace_and_fast_one_continues() {
-        let mut trickle = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
-        let mut fast = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
+        let mut trickle = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
+        let mut fast = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         let mut waits = 0;
-        while trickle.wait(tokio::time::sleep(MOMENT)).await.is_some() {
+        while trickle.wait(tokio::time::sleep(TICK)).await.is_some() {
             trickle.received(1);
-            assert!(fast.wait(tokio::time::sleep(MOMENT)).await.is_some());
+            assert!(fast.wait(tokio::time::sleep(TICK)).await.is_some());
             fast.received(1 << 20);
             waits += 1;
             assert!(waits < 100, "the slow client was not detected");
@@ -228,24 +228,25 @@ mod tests {
         let shortage = Shortage::default();
         let mut recent_waiter =
             pin!(shortage.track_wait(Duration::from_secs(600), std::future::pending::<()>()));
-        let mut late = Box::pin(shortage.track_wait(Duration::ZERO, std::future::pending::<()>()));
+        let mut stalled_waiter =
+            Box::pin(shortage.track_wait(Duration::ZERO, std::future::pending::<()>()));
         while !shortage.is_active() {
             assert!(
                 futures::poll!(recent_waiter.as_mut()).is_pending()
-                    && futures::poll!(late.as_mut()).is_pending()
+                    && futures::poll!(stalled_waiter.as_mut()).is_pending()
             );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        drop(late);
+        drop(stalled_waiter);
         assert!(!shortage.is_active());
     }
 
     #[tokio::test]
     async fn fast_start_does_not_excuse_later_slowness() {
-        let mut guard = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
+        let mut guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         guard.received(1 << 40);
         let mut waits = 0;
-        while guard.wait(tokio::time::sleep(MOMENT)).await.is_some() {
+        while guard.wait(tokio::time::sleep(TICK)).await.is_some() {
             guard.received(1);
             waits += 1;
             assert!(waits < 100, "the slow client was not detected");
@@ -254,9 +255,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_time_spent_waiting_for_client_counts() {
-        let mut guard = SlowClientGuard::new(MOMENT, MOMENT);
+        let mut guard = SlowClientGuard::new(TICK, TICK);
         for _ in 0..10 {
-            tokio::time::sleep(MOMENT).await;
+            tokio::time::sleep(TICK).await;
             assert!(guard.wait(async {}).await.is_some());
         }
     }

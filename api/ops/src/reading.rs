@@ -25,7 +25,7 @@ pub struct ReadRequest {
     pub conditions: Conditions,
     pub if_range: Option<IfRange>,
     /// The SSE-C key.
-    pub key: Option<CustomerKey>,
+    pub customer_key: Option<CustomerKey>,
     /// Whether a metadata-only read requests the checksums.
     pub checksums: bool,
 }
@@ -112,7 +112,7 @@ impl ReadRequest {
             ReadRange::Head => ReadScope::Metadata,
             _ => ReadScope::Bytes,
         };
-        let customer = self.key.as_ref();
+        let customer = self.customer_key.as_ref();
         let not_modified = |object| {
             ReadOutcome::NotModified(
                 ObjectMetadata::from_open_object(object).visible_to(access, &backend.config()),
@@ -129,12 +129,12 @@ impl ReadRequest {
                 }
             }
             Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
-                let mut known = open(backend, access, key, self.version, ReadRange::Head).await?;
-                unlock(backend, access, &mut known, customer, ReadScope::Metadata).await?;
-                if self.is_not_modified(&known.manifest)? {
-                    return Ok(not_modified(known));
+                let mut head = open(backend, access, key, self.version, ReadRange::Head).await?;
+                unlock(backend, access, &mut head, customer, ReadScope::Metadata).await?;
+                if self.is_not_modified(&head.manifest)? {
+                    return Ok(not_modified(head));
                 }
-                if self.range_applies(&known.manifest) {
+                if self.range_applies(&head.manifest) {
                     return Err(error.into());
                 }
             }
@@ -152,7 +152,7 @@ impl ReadRequest {
     fn range_applies(&self, manifest: &Manifest) -> bool {
         self.if_range
             .as_ref()
-            .is_none_or(|known| known.matches(manifest))
+            .is_none_or(|if_range| if_range.matches(manifest))
     }
 
     fn is_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
@@ -171,10 +171,10 @@ pub async fn open(
     access: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
-    requested: ReadRange,
+    range: ReadRange,
 ) -> Result<OpenObject, ReadError> {
     let mut access = with_object_state(backend, access, key, version).await?;
-    let mut opened = backend.get(&*access, key, version, requested).await;
+    let mut opened = backend.get(&*access, key, version, range).await;
     // A newer policy depends on the object's attributes, so look them up and retry.
     if opened.is_err() && access.depends_on_object(&backend.config()) {
         access = Cow::Owned(
@@ -182,7 +182,7 @@ pub async fn open(
                 .await?
                 .into_owned(),
         );
-        opened = backend.get(&*access, key, version, requested).await;
+        opened = backend.get(&*access, key, version, range).await;
     }
     let object = opened.map_err(|error| {
         if must_hide_absence(backend, &access, key, &error) {
@@ -215,14 +215,14 @@ pub async fn authorize_early(
     let mut access = with_object_state(backend, &access, key, version)
         .await?
         .into_owned();
-    let mut decided = access.resolve_bucket(backend).await;
-    if decided.is_err() && access.depends_on_object(&backend.config()) {
+    let mut result = access.resolve_bucket(backend).await;
+    if result.is_err() && access.depends_on_object(&backend.config()) {
         access = with_object_state(backend, &access, key, version)
             .await?
             .into_owned();
-        decided = access.resolve_bucket(backend).await;
+        result = access.resolve_bucket(backend).await;
     }
-    decided.map(|_| access)
+    result.map(|_| access)
 }
 
 /// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so
@@ -264,7 +264,7 @@ pub(super) async fn with_object_state<'a>(
     if !access.depends_on_object(&backend.config()) {
         return Ok(Cow::Borrowed(access));
     }
-    let seen = match backend
+    let attributes = match backend
         .get(&LookupAccess(access), key, version, ReadRange::Head)
         .await
     {
@@ -272,7 +272,7 @@ pub(super) async fn with_object_state<'a>(
         Err(ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::Marker { .. }) => None,
         Err(error) => return Err(error),
     };
-    Ok(Cow::Owned(access.with_object(seen)))
+    Ok(Cow::Owned(access.with_object(attributes)))
 }
 
 /// Whether `error` would reveal a missing key or version to a requester that may not list them.

@@ -9,7 +9,7 @@ use crate::OpError;
 use crate::dates::http_date;
 use crate::transfer::{AccessError, ReadError, SourceError, WriteError};
 use std::borrow::Cow;
-use tenfour_access::directory::printable;
+use tenfour_access::directory::escape_unprintable;
 use tenfour_kms::KeyError;
 use tenfour_metadata_client::api::ClusterRejection;
 pub use tenfour_types::native::Retry;
@@ -34,7 +34,7 @@ impl Rejection {
         let (code, mut message) = (code.into(), message.into());
         // Messages quote the request, and clients cannot parse XML with these characters.
         if message.contains(|character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')) {
-            message = Cow::Owned(printable(&message).into_owned());
+            message = Cow::Owned(escape_unprintable(&message).into_owned());
         }
         Self {
             code,
@@ -134,8 +134,8 @@ fn no_such_version() -> Rejection {
     rejection("NoSuchVersion", "The specified version does not exist.")
 }
 
-fn marker(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
-    let rejected = if has_version_id {
+fn delete_marker(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
+    let error = if has_version_id {
         let text = "The specified method is not allowed against this resource: the version is a delete \
              marker.";
         rejection("MethodNotAllowed", text)
@@ -144,7 +144,7 @@ fn marker(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
     } else {
         no_such_key()
     };
-    rejected
+    error
         .header("x-amz-delete-marker", "true")
         .header("x-amz-version-id", &id.to_string())
 }
@@ -286,7 +286,7 @@ impl From<ReadError> for Rejection {
                 id,
                 modified_ms,
                 has_version_id,
-            } => marker(id, modified_ms, has_version_id),
+            } => delete_marker(id, modified_ms, has_version_id),
             ReadError::Range { size } => {
                 rejection("InvalidRange", "The requested range is not satisfiable")
                     .header("content-range", &format!("bytes */{size}"))

@@ -42,7 +42,7 @@ pub struct Requester {
     /// Empty for anonymous requests.
     pub access_key: String,
     secret_key: Arc<str>,
-    arrival: Option<RequestContext>,
+    request_context: Option<RequestContext>,
     session: Option<Arc<Session>>,
     /// Condition keys for all of this requester's decisions. They override those from the request's
     /// headers.
@@ -133,12 +133,12 @@ impl RequestContext {
 
 /// Returns the IAM directory for `config`, derived incrementally from an earlier one.
 pub fn directory(config: &Config) -> Arc<Directory> {
-    config.derive(|known: &Arc<Directory>, other| {
-        let keys = other.users.diff(&config.users);
+    config.derive(|previous: &Arc<Directory>, previous_config| {
+        let keys = previous_config.users.diff(&config.users);
         let mut keys = keys
             .map(|(access_key, _, user)| (access_key.as_str(), user.map(credential)))
             .peekable();
-        let documents = other
+        let documents = previous_config
             .identities
             .documents
             .diff(&config.identities.documents);
@@ -146,9 +146,9 @@ pub fn directory(config: &Config) -> Arc<Directory> {
             .map(|(name, _, text)| (name.as_str(), text.map(String::as_str)))
             .peekable();
         if keys.peek().is_none() && documents.peek().is_none() {
-            return Arc::clone(known);
+            return Arc::clone(previous);
         }
-        Arc::new(known.updated(keys, documents))
+        Arc::new(previous.updated(keys, documents))
     })
 }
 
@@ -191,7 +191,7 @@ impl Requester {
         Self {
             access_key: access_key.to_owned(),
             secret_key: secret_key.into(),
-            arrival: None,
+            request_context: None,
             session: None,
             condition_values: Vec::new(),
         }
@@ -212,8 +212,8 @@ impl Requester {
     }
 
     /// Attaches the request's context.
-    pub fn with_request_context(mut self, arrival: Option<&RequestContext>) -> Self {
-        self.arrival = arrival.cloned();
+    pub fn with_request_context(mut self, request_context: Option<&RequestContext>) -> Self {
+        self.request_context = request_context.cloned();
         self
     }
 
@@ -234,14 +234,14 @@ impl Requester {
     /// Returns a copy whose decisions do not reach the audit log.
     pub fn unaudited(&self) -> Self {
         Self {
-            arrival: self.arrival.as_ref().map(RequestContext::unaudited),
+            request_context: self.request_context.as_ref().map(RequestContext::unaudited),
             ..self.clone()
         }
     }
 
     /// Returns the request's context, if it has one.
-    pub fn arrival(&self) -> Option<&RequestContext> {
-        self.arrival.as_ref()
+    pub fn request_context(&self) -> Option<&RequestContext> {
+        self.request_context.as_ref()
     }
 
     /// The secret that the request was signed with.
@@ -330,10 +330,10 @@ impl Requester {
             return Ok(());
         }
         let verdict = unaudited_requester
-            .arrival
+            .request_context
             .and_then(|unaudited_requester| unaudited_requester.verdict());
-        if let Some((arrival, verdict)) = self.arrival.as_ref().zip(verdict) {
-            arrival.record_verdict(verdict);
+        if let Some((request_context, verdict)) = self.request_context.as_ref().zip(verdict) {
+            request_context.record_verdict(verdict);
         }
         Err(AccessError::Denied)
     }
@@ -372,12 +372,12 @@ impl Requester {
     fn record(&self, identity: &Identity, query: AccessQuery<'_>, decision: Decision) -> bool {
         let is_allowed = decision.is_allowed;
         let AccessQuery { action, resource } = query;
-        if let Some(arrival) = self
-            .arrival
+        if let Some(request_context) = self
+            .request_context
             .as_ref()
             .filter(|known| !known.is_recorded(action, resource, &decision))
         {
-            arrival.record_verdict(Verdict {
+            request_context.record_verdict(Verdict {
                 principal: identity.principal.arn.clone(),
                 action: action.to_owned(),
                 resource: resource.to_owned(),
@@ -408,23 +408,23 @@ impl Requester {
                 context.add(&key, &**value);
             }
         }
-        if let Some(arrival) = &self.arrival {
-            if let Some(address) = arrival.address {
+        if let Some(request_context) = &self.request_context {
+            if let Some(address) = request_context.address {
                 context.add("aws:SourceIp", address.to_canonical().to_string());
             }
-            if let Some(version) = arrival.tls_version {
+            if let Some(version) = request_context.tls_version {
                 context.add("s3:TlsVersion", version);
             }
-            if let Some(region) = &arrival.region {
+            if let Some(region) = &request_context.region {
                 context.add("aws:RequestedRegion", &**region);
             }
-            if let Some(condition_source) = arrival.condition_source.get() {
+            if let Some(condition_source) = request_context.condition_source.get() {
                 condition_source.add_to(&mut context);
             }
         }
         self.condition_values
             .iter()
-            .for_each(|facts| overwrite(&mut context, facts));
+            .for_each(|values| overwrite(&mut context, values));
         context
     }
 }

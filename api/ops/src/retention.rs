@@ -85,9 +85,9 @@ pub async fn set(
         retention,
         bypass_governance,
     };
-    let attempt = || amend::version(backend, &access, key, version, change.clone());
+    let attempt = || amend::change_attributes(backend, &access, key, version, change.clone());
     match attempt().await {
-        Err(OpError::Locked) if has_just_ended(backend, &access, key, version).await => {
+        Err(OpError::Locked) if has_just_expired(backend, &access, key, version).await => {
             attempt().await.map(drop)
         }
         result => result.map(drop),
@@ -96,7 +96,7 @@ pub async fn set(
 
 /// Whether a request that was rejected as locked is worth a retry: the retention has ended by the
 /// local clock, and the cluster time, which lags behind, has now been brought up to its end.
-pub(super) async fn has_just_ended(
+pub(super) async fn has_just_expired(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,

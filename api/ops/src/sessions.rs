@@ -108,11 +108,11 @@ pub fn session(
         .flatten();
     let sealed = sealed.ok_or(TokenError::Invalid)?;
     let Some(session) = keys(config).and_then(|keys| keys.open(&sealed)) else {
-        let issued_by = sealed
+        let config_version = sealed
             .get(1..HEADER_BYTES)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u64::from_le_bytes);
-        let ahead = issued_by.and_then(|version| version.checked_sub(config.version.0));
+        let ahead = config_version.and_then(|version| version.checked_sub(config.version.0));
         let is_newer = ahead.is_some_and(|versions| (1..VERSIONS_AHEAD_MAX).contains(&versions));
         return Err(if is_newer {
             TokenError::Newer
@@ -277,7 +277,7 @@ mod tests {
         }
     }
 
-    fn issued() -> Session {
+    fn sample_session() -> Session {
         Session {
             access_key: "ASIAEXAMPLE".into(),
             of: SessionSubject::User {
@@ -296,9 +296,12 @@ mod tests {
         let config = config(7, 1);
         let token = keys(&config)
             .unwrap()
-            .token(&issued(), &config, [9; 24])
+            .token(&sample_session(), &config, [9; 24])
             .unwrap();
-        assert_eq!(session(&config, &token, "ASIAEXAMPLE", 999), Ok(issued()));
+        assert_eq!(
+            session(&config, &token, "ASIAEXAMPLE", 999),
+            Ok(sample_session())
+        );
         assert_eq!(
             session(&config, &token, "ASIAEXAMPLE", 1000),
             Err(TokenError::Expired)
@@ -330,7 +333,7 @@ mod tests {
         let config = config(7, 1);
         let token = keys(&config)
             .unwrap()
-            .token(&issued(), &config, [9; 24])
+            .token(&sample_session(), &config, [9; 24])
             .unwrap();
         let sealed = URL_SAFE_NO_PAD.decode(&token).unwrap();
         for at in 0..sealed.len() {
@@ -360,22 +363,22 @@ mod tests {
     #[test]
     fn new_secret_revokes_and_newer_token_is_retryable() {
         let (old, new) = (config(7, 1), config(8, 2));
-        let by = |config: &Config| {
+        let token_for = |config: &Config| {
             keys(config)
                 .unwrap()
-                .token(&issued(), config, [9; 24])
+                .token(&sample_session(), config, [9; 24])
                 .unwrap()
         };
         assert_eq!(
-            session(&new, &by(&old), "ASIAEXAMPLE", 1),
+            session(&new, &token_for(&old), "ASIAEXAMPLE", 1),
             Err(TokenError::Invalid)
         );
         assert_eq!(
-            session(&old, &by(&new), "ASIAEXAMPLE", 1),
+            session(&old, &token_for(&new), "ASIAEXAMPLE", 1),
             Err(TokenError::Newer)
         );
         assert_eq!(
-            session(&Config::default(), &by(&new), "ASIAEXAMPLE", 1),
+            session(&Config::default(), &token_for(&new), "ASIAEXAMPLE", 1),
             Err(TokenError::Newer)
         );
         let secret = |config: &Config, key| keys(config).unwrap().secret_key(key);
@@ -392,7 +395,13 @@ mod tests {
             access_key: "alice".into(),
             secret_digest: keys.digest("leaked"),
         };
-        let (session, secret) = (Session { of, ..issued() }, keys.secret_key("ASIAEXAMPLE"));
+        let (session, secret) = (
+            Session {
+                of,
+                ..sample_session()
+            },
+            keys.secret_key("ASIAEXAMPLE"),
+        );
         let mut is_valid = |secret_key: &str| {
             let user = User {
                 access_key: "alice".into(),
@@ -418,7 +427,7 @@ mod tests {
         let config = config(7, 1);
         let long = Session {
             policies: vec!["x".repeat(TOKEN_BYTES_MAX)],
-            ..issued()
+            ..sample_session()
         };
         assert_eq!(keys(&config).unwrap().token(&long, &config, [9; 24]), None);
     }

@@ -161,15 +161,15 @@ impl OpenBucket {
             .as_ref()
             .map(|event_origin| event_origin.event_kind)
             .unwrap_or_default();
-        let notice = self.notification(event_kind, key, now_ms);
+        let notification = self.notification(event_kind, key, now_ms);
         let is_plain =
-            !self.has_versions() && attributes == Attributes::default() && notice.is_none();
+            !self.has_versions() && attributes == Attributes::default() && notification.is_none();
         let versioning = self.settings.versioning;
         (!is_plain).then(|| NewVersion {
             versioning,
             nonce: rand::random(),
             attributes,
-            notification: notice,
+            notification,
             is_retained_by_default: default.is_some(),
         })
     }
@@ -228,7 +228,7 @@ pub trait Source: Send {
     /// Called once, after exactly [`Source::size`] bytes. Verifies the client's claims (length,
     /// Content-MD5, `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed if it
     /// fails.
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError>;
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError>;
 }
 
 /// Digests that the consumer of a [`Source`] has computed.

@@ -37,14 +37,14 @@ pub async fn create(
     write_encryption.add_to_headers(&mut headers);
     attributes::admit(&headers, backend.level())
         .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
-    let sent = Mutex::new(None);
+    let command_id = Mutex::new(None);
     let created_ms = now_ms();
     // Recorded in buckets without ACLs too, where it is dropped on completion.
     let initiator = access
         .writer(&backend.config())
         .filter(|_| backend.level() >= VERSIONS);
     let command = |bucket: &OpenBucket, id: CommandId| {
-        *sent.lock() = Some(id);
+        *command_id.lock() = Some(id);
         let mut headers = headers.clone();
         // The object is owned by the upload's initiator, regardless of who completes it.
         let foreign_initiator = initiator
@@ -60,15 +60,15 @@ pub async fn create(
         }
     };
     let authorizer = write_encryption.guard(access);
-    let done = backend.commit(&authorizer, key, &command).await;
-    done.map_err(|error| {
+    let result = backend.commit(&authorizer, key, &command).await;
+    result.map_err(|error| {
         if authorizer.has_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error
         }
     })?;
-    let id = sent.lock().take();
+    let id = command_id.lock().take();
     id.map(UploadId)
         .ok_or_else(|| OpError::unexpected("CreateUpload"))
 }
@@ -151,7 +151,7 @@ pub fn part_checksum_kind(
                  Type: {chosen}"
             )))
         }
-        (announced, _) => Ok(announced.unwrap_or(DEFAULT_CHECKSUM).0),
+        (upload_checksum, _) => Ok(upload_checksum.unwrap_or(DEFAULT_CHECKSUM).0),
     }
 }
 
@@ -378,15 +378,15 @@ const NO_COMMAND: CommandId = CommandId {
 };
 
 fn part_matches(listed: &ListedPart, part: &Part) -> bool {
-    let known = |declared: &Checksum| match part
+    let checksum_matches = |declared: &Checksum| match part
         .checksums
         .iter()
-        .find(|known| known.kind == declared.kind)
+        .find(|checksum_matches| checksum_matches.kind == declared.kind)
     {
-        Some(known) => known == declared,
+        Some(checksum_matches) => checksum_matches == declared,
         None => false,
     };
-    listed.etag == Some(part.etag) && listed.checksums.iter().all(known)
+    listed.etag == Some(part.etag) && listed.checksums.iter().all(checksum_matches)
 }
 
 /// Derives the object's checksum from its parts, and verifies it against the client's.

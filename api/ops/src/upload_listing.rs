@@ -36,29 +36,29 @@ pub struct Uploads {
 pub async fn list(
     backend: &dyn Backend,
     access: &AccessRequest,
-    page: &UploadsRequest,
+    request: &UploadsRequest,
 ) -> Result<Uploads, OpError> {
-    let limit = page.limit.min(LIST_KEYS_MAX as u32) as usize;
-    let mut found = Uploads::default();
+    let limit = request.limit.min(LIST_KEYS_MAX as u32) as usize;
+    let mut listing = Uploads::default();
     // If the marker is under a common prefix, skip that prefix: an earlier page returned it.
-    let previous_prefix = page
+    let previous_prefix = request
         .after
         .as_ref()
-        .and_then(|(key, _)| common_prefix(key, page));
+        .and_then(|(key, _)| common_prefix(key, request));
     let mut after = previous_prefix
         .as_deref()
         .map(skip_prefix)
-        .or_else(|| page.after.clone());
-    let mut last = page.after.clone();
+        .or_else(|| request.after.clone());
+    let mut last = request.after.clone();
     loop {
-        let batch = batch(backend, access, page, after.clone()).await?;
+        let batch = batch(backend, access, request, after.clone()).await?;
         if batch.is_empty() {
-            return Ok(found);
+            return Ok(listing);
         }
         for upload in batch {
-            let prefix = common_prefix(&upload.key, page);
+            let prefix = common_prefix(&upload.key, request);
             let is_listed = |prefix: &String| {
-                previous_prefix.as_ref() == Some(prefix) || found.prefixes.contains(prefix)
+                previous_prefix.as_ref() == Some(prefix) || listing.prefixes.contains(prefix)
             };
             if prefix.as_ref().is_some_and(is_listed) {
                 if after.as_ref().is_none_or(|(key, _)| *key < upload.key) {
@@ -66,20 +66,20 @@ pub async fn list(
                 }
                 continue;
             }
-            if found.uploads.len() + found.prefixes.len() == limit {
-                found.next = last;
-                return Ok(found);
+            if listing.uploads.len() + listing.prefixes.len() == limit {
+                listing.next = last;
+                return Ok(listing);
             }
             match prefix {
                 Some(prefix) => {
                     after = Some(skip_prefix(&prefix));
                     last = Some((prefix.clone(), None));
-                    found.prefixes.insert(prefix);
+                    listing.prefixes.insert(prefix);
                 }
                 None => {
                     after = Some((upload.key.clone(), Some(upload.upload)));
                     last.clone_from(&after);
-                    found.uploads.push(upload);
+                    listing.uploads.push(upload);
                 }
             }
         }
@@ -91,13 +91,13 @@ fn skip_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }
 
-fn common_prefix(key: &str, page: &UploadsRequest) -> Option<String> {
-    let delimiter = page
+fn common_prefix(key: &str, request: &UploadsRequest) -> Option<String> {
+    let delimiter = request
         .delimiter
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty())?;
-    let at = key.strip_prefix(&page.prefix)?.find(delimiter)?;
-    key.get(..page.prefix.len() + at + delimiter.len())
+    let at = key.strip_prefix(&request.prefix)?.find(delimiter)?;
+    key.get(..request.prefix.len() + at + delimiter.len())
         .map(str::to_owned)
 }
 
@@ -105,14 +105,14 @@ fn common_prefix(key: &str, page: &UploadsRequest) -> Option<String> {
 async fn batch(
     backend: &dyn Backend,
     access: &AccessRequest,
-    page: &UploadsRequest,
+    request: &UploadsRequest,
     after: Option<(String, Option<UploadId>)>,
 ) -> Result<Vec<UploadView>, OpError> {
     let (mut merged, groups) = (Vec::new(), backend.index_groups());
     for group in groups.iter().copied() {
         let query = |bucket: &OpenBucket| IndexQuery::Uploads {
             bucket: bucket.id,
-            prefix: page.prefix.clone(),
+            prefix: request.prefix.clone(),
             after: after.clone(),
             limit: LIST_KEYS_MAX as u32,
         };

@@ -122,12 +122,12 @@ impl<'a> Body<'a> {
         }
         let transfer = match content.mode {
             TransferMode::Inline => {
-                let arrived = state
+                let slot_request = state
                     .slot
                     .as_ref()
-                    .filter(|arrived| arrived.content.len() as u64 == size);
-                let arrived = arrived.ok_or(SourceError::Truncated)?;
-                Transfer::Inline(&arrived.buffer, arrived.content.clone())
+                    .filter(|slot_request| slot_request.content.len() as u64 == size);
+                let slot_request = slot_request.ok_or(SourceError::Truncated)?;
+                Transfer::Inline(&slot_request.buffer, slot_request.content.clone())
             }
             TransferMode::Push => {
                 let follow_ups = state.follow_ups.as_mut().ok_or(SourceError::Truncated)?;
@@ -326,7 +326,7 @@ async fn lease_chunk(
             .await
             .map(Some)
             .map_err(|_| SourceError::NoMemory),
-        lent => Ok(lent),
+        leased => Ok(leased),
     }
 }
 
@@ -380,14 +380,14 @@ impl Source for Body<'_> {
                 copy_chunk(&mut pull.current, into)
             }
         };
-        let arrived = into.get(..bytes).unwrap_or_default();
-        self.pace.received(arrived.len());
-        self.bytes_read += arrived.len() as u64;
-        self.digest.update(arrived);
+        let data = into.get(..bytes).unwrap_or_default();
+        self.pace.received(data.len());
+        self.bytes_read += data.len() as u64;
+        self.digest.update(data);
         if let Some(hashers) = &mut self.hashers {
-            hashers.update(arrived);
+            hashers.update(data);
         }
-        Ok(arrived.len())
+        Ok(data.len())
     }
 
     fn wants_md5(&self) -> bool {
@@ -398,7 +398,7 @@ impl Source for Body<'_> {
         self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
         let hashers = self
             .hashers
             .take()
@@ -409,8 +409,8 @@ impl Source for Body<'_> {
         if self.digest.finalize() != blake3::Hash::from_bytes(self.expected.digest) {
             return Err(SourceError::SignatureMismatch);
         }
-        let checksums = hashers.finish(&digested);
-        if self.expected.md5.is_some() && self.expected.md5 != digested.md5 {
+        let checksums = hashers.finish(&digests);
+        if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         match &self.expected.checksum {
@@ -418,7 +418,7 @@ impl Source for Body<'_> {
                 Err(SourceError::ChecksumMismatch(name(declared.kind)))
             }
             _ => Ok(Summary {
-                etag: digested.etag,
+                etag: digests.etag,
                 checksums,
             }),
         }

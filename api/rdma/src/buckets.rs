@@ -70,10 +70,10 @@ impl SessionContext {
     }
 
     async fn create_bucket(&self, name: &str) -> Result<Response, Rejection> {
-        let rejected = |error: tenfour_types::NameError| {
+        let invalid_name = |error: tenfour_types::NameError| {
             Rejection::new("InvalidBucketName", error.to_string())
         };
-        let name = BucketName::new(name).map_err(rejected)?;
+        let name = BucketName::new(name).map_err(invalid_name)?;
         let (backend, requester) = (&*self.shared.backend, &self.requester);
         let mut settings = BucketSettings::default();
         acls::init_bucket(

@@ -79,12 +79,12 @@ pub(super) struct AuditInfo {
     method: &'static str,
     path: String,
     /// Collects the authorization decisions.
-    pub(super) arrival: Option<RequestContext>,
+    pub(super) request_context: Option<RequestContext>,
     audit_unavailable: bool,
 }
 
 impl RequestState {
-    pub(super) fn rejected(id: u32, slot: Option<SlotRequest>) -> Self {
+    pub(super) fn new(id: u32, slot: Option<SlotRequest>) -> Self {
         Self {
             id,
             slot,
@@ -129,11 +129,11 @@ impl SessionContext {
         let path = percent_encode(&format!("/{bucket}{key}"));
         let audit_unavailable = !self.shared.audit.accepts_requests();
         // The client's address is not known here.
-        let arrival = RequestContext::new(None, &self.request_id(state.id));
+        let request_context = RequestContext::new(None, &self.request_id(state.id));
         state.audit = AuditInfo {
             method: method(&request.operation),
             path,
-            arrival: Some(arrival),
+            request_context: Some(request_context),
             audit_unavailable,
         };
         if audit_unavailable {
@@ -153,7 +153,7 @@ impl SessionContext {
         &self,
         state: RequestState,
         result: Result<Response, Rejection>,
-        last: FinalWrite,
+        final_write: FinalWrite,
     ) {
         if self.shared.audit.is_enabled() {
             self.log(&state, &result);
@@ -161,13 +161,14 @@ impl SessionContext {
         let outcome = Outcome::from_result(&result, state.started);
         let RequestState {
             id,
-            slot: arrived,
+            slot: slot_request,
             transports,
             started,
             metrics,
             ..
         } = state;
-        let slot = arrived.and_then(|arrived| self.slots.regrant(arrived.index, arrived.buffer));
+        let slot = slot_request
+            .and_then(|slot_request| self.slots.regrant(slot_request.index, slot_request.buffer));
         let fabric = transports.to_string();
         let reply = ToClient::Reply {
             id,
@@ -176,7 +177,7 @@ impl SessionContext {
             result: result.map_err(native::Refusal::from),
         };
         self.running.lock().remove(&id);
-        let sent = match last {
+        let sent = match final_write {
             Some((source, to, permit)) => {
                 match self.outgoing.write_then_send(source, to, &reply).await {
                     // Shared memory counts against the user's share until the device has released
@@ -213,11 +214,11 @@ impl SessionContext {
             }) => end - first,
             _ => 0,
         };
-        let arrival = audit.arrival.as_ref();
-        let verdict = arrival.and_then(RequestContext::verdict);
+        let request_context = audit.request_context.as_ref();
+        let verdict = request_context.and_then(RequestContext::verdict);
         self.shared.audit.write(&Record {
             time_ms: now_ms().saturating_sub(duration_ms),
-            request_id: arrival.map_or("", |arrival| &*arrival.id),
+            request_id: request_context.map_or("", |request_context| &*request_context.id),
             source: None,
             transport: "rdma",
             access_key: Some(&self.requester.access_key),

@@ -49,14 +49,14 @@ impl SessionContext {
         loop {
             let limit =
                 u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
-            let page = PageRequest {
+            let request = PageRequest {
                 prefix: listing.prefix.clone(),
                 delimiter: Some(listing.delimiter.clone())
                     .filter(|delimiter| !delimiter.is_empty()),
                 after: after.take(),
                 limit,
             };
-            let found = listing::page(&*self.shared.backend, access, &page).await?;
+            let found = listing::page(&*self.shared.backend, access, &request).await?;
             after = found
                 .entries
                 .last()
@@ -98,7 +98,7 @@ impl SessionContext {
         loop {
             let limit =
                 u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
-            let page = PageRequest {
+            let request = PageRequest {
                 prefix: listing.prefix.clone(),
                 delimiter: Some(listing.delimiter.clone())
                     .filter(|delimiter| !delimiter.is_empty()),
@@ -106,7 +106,7 @@ impl SessionContext {
                 limit,
             };
             let found =
-                listing::versions(&*self.shared.backend, access, &page, after.take()).await?;
+                listing::versions(&*self.shared.backend, access, &request, after.take()).await?;
             after = found.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(entry) => {
                     (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))

@@ -146,9 +146,10 @@ impl Authenticator {
             .users
             .get(&login.access_key)
             .filter(|user| user.enabled);
-        let temporary = token.and_then(|_| Some(sessions::keys(config)?.secret_key(access_key)));
-        let known = user.map(|user| user.secret_key.clone()).or(temporary);
-        let secret = known.as_ref().unwrap_or(&self.dummy_secret);
+        let session_secret =
+            token.and_then(|_| Some(sessions::keys(config)?.secret_key(access_key)));
+        let known_secret = user.map(|user| user.secret_key.clone()).or(session_secret);
+        let secret = known_secret.as_ref().unwrap_or(&self.dummy_secret);
         let key = SigningKey::derive(secret, &login.date, &login.region);
         let names = (
             login.access_key.as_str(),
@@ -157,7 +158,7 @@ impl Authenticator {
         );
         let secrets = Secrets::new(key, greetings.0, greetings.1, transport, names);
         let is_proved = secrets.verify_client_proof(login.proof);
-        if !(is_proved && is_plausible && known.is_some()) {
+        if !(is_proved && is_plausible && known_secret.is_some()) {
             return Err(invalid_credentials());
         }
         let session = match token.filter(|_| user.is_none()) {

@@ -36,8 +36,8 @@ pub(super) struct Memory {
     pub(super) shared: Domain,
     private_pool_bytes: usize,
     private_pools_max: usize,
-    private_pool: Arc<Semaphore>,
-    config: DomainConfig,
+    private_pool_permits: Arc<Semaphore>,
+    private_pool_config: DomainConfig,
 }
 
 impl Memory {
@@ -63,16 +63,19 @@ impl Memory {
         );
         shared.tunables = config.tunables.clone();
         (shared.encryption, shared.encrypts_payloads) = (config.encryption, true);
-        let mut private_pool =
+        let mut private_pool_config =
             DomainConfig::new(Provider::Shm, "client", key, config.shm_client_bytes);
-        private_pool.tunables = config.tunables.clone();
-        (private_pool.encryption, private_pool.encrypts_payloads) = (config.encryption, true);
+        private_pool_config.tunables = config.tunables.clone();
+        (
+            private_pool_config.encryption,
+            private_pool_config.encrypts_payloads,
+        ) = (config.encryption, true);
         Ok(Self {
             shared: Domain::open_with_fallback(shared, &optional)?,
             private_pool_bytes: config.shm_client_bytes,
             private_pools_max,
-            private_pool: Arc::new(Semaphore::new(private_pools_max)),
-            config: private_pool,
+            private_pool_permits: Arc::new(Semaphore::new(private_pools_max)),
+            private_pool_config,
         })
     }
 
@@ -84,8 +87,8 @@ impl Memory {
                 private_pool: None,
             });
         }
-        let permit = self.private_pool.clone().try_acquire_owned().ok()?;
-        let domain = Domain::open(self.config.clone());
+        let permit = self.private_pool_permits.clone().try_acquire_owned().ok()?;
+        let domain = Domain::open(self.private_pool_config.clone());
         let domain = domain
             .inspect_err(|error| tracing::warn!(%error, "failed to allocate memory for a client"))
             .ok()?;
@@ -98,8 +101,10 @@ impl Memory {
     /// Returns the bytes held by clients.
     pub(super) fn used_bytes(&self) -> usize {
         let shared = self.shared.pool();
-        let private_pool = self.private_pools_max - self.private_pool.available_permits();
-        shared.capacity_bytes() - shared.free_bytes() + private_pool * self.private_pool_bytes
+        let private_pools_in_use =
+            self.private_pools_max - self.private_pool_permits.available_permits();
+        shared.capacity_bytes() - shared.free_bytes()
+            + private_pools_in_use * self.private_pool_bytes
     }
 }
 

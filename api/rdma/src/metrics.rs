@@ -36,7 +36,7 @@ impl RequestMetricsRecorder {
         let name = bucket_resource.unwrap_or(name);
         let exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
-        let bucket = requests.has_bucket_counters() && exists(name);
+        let counts_bucket = requests.has_bucket_counters() && exists(name);
         let received = match &request.operation {
             native::Operation::Put { content, .. }
             | native::Operation::UploadPart { content, .. } => content.size,
@@ -44,7 +44,9 @@ impl RequestMetricsRecorder {
         };
         Self {
             operation: Operation::from_native(&request.operation, bucket_resource.is_some()),
-            bucket: bucket.then(|| requests.bucket(name, exists)).flatten(),
+            bucket: counts_bucket
+                .then(|| requests.bucket(name, exists))
+                .flatten(),
             path: format!("/{name}/{}", request.key),
             received,
         }
@@ -58,14 +60,14 @@ impl RequestMetricsRecorder {
         outcome: &Outcome,
         id: impl FnOnce() -> String,
     ) {
-        let took = started.elapsed();
+        let elapsed = started.elapsed();
         let record = CompletedRequest {
             operation: self.operation,
             transport: RequestTransport::Rdma,
             status: Some(outcome.status),
             error: outcome.error.as_deref(),
             first_byte: Some(outcome.first_byte),
-            duration: took,
+            duration: elapsed,
             received: if outcome.error.is_none() {
                 self.received
             } else {
@@ -75,7 +77,7 @@ impl RequestMetricsRecorder {
             bucket: self.bucket.as_deref(),
         };
         requests.latencies(&record, || SlowRequest {
-            time_ms: now_ms().saturating_sub(took.as_millis() as u64),
+            time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
             id: id(),
             path: percent_encode(&self.path),
             ..SlowRequest::default()

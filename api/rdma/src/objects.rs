@@ -133,8 +133,8 @@ fn build_read_request(
         modified_since: wire.modified_since,
         unmodified_since: wire.unmodified_since,
     };
-    let if_range = read.if_range.map(|known| match known {
-        native::IfRange::Is(tag) => IfRange::Is(tag),
+    let if_range = read.if_range.map(|condition| match condition {
+        native::IfRange::Is(tag) => IfRange::ETag(tag),
         native::IfRange::Date(seconds) => IfRange::Date(seconds),
     });
     let requested_range = match read.range {
@@ -159,7 +159,7 @@ fn build_read_request(
         range: requested_range,
         conditions,
         if_range,
-        key,
+        customer_key: key,
         checksums: false,
     })
 }
@@ -212,14 +212,14 @@ impl SessionContext {
             .head(&*self.shared.backend, access, &key)
             .await?
         {
-            ReadOutcome::NotModified(known) => Ok(Response::NotModified {
-                object: self.head_info(access, &known, None),
+            ReadOutcome::NotModified(object_metadata) => Ok(Response::NotModified {
+                object: self.head_info(access, &object_metadata, None),
             }),
             ReadOutcome::Reading(requested_range, reading) => {
                 let (parts, range) = (part_count(requested_range, reading.parts), reading.range);
-                let known = ObjectMetadata::from_open_object(reading)
+                let object_metadata = ObjectMetadata::from_open_object(reading)
                     .visible_to(access, &self.shared.backend.config());
-                let size = known.manifest.size;
+                let size = object_metadata.manifest.size;
                 let range = match requested_range {
                     ReadRange::Part(_) => range,
                     _ => requested_range
@@ -227,7 +227,7 @@ impl SessionContext {
                         .ok_or(ReadError::Range { size })?,
                 };
                 Ok(Response::Object {
-                    object: self.head_info(access, &known, parts),
+                    object: self.head_info(access, &object_metadata, parts),
                     range,
                 })
             }
@@ -239,14 +239,14 @@ impl SessionContext {
     fn head_info(
         &self,
         access: &AccessRequest,
-        known: &ObjectMetadata,
+        object_metadata: &ObjectMetadata,
         parts: Option<u32>,
     ) -> ObjectInfo {
-        let mut object = object_info(known, parts);
+        let mut object = object_info(object_metadata, parts);
         if !may_reveal_checksums(
             &*self.shared.backend,
             access,
-            known.attributes.encryption.as_deref(),
+            object_metadata.attributes.encryption.as_deref(),
         ) {
             object.checksums.clear();
         }
@@ -264,7 +264,7 @@ impl SessionContext {
             .read_into(access, (key, versions), (read, into), state)
             .await
         {
-            Ok((response, last)) => (Ok(response), last),
+            Ok((response, final_write)) => (Ok(response), final_write),
             Err(error) => (Err(error), None),
         }
     }
@@ -290,10 +290,10 @@ impl SessionContext {
             .get(&*self.shared.backend, access, &key)
             .await?
         {
-            ReadOutcome::NotModified(known) => {
+            ReadOutcome::NotModified(object_metadata) => {
                 return Ok((
                     Response::NotModified {
-                        object: self.head_info(access, &known, None),
+                        object: self.head_info(access, &object_metadata, None),
                     },
                     None,
                 ));
@@ -330,8 +330,8 @@ impl SessionContext {
                 }
             }
         }
-        let (digest, last) = writer.finish();
-        let known = ObjectMetadata {
+        let (digest, final_write) = writer.finish();
+        let object_metadata = ObjectMetadata {
             manifest,
             attributes,
             version_id,
@@ -339,11 +339,11 @@ impl SessionContext {
         .visible_to(access, &self.shared.backend.config());
         Ok((
             Response::Read {
-                object: object_info(&known, part_count(requested_range, parts)),
+                object: object_info(&object_metadata, part_count(requested_range, parts)),
                 range,
                 digest,
             },
-            last,
+            final_write,
         ))
     }
 
@@ -460,7 +460,7 @@ impl SessionContext {
         let Deleted {
             version_id,
             is_marker,
-        } = delete::one(&*self.shared.backend, access, &deletion).await?;
+        } = delete::delete_one(&*self.shared.backend, access, &deletion).await?;
         Ok(match versions {
             VersionSelector::None => Response::Deleted,
             _ => Response::VersionDeleted {

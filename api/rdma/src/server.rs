@@ -154,9 +154,9 @@ impl RdmaServer {
             connections,
         } = self;
         let (stop, stopped) = watch::channel(false);
-        let (newest, config_updates) = watch::channel(shared.backend.config());
-        let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), newest));
-        let (sender, mut arriving) = mpsc::channel(1);
+        let (config_sender, config_updates) = watch::channel(shared.backend.config());
+        let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), config_sender));
+        let (sender, mut incoming_receiver) = mpsc::channel(1);
         let mut accepting = JoinSet::new();
         for listener in listeners {
             accepting.spawn(accept(listener, sender.clone()));
@@ -166,7 +166,7 @@ impl RdmaServer {
         loop {
             let incoming = tokio::select! {
                 () = &mut shutdown => break,
-                incoming = arriving.recv() => incoming,
+                incoming = incoming_receiver.recv() => incoming,
                 Some(_) = sessions.join_next() => continue,
             };
             let Some(incoming) = incoming else { break };
@@ -283,7 +283,7 @@ impl PendingClient {
         greetings: (&Greeting, &Greeting),
         is_authenticated: &AtomicBool,
     ) -> Option<Session> {
-        let (requester, keys) = match self.authenticator.admit(connection, greetings).await {
+        let (client, keys) = match self.authenticator.admit(connection, greetings).await {
             Ok(admitted) => admitted,
             Err(LoginError::Rejected) => {
                 tracing::info!(connection = connection.id(), "login rejected");
@@ -302,7 +302,7 @@ impl PendingClient {
         Session::start(
             self.shared.clone(),
             connection.clone(),
-            requester,
+            client,
             keys,
             &self.client_memory,
         )

@@ -173,7 +173,7 @@ impl Session {
         mut config: watch::Receiver<Arc<Config>>,
     ) -> SessionEnd {
         let connection = self.context.outgoing.connection.clone();
-        let mut age = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
+        let mut max_age = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
         let mut grace = std::pin::pin!(sleep(Duration::MAX));
         let mut expiry =
             std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
@@ -194,7 +194,7 @@ impl Session {
                     config.mark_unchanged();
                     self.check_still_authorized(&self.context.shared.backend.config())
                 }
-                () = &mut age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
+                () = &mut max_age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
                 () = &mut expiry => Err(SessionEnd::Terminated(expired())),
                 () = wait_for_stop(&mut stopped), if !self.is_stopping => {
                     self.is_stopping = true;
@@ -279,13 +279,14 @@ impl Session {
         (request, key): (Request, Option<CustomerKey>),
         slot_request: Option<SlotRequest>,
     ) -> Result<(), SessionEnd> {
-        let (follow_up_sender, follow_up) = match FollowUpKind::for_operation(&request.operation) {
-            Some(kind) => {
-                let (sender, follow_up) = mpsc::channel(kind.queued_max());
-                (Some((kind, sender)), Some(follow_up))
-            }
-            None => (None, None),
-        };
+        let (follow_up_sender, follow_up_receiver) =
+            match FollowUpKind::for_operation(&request.operation) {
+                Some(kind) => {
+                    let (sender, follow_up_receiver) = mpsc::channel(kind.queued_max());
+                    (Some((kind, sender)), Some(follow_up_receiver))
+                }
+                None => (None, None),
+            };
         {
             let mut running = self.context.running.lock();
             if running.len() >= REQUESTS_MAX {
@@ -302,8 +303,8 @@ impl Session {
         let is_stopping = self.is_stopping;
         let task = async move {
             let mut state = RequestState {
-                follow_ups: follow_up,
-                ..RequestState::rejected(id, slot_request)
+                follow_ups: follow_up_receiver,
+                ..RequestState::new(id, slot_request)
             };
             if let Err(error) = context.begin_audit(&mut state, &request) {
                 return context.finish(state, Err(error), None).await;
@@ -318,8 +319,8 @@ impl Session {
                 Ok(key) => state.customer_key = key,
                 Err(error) => return context.finish(state, Err(error), None).await,
             }
-            let (result, last) = context.dispatch(request, &mut state).await;
-            context.finish(state, result, last).await;
+            let (result, final_write) = context.dispatch(request, &mut state).await;
+            context.finish(state, result, final_write).await;
             drop(permit);
         };
         self.tasks.spawn(task);
@@ -368,7 +369,7 @@ impl SessionContext {
         }
         let (bucket, versions) = VersionSelector::split(&bucket);
         let access = match super::objects::access_request(self, bucket, expected_owner.as_deref()) {
-            Ok(access) => access.with_arrival(state.audit.arrival.as_ref()),
+            Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
             Err(error) => return (Err(error), None),
         };
         // Box each operation's future, so that a small request's task is not as large as the

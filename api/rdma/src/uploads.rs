@@ -166,14 +166,14 @@ impl SessionContext {
             full_object: params.full_object,
             size: params.size,
         };
-        let done =
+        let completed =
             upload::complete(&*self.shared.backend, access, &key, upload, &completion).await?;
         let upload::Completed {
             etag,
             checksum,
             version_id,
             ..
-        } = done;
+        } = completed;
         Ok(match versions {
             VersionSelector::None => Response::Completed { etag, checksum },
             _ => {

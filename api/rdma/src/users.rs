@@ -30,7 +30,7 @@ pub(super) struct UserLimits {
 
 /// The users that are connected.
 pub(super) struct ConnectedUsers {
-    shares: Mutex<HashMap<String, Weak<UserLimits>>>,
+    limits: Mutex<HashMap<String, Weak<UserLimits>>>,
     memory_units: usize,
 }
 
@@ -54,44 +54,47 @@ impl Drop for UserConnection {
 impl ConnectedUsers {
     pub(super) fn new(memory_units: usize) -> Self {
         Self {
-            shares: Mutex::default(),
+            limits: Mutex::default(),
             memory_units,
         }
     }
 
     /// Registers a connection of a user; `None` if the user has too many.
     pub(super) fn join(&self, access_key: &str) -> Option<UserConnection> {
-        let mut shares = self.shares.lock();
-        let share = match shares.get(access_key).and_then(Weak::upgrade) {
-            Some(share) => share,
+        let mut limits = self.limits.lock();
+        let user_limits = match limits.get(access_key).and_then(Weak::upgrade) {
+            Some(user_limits) => user_limits,
             None => {
-                shares.retain(|_, share| share.strong_count() > 0);
-                let share = Arc::new(UserLimits {
+                limits.retain(|_, user_limits| user_limits.strong_count() > 0);
+                let user_limits = Arc::new(UserLimits {
                     memory: Arc::new(Semaphore::new(self.memory_units)),
                     requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
                     connections: AtomicUsize::new(0),
                 });
-                shares.insert(access_key.to_owned(), Arc::downgrade(&share));
-                share
+                limits.insert(access_key.to_owned(), Arc::downgrade(&user_limits));
+                user_limits
             }
         };
-        if share.connections.load(Ordering::Relaxed) >= CONNECTIONS_MAX {
+        if user_limits.connections.load(Ordering::Relaxed) >= CONNECTIONS_MAX {
             return None;
         }
-        share.connections.fetch_add(1, Ordering::Relaxed);
-        Some(UserConnection(share))
+        user_limits.connections.fetch_add(1, Ordering::Relaxed);
+        Some(UserConnection(user_limits))
     }
 }
 
 /// Notifies sessions of each new configuration version. The gateway's cache normally follows the
 /// metadata service within milliseconds. While clients are connected it is also refreshed
 /// explicitly, since a partitioned replica sends no updates.
-pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sender<Arc<Config>>) {
+pub(super) async fn watch_config(
+    backend: Arc<dyn Backend>,
+    config_sender: watch::Sender<Arc<Config>>,
+) {
     let mut last_refresh = Instant::now();
-    while !newest.is_closed() {
+    while !config_sender.is_closed() {
         sleep(POLL_INTERVAL).await;
         // The server itself holds one receiver.
-        if newest.receiver_count() > 1 && last_refresh.elapsed() >= REFRESH_INTERVAL {
+        if config_sender.receiver_count() > 1 && last_refresh.elapsed() >= REFRESH_INTERVAL {
             last_refresh = Instant::now();
             // Bound the wait, so that updates that the cache receives on its own are still
             // forwarded.
@@ -104,7 +107,7 @@ pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sende
             }
         }
         let config = backend.config();
-        newest.send_if_modified(|known| {
+        config_sender.send_if_modified(|known| {
             let is_newer = config.version != known.version;
             *known = config;
             is_newer

@@ -57,20 +57,20 @@ pub fn chunked(bytes: &[u8]) -> bool {
             .iter()
             .map(|(name, value)| format!("{name}:{value}"))
             .collect();
-        let mut again = if data.is_empty() {
+        let mut reencoded = if data.is_empty() {
             Vec::new()
         } else {
             format!("{:x}\r\n", data.len()).into_bytes()
         };
-        again.extend_from_slice(&data);
-        again.extend_from_slice(if data.is_empty() {
+        reencoded.extend_from_slice(&data);
+        reencoded.extend_from_slice(if data.is_empty() {
             b"0\r\n"
         } else {
             b"\r\n0\r\n"
         });
-        again.extend_from_slice(trailing.join("\n").as_bytes());
+        reencoded.extend_from_slice(trailing.join("\n").as_bytes());
         assert_eq!(
-            decode(Decoder::new(None, false), &again, cuts),
+            decode(Decoder::new(None, false), &reencoded, cuts),
             Ok((data, trailers.clone()))
         );
         for kind in KINDS {
@@ -228,8 +228,8 @@ fn check_admitted(parts: &Parts, admitted: &Admitted) {
 
 /// Runs the header parsers that follow admission.
 fn read_headers(parts: &Parts) {
-    if let Ok(kept) = headers::stored_headers(&parts.headers) {
-        assert!(kept.bytes() <= HEADERS_BYTES_MAX);
+    if let Ok(stored) = headers::stored_headers(&parts.headers) {
+        assert!(stored.bytes() <= HEADERS_BYTES_MAX);
     }
     let _ = headers::refuse_unsupported(&parts.headers);
     let _ = translate::precondition_from_headers(&parts.headers);
@@ -286,13 +286,13 @@ pub fn form(bytes: &[u8]) -> bool {
 
 /// Checks that XML normalisation is idempotent.
 pub fn xml(bytes: &[u8]) -> bool {
-    let Ok(written) = normalize(bytes) else {
+    let Ok(normalized) = normalize(bytes) else {
         return false;
     };
-    let written = escape_references(written);
+    let normalized = escape_references(normalized);
     assert_eq!(
-        normalize(&written).map(escape_references).ok(),
-        Some(written)
+        normalize(&normalized).map(escape_references).ok(),
+        Some(normalized)
     );
     true
 }
@@ -441,18 +441,24 @@ mod tests {
     }
 
     #[test]
-    fn files_of_forms_do_not_depend_on_framing() {
+    fn form_file_is_independent_of_framing() {
         let part = "--x\r\nContent-Disposition: form-data; name=";
         let end = "\r\nContent-Type: a/b\r\n\r\n\r\n--\r\n--x--\r\n";
-        let of = |file: &str| {
+        let form_with_file = |file: &str| {
             format!("{part}\"key\"\r\n\r\na/${{filename}}\r\n{part}{file}{end}").into_bytes()
         };
         let seeds = [
-            ("browser", of("\"file\"; filename=\"C:\\a\\b.png\"")),
-            ("go", of("\"file\"; filename=\"a\\\\\\\"b\\\"\"")),
+            (
+                "browser",
+                form_with_file("\"file\"; filename=\"C:\\a\\b.png\""),
+            ),
+            (
+                "go",
+                form_with_file("\"file\"; filename=\"a\\\\\\\"b\\\"\""),
+            ),
             (
                 "dotnet",
-                of("file; filename=x.png; filename*=utf-8''x%20y.png"),
+                form_with_file("file; filename=x.png; filename*=utf-8''x%20y.png"),
             ),
         ];
         replay("gateway_form", form, &seeds);

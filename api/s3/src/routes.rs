@@ -13,7 +13,7 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 pub trait RouteProvider: Sync {
     /// The API routes. They share `uses` with S3, so that the use of an access key is recorded
     /// once.
-    fn api(&self, uses: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
+    fn api(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
     /// The console's routes, if this is its listener.
     fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }

@@ -60,7 +60,7 @@ struct Load {
 /// Measurements of one operation over one transport: a plaintext and an encrypted one per round.
 struct Row {
     operation: Operation,
-    over: String,
+    transport: String,
     rounds: Vec<[Measurement; 2]>,
 }
 
@@ -83,20 +83,20 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     let encrypted = plain.with_bucket(format!("{}-sse", plain.bucket_name()));
     encrypt_by_default(&encrypted.bucket().await?).await?;
     let (mut rows, mut loads) = (Vec::new(), Vec::new());
-    let to_plain = transports(&plain, &arguments).await?;
-    for pair in to_plain
+    let plain_transports = transports(&plain, &arguments).await?;
+    for pair in plain_transports
         .into_iter()
         .zip(transports(&encrypted, &arguments).await?)
     {
         let row = |operation| Row {
             operation,
-            over: pair.0.name.clone(),
+            transport: pair.0.name.clone(),
             rounds: Vec::new(),
         };
         rows.push([Operation::Put, Operation::Get].map(row));
         loads.push([
-            Load::warm(&pair.0, &arguments).await?,
-            Load::warm(&pair.1, &arguments).await?,
+            Load::warm_up(&pair.0, &arguments).await?,
+            Load::warm_up(&pair.1, &arguments).await?,
         ]);
     }
     let (bar, mut rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
@@ -189,7 +189,7 @@ async fn run_alternating(
 
 impl Load {
     /// Creates a load, and runs PUTs once to set up connections, memory and objects.
-    async fn warm(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
+    async fn warm_up(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
         let objects = ObjectSet::new(
             format!("bench/encryption/{}", arguments.size),
             arguments.size,

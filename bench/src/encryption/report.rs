@@ -16,12 +16,12 @@ pub(super) struct Report {
     encrypt_gb_per_s: f64,
     decrypt_gb_per_s: f64,
     openssl_gb_per_s: Option<f64>,
-    rows: Vec<Line>,
+    rows: Vec<ReportRow>,
 }
 
 /// One row of the report. Times are gateway CPU time per operation.
 #[derive(Serialize)]
-struct Line {
+struct ReportRow {
     operation: &'static str,
     over: String,
     plain_mb_per_s: f64,
@@ -47,7 +47,7 @@ impl Report {
             openssl_gb_per_s: openssl.map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
             rows: rows
                 .iter()
-                .map(|row| Line::new(row, openssl, size.0 as f64))
+                .map(|row| ReportRow::new(row, openssl, size.0 as f64))
                 .collect(),
         }
     }
@@ -67,7 +67,7 @@ impl Report {
         ];
         table::print(
             &header,
-            &self.rows.iter().map(Line::cells).collect::<Vec<_>>(),
+            &self.rows.iter().map(ReportRow::cells).collect::<Vec<_>>(),
         );
         let Self {
             encrypt_gb_per_s: encrypt,
@@ -93,7 +93,7 @@ impl Report {
     }
 }
 
-impl Line {
+impl ReportRow {
     fn new(row: &Row, openssl: Option<&[f64]>, bytes: f64) -> Self {
         let median_of = |side: usize, metric: &dyn Fn(&Measurement) -> f64| {
             median(row.rounds.iter().map(|pair| metric(&pair[side])))
@@ -107,7 +107,7 @@ impl Line {
         let openssl_ms = || Some(openssl?.iter().map(|rate| bytes / rate * 1e3));
         Self {
             operation: row.operation.name(),
-            over: row.over.clone(),
+            over: row.transport.clone(),
             plain_mb_per_s: median_of(0, &rate),
             encrypted_mb_per_s: median_of(1, &rate),
             plain_ms: median_of(0, &cpu_ms),
@@ -155,10 +155,10 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 /// Interpolates linearly between the two nearest values.
-fn quantile(values: impl Iterator<Item = f64>, share: f64) -> f64 {
+fn quantile(values: impl Iterator<Item = f64>, q: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
-    let rank = values.len().saturating_sub(1) as f64 * share;
+    let rank = values.len().saturating_sub(1) as f64 * q;
     let [below, above] =
         [rank.floor(), rank.ceil()].map(|at| values.get(at as usize).copied().unwrap_or(0.0));
     below + (above - below) * rank.fract()
@@ -172,15 +172,15 @@ mod tests {
     /// Builds a measurement of four operations in one second, each costing `gateway_ms` of gateway
     /// CPU time.
     fn measured(gateway_ms: f64) -> Measurement {
-        let mut measured = Measurement::empty().unwrap();
-        measured.seconds = 1.0;
-        measured.latency_ns.record_n(1, 4).unwrap();
-        measured.cpu = [
+        let mut measurement = Measurement::empty().unwrap();
+        measurement.seconds = 1.0;
+        measurement.latency_ns.record_n(1, 4).unwrap();
+        measurement.cpu = [
             (GATEWAY_ROLE.to_owned(), gateway_ms / 250.0),
             ("node".to_owned(), 9.0),
         ]
         .into();
-        measured
+        measurement
     }
 
     #[test]
@@ -191,10 +191,10 @@ mod tests {
         let rounds = rounds.map(|(plain, encrypted)| [measured(plain), measured(encrypted)]);
         let row = Row {
             operation: Operation::Put,
-            over: "http".into(),
+            transport: "http".into(),
             rounds: rounds.into(),
         };
-        let line = Line::new(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
+        let line = ReportRow::new(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
         assert_eq!(
             (line.plain_ms, line.encrypted_ms, line.plain_mb_per_s),
             (250.0, 250.0, 4.0)
@@ -207,6 +207,6 @@ mod tests {
             (line.openssl_ms, line.added_by_openssl),
             (Some(250.0), Some(0.5))
         );
-        assert_eq!(Line::new(&row, None, 1e6).cells()[8..], ["-", "-"]);
+        assert_eq!(ReportRow::new(&row, None, 1e6).cells()[8..], ["-", "-"]);
     }
 }

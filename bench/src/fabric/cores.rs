@@ -19,7 +19,7 @@ impl Pinned {
         let (Some(own), Some(peer_core)) = (usable.next(), usable.next()) else {
             return Ok(None);
         };
-        bind(own)?;
+        pin_to_core(own)?;
         Ok(Some(Self {
             previous,
             peer_core,
@@ -35,8 +35,8 @@ impl Drop for Pinned {
 }
 
 /// Pins this thread to a core.
-pub(super) fn bind(cpu: usize) -> Result<()> {
-    let mut only = CpuSet::new();
-    only.set(cpu);
-    Ok(sched_setaffinity(None, &only)?)
+pub(super) fn pin_to_core(cpu: usize) -> Result<()> {
+    let mut cpu_set = CpuSet::new();
+    cpu_set.set(cpu);
+    Ok(sched_setaffinity(None, &cpu_set)?)
 }

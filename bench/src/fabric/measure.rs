@@ -3,7 +3,7 @@
 use super::cores::Pinned;
 use super::peer::{GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode, encode, region};
 use super::step::{Driver, OperationKind};
-use super::{Mode, RunConfig, endpoint, open};
+use super::{Mode, RunConfig, endpoint, open_domain};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
@@ -43,7 +43,8 @@ impl Measurement {
     }
 
     pub(super) fn cpu_us_per_operation(&self) -> f64 {
-        self.cpu_seconds * 1e6 / (self.latency_ns.len() * self.kind.per_sample()).max(1) as f64
+        self.cpu_seconds * 1e6
+            / (self.latency_ns.len() * self.kind.operations_per_sample()).max(1) as f64
     }
 }
 
@@ -94,7 +95,7 @@ impl Bench {
             Pinned::pin()?
         };
         let key: [u8; 32] = rand::random();
-        let domain = open(
+        let domain = open_domain(
             config.provider,
             config.mode.spin(),
             ClusterKey::from_bytes(key),
@@ -165,7 +166,8 @@ impl Bench {
         while start_time.elapsed() < duration {
             let started = Instant::now();
             driver.run_one().await?;
-            latency_ns.record(started.elapsed().as_nanos() as u64 / kind.per_sample())?;
+            latency_ns
+                .record(started.elapsed().as_nanos() as u64 / kind.operations_per_sample())?;
         }
         let cpu_seconds = self.cpu_seconds()? - cpu_before;
         let rate = if kind.has_rate() {

@@ -195,7 +195,7 @@ fn modes(provider: Provider, spin_us: u64) -> Vec<Mode> {
     }
 }
 
-fn open(
+fn open_domain(
     provider: Provider,
     spin: Duration,
     key: ClusterKey,

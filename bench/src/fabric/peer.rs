@@ -8,7 +8,7 @@
 //! ask for memory [2, bytes (4)]             answered by address, bytes and key; the WRITE with immediate that follows by "done"
 //! ```
 
-use super::{SIZE_MAX, open};
+use super::{SIZE_MAX, open_domain};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub async fn run(arguments: PeerArguments) -> Result<()> {
 }
 
 async fn serve(arguments: PeerArguments) -> Result<()> {
-    arguments.cpu.map(super::cores::bind).transpose()?;
+    arguments.cpu.map(super::cores::pin_to_core).transpose()?;
     let at: Endpoint = arguments.at.parse()?;
     let key = std::env::var(KEY_VARIABLE).with_context(|| format!("{KEY_VARIABLE} is not set"))?;
     // The measuring end decides whether the connection is encrypted.
@@ -55,16 +55,16 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
         Duration::from_micros(arguments.spin_us),
         WireEncryption::Auto,
     );
-    let domain = open(at.provider(), spin, ClusterKey::from_hex(&key)?, encryption)?;
+    let domain = open_domain(at.provider(), spin, ClusterKey::from_hex(&key)?, encryption)?;
     let connection = domain.connect(&at, ConnectOptions::default()).await?;
-    let written = region(&domain).await?;
-    let length = written.len();
-    let written = connection.grant_write(written, 0..length, GRANT_TTL)?;
+    let write_region = region(&domain).await?;
+    let length = write_region.len();
+    let write_region = connection.grant_write(write_region, 0..length, GRANT_TTL)?;
     let source = region(&domain).await?.freeze();
-    let read = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
+    let read_grant = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
     connection
         .send(
-            [encode(written.remote()), encode(read.remote())]
+            [encode(write_region.remote()), encode(read_grant.remote())]
                 .concat()
                 .into(),
         )
@@ -77,7 +77,7 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
         domain,
         connection,
         source,
-        to,
+        remote: to,
         granted: None,
     };
     while let Ok(received) = peer.connection.recv().await {
@@ -91,7 +91,7 @@ struct Peer {
     connection: Connection,
     source: Frozen,
     /// The remote range that this peer may write to.
-    to: Remote,
+    remote: Remote,
     /// The outstanding grant, which the other end has requested but not yet filled.
     granted: Option<Grant>,
 }
@@ -115,7 +115,7 @@ impl Peer {
                         .context("immediate data out of range")?;
                     drop(
                         self.connection
-                            .post_write(page, self.to, Some(value))
+                            .post_write(page, self.remote, Some(value))
                             .await?,
                     );
                 }

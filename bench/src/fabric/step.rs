@@ -44,7 +44,7 @@ impl OperationKind {
     }
 
     /// Number of sequential operations in one latency sample: two for a ping-pong.
-    pub(super) fn per_sample(self) -> u64 {
+    pub(super) fn operations_per_sample(self) -> u64 {
         match self {
             Self::WriteWithImmediate | Self::Send => 2,
             Self::Write | Self::Read | Self::Grant => 1,
@@ -66,8 +66,8 @@ pub(super) struct Driver {
     depth: usize,
     connection: Connection,
     source: Frozen,
-    to: Remote,
-    from: Remote,
+    write_remote: Remote,
+    read_remote: Remote,
     ping: Bytes,
     no_reply: Bytes,
     grant_request: Bytes,
@@ -102,8 +102,8 @@ impl Driver {
             source: source
                 .slice(0..size.as_usize())
                 .context("size out of range")?,
-            to,
-            from: from.sub(0, size.0 as u32).context("size out of range")?,
+            write_remote: to,
+            read_remote: from.sub(0, size.0 as u32).context("size out of range")?,
             ping: message(PING),
             no_reply: message(NO_REPLY),
             grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
@@ -119,17 +119,22 @@ impl Driver {
     pub(super) async fn run_one(&mut self) -> Result<()> {
         let connection = &self.connection;
         match self.kind {
-            OperationKind::Write => connection.write(self.source.clone(), self.to, None).await?,
+            OperationKind::Write => {
+                connection
+                    .write(self.source.clone(), self.write_remote, None)
+                    .await?
+            }
             OperationKind::WriteWithImmediate => {
                 let posted = connection
-                    .post_write(self.source.clone(), self.to, Some(7))
+                    .post_write(self.source.clone(), self.write_remote, Some(7))
                     .await?;
                 connection.recv().await?;
                 drop(posted);
             }
             OperationKind::Read => {
                 let buffer = self.buffers.pop().context("no buffer available")?;
-                self.buffers.push(connection.read(buffer, self.from).await?);
+                self.buffers
+                    .push(connection.read(buffer, self.read_remote).await?);
             }
             OperationKind::Send => {
                 let posted = connection.post_send(self.ping.clone()).await?;
@@ -175,7 +180,7 @@ impl Driver {
                 }
             };
             self.reading
-                .push_back(self.connection.post_read(buffer, self.from).await?);
+                .push_back(self.connection.post_read(buffer, self.read_remote).await?);
             return Ok(());
         }
         if self.posted.len() >= self.depth
@@ -187,7 +192,7 @@ impl Driver {
             OperationKind::Send => self.connection.post_send(self.no_reply.clone()).await?,
             _ => {
                 self.connection
-                    .post_write(self.source.clone(), self.to, None)
+                    .post_write(self.source.clone(), self.write_remote, None)
                     .await?
             }
         };

@@ -62,7 +62,7 @@ pub struct RdmaArguments {
 
 /// One row of the results table.
 struct Row {
-    over: String,
+    transport: String,
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
@@ -119,7 +119,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let failures: u64 = rows.iter().map(|row| row.measured.failures).sum();
     match rows
         .iter()
-        .find_map(|row| Some((&row.over, row.measured.first_failure.as_deref()?)))
+        .find_map(|row| Some((&row.transport, row.measured.first_failure.as_deref()?)))
     {
         Some((over, failure)) => {
             bail!("{failures} requests failed; the first, over {over}: {failure}")
@@ -209,7 +209,7 @@ impl Bench<'_> {
                 Counters::new(),
             );
             rows.push(Row {
-                over,
+                transport: over,
                 operation,
                 size,
                 concurrency,
@@ -248,7 +248,7 @@ fn round_order(round: usize, count: usize) -> Vec<usize> {
 
 impl Row {
     fn is_http(&self) -> bool {
-        self.over == HTTP
+        self.transport == HTTP
     }
 
     /// Whether `other` measures the same workload, possibly over another transport.

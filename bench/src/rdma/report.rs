@@ -22,7 +22,7 @@ fn label_cells(row: &Row) -> Vec<String> {
         row.operation.name().to_owned(),
         row.size.to_string(),
         row.concurrency.to_string(),
-        row.over.clone(),
+        row.transport.clone(),
     ]
 }
 
@@ -94,7 +94,7 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         ))
     });
     let line = |(row, http): (&Row, &Row)| {
-        let ratio = |of: &dyn Fn(&Row) -> f64| format!("{:.2}", of(row) / of(http));
+        let ratio = |metric: &dyn Fn(&Row) -> f64| format!("{:.2}", metric(row) / metric(http));
         let mut cells = label_cells(row);
         cells.extend([
             ratio(&|row| row.measured.operations_per_second()),
@@ -139,13 +139,13 @@ impl Breakdown {
         if stages.is_empty() || row.size.0 > STRIPE_DATA_BYTES_MAX as u64 {
             return None;
         }
-        let sum = |names: &[&str], of: fn(&StageUsage) -> f64| {
+        let sum = |names: &[&str], metric: fn(&StageUsage) -> f64| {
             // Avoid `sum()`, which returns -0.0 for an empty iterator.
             row.us_per_op(
                 stages
                     .iter()
                     .filter(|stage| names.contains(&stage.name))
-                    .map(of)
+                    .map(metric)
                     .fold(0.0, f64::add),
             )
         };
@@ -235,7 +235,7 @@ fn print_breakdown(rows: &[Row]) {
 }
 
 pub(super) fn as_json(rows: &[Row]) -> Value {
-    let one = |row: &Row| {
+    let row_json = |row: &Row| {
         let measured = &row.measured;
         let breakdown = Breakdown::from_row(row).map(|breakdown| {
             json!({
@@ -247,7 +247,7 @@ pub(super) fn as_json(rows: &[Row]) -> Value {
             })
         });
         json!({
-            "over": row.over,
+            "over": row.transport,
             "operation": row.operation.name(),
             "object_bytes": row.size.0,
             "concurrency": row.concurrency,
@@ -267,5 +267,5 @@ pub(super) fn as_json(rows: &[Row]) -> Value {
             "counted": row.counters,
         })
     };
-    json!({ "rows": rows.iter().map(one).collect::<Vec<_>>() })
+    json!({ "rows": rows.iter().map(row_json).collect::<Vec<_>>() })
 }

@@ -125,47 +125,52 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
         BTreeMap::<TargetId, f64>::new(),
         BTreeMap::<TargetId, f64>::new(),
     );
-    let (mut into, mut out_of) = (
+    let (mut bytes_in, mut bytes_out) = (
         BTreeMap::<NodeId, f64>::new(),
         BTreeMap::<NodeId, f64>::new(),
     );
     let mut helpers = BTreeSet::new();
-    let slot = 1.0 / moves.len().max(1) as f64;
-    let others = |group| {
+    let slot_share = 1.0 / moves.len().max(1) as f64;
+    let surviving_targets = |group| {
         let row = map.row(group).into_iter().flat_map(|row| &row.slots);
-        row.map(|slot| slot.target)
+        row.map(|slot_share| slot_share.target)
             .filter(|target| *target != lost)
             .collect::<Vec<_>>()
     };
     for moved in &moves {
-        *stored.entry(moved.to).or_default() += slot;
+        *stored.entry(moved.to).or_default() += slot_share;
         if let Some(home) = map.node_of(moved.to) {
-            *into.entry(home).or_default() += slot;
+            *bytes_in.entry(home).or_default() += slot_share;
         }
         // Each node with a surviving shard reconstructs an equal share; one of its ten inputs is
         // local.
-        let sources = others(moved.group);
-        let part = slot / sources.len().max(1) as f64;
+        let sources = surviving_targets(moved.group);
+        let part = slot_share / sources.len().max(1) as f64;
         for node in sources.iter().filter_map(|source| map.node_of(*source)) {
-            *into.entry(node).or_default() += part * (DATA_SHARDS - 1) as f64;
-            *out_of.entry(node).or_default() += part * DATA_SHARDS as f64;
+            *bytes_in.entry(node).or_default() += part * (DATA_SHARDS - 1) as f64;
+            *bytes_out.entry(node).or_default() += part * DATA_SHARDS as f64;
             helpers.insert(node);
         }
     }
     for moved in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
-        let mut sources = others(moved.group);
+        let mut sources = surviving_targets(moved.group);
         // Repair prefers the fastest sources, modelled here as the least loaded.
-        let done = |target: &TargetId| read.get(target).copied().unwrap_or_default();
-        sources.sort_by(|a, b| done(a).total_cmp(&done(b)));
+        let read_load = |target: &TargetId| read.get(target).copied().unwrap_or_default();
+        sources.sort_by(|a, b| read_load(a).total_cmp(&read_load(b)));
         for source in sources.into_iter().take(DATA_SHARDS) {
-            *read.entry(source).or_default() += slot / SAMPLE_STRIPES as f64;
+            *read.entry(source).or_default() += slot_share / SAMPLE_STRIPES as f64;
         }
     }
     let max_of = |parts: Vec<f64>| parts.into_iter().fold(0.0, f64::max);
     PeakLoad {
         read: max_of(read.into_values().collect()),
         stored: max_of(stored.into_values().collect()),
-        transferred: max_of(into.into_values().chain(out_of.into_values()).collect()),
+        transferred: max_of(
+            bytes_in
+                .into_values()
+                .chain(bytes_out.into_values())
+                .collect(),
+        ),
         nodes: helpers.len(),
     }
 }
@@ -186,12 +191,12 @@ impl ModelArguments {
     fn hours(&self, nodes: u32) -> Hours {
         let busiest = simulate_disk_loss(nodes, self.disks, self.groups);
         let lost = self.disk_size.0 as f64;
-        let at = |part: f64, rate: ByteSize| part * lost / rate.0.max(1) as f64 / 3600.0;
+        let hours_at = |part: f64, rate: ByteSize| part * lost / rate.0.max(1) as f64 / 3600.0;
         let cores = busiest.nodes as f64 * f64::from(self.cores.max(1));
         Hours {
-            reading: at(busiest.read, self.disk_reads),
-            storing: at(busiest.stored, self.disk_stores),
-            links: at(busiest.transferred, self.link),
+            reading: hours_at(busiest.read, self.disk_reads),
+            storing: hours_at(busiest.stored, self.disk_stores),
+            links: hours_at(busiest.transferred, self.link),
             cores: lost / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
         }
     }

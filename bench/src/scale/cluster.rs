@@ -33,7 +33,7 @@ const DETECTOR_RUNS: usize = 21;
 const SILENT_NODES: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
 /// Times since the leader started at which all nodes have reported, the silent ones are marked
 /// down, and they are marked out.
-const ALL_HEARD_AT: Duration = Duration::from_secs(1);
+const ALL_REPORTED_AT: Duration = Duration::from_secs(1);
 const MARKED_DOWN_AT: Duration = Duration::from_secs(60);
 const MARKED_OUT_AT: Duration = Duration::from_secs(1200);
 
@@ -52,7 +52,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
         },
     ])?;
     group.apply(&(0..disks).map(registration).collect::<Vec<_>>())?;
-    run.check()?;
+    run.check_interrupted()?;
     let build_time = group.apply(&[ClusterCommand::BuildGroups { count: None }])?;
     let mut metrics = vec![milliseconds("placement groups are laid", build_time)];
 
@@ -66,11 +66,11 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
     metrics.push(milliseconds("a node starts again", restart_time));
 
     metrics.extend(heartbeats(&group, disks)?);
-    run.check()?;
+    run.check_interrupted()?;
     metrics.extend(lost_disk(&mut group, &map, disks)?);
-    run.check()?;
+    run.check_interrupted()?;
     metrics.push(growth(&mut group, disks)?);
-    run.check()?;
+    run.check_interrupted()?;
     metrics.push(silent_nodes(&mut group, disks)?);
     Ok(metrics)
 }
@@ -147,13 +147,13 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u6
 /// Measures heartbeats and their processing by the leader in a healthy cluster.
 fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
     let bytes = (0..disks)
-        .map(|node| send_heartbeat(group, node, ALL_HEARD_AT))
+        .map(|node| send_heartbeat(group, node, ALL_REPORTED_AT))
         .sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_RUNS, || {
-        let (decided, elapsed) = group.detect(ALL_HEARD_AT)?;
+        let (commands, elapsed) = group.detect(ALL_REPORTED_AT)?;
         ensure!(
-            decided.is_empty(),
-            "the failure detector flagged nodes that sent heartbeats: {decided:?}"
+            commands.is_empty(),
+            "the failure detector flagged nodes that sent heartbeats: {commands:?}"
         );
         Ok(elapsed)
     })?;
@@ -259,7 +259,7 @@ fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     for node in SILENT_NODES..=disks {
         send_heartbeat(group, node, MARKED_DOWN_AT)?;
     }
-    let (decided, _) = group.detect(MARKED_DOWN_AT)?;
+    let (commands, _) = group.detect(MARKED_DOWN_AT)?;
     let down = |command: &&ClusterCommand| {
         matches!(
             command,
@@ -269,20 +269,20 @@ fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
             }
         )
     };
-    let found = decided.iter().filter(down).count();
+    let marked_down = commands.iter().filter(down).count();
     ensure!(
-        found == SILENT_NODES as usize,
-        "only {found} of {SILENT_NODES} silent nodes were marked down"
+        marked_down == SILENT_NODES as usize,
+        "only {marked_down} of {SILENT_NODES} silent nodes were marked down"
     );
-    group.apply(&decided)?;
+    group.apply(&commands)?;
     for node in SILENT_NODES..=disks {
         send_heartbeat(group, node, MARKED_OUT_AT)?;
     }
     let elapsed = median_time(REPEATS, || {
-        let (decided, elapsed) = group.detect(MARKED_OUT_AT)?;
+        let (commands, elapsed) = group.detect(MARKED_OUT_AT)?;
         ensure!(
-            decided.len() == SILENT_NODES as usize,
-            "not all silent nodes were marked out: {decided:?}"
+            commands.len() == SILENT_NODES as usize,
+            "not all silent nodes were marked out: {commands:?}"
         );
         Ok(elapsed)
     })?;

@@ -77,7 +77,7 @@ impl Measurement {
 /// One measurement at all sizes.
 #[derive(Clone, PartialEq, Debug)]
 struct Row {
-    what: String,
+    label: String,
     growth: Growth,
     values: [f64; SIZES],
     floor: f64,
@@ -132,7 +132,7 @@ impl ScalingTable {
                 .map(|metrics| metrics.get(at).map_or(f64::NAN, |other| other.value));
             let values = [measurement.value, second, third];
             Row {
-                what: measurement.what,
+                label: measurement.what,
                 growth: measurement.growth,
                 values,
                 floor: measurement.least,
@@ -154,7 +154,7 @@ impl ScalingTable {
         self.rows
             .iter()
             .filter(|row| !row.is_within_limit())
-            .map(|row| row.what.as_str())
+            .map(|row| row.label.as_str())
     }
 
     pub(super) fn print(&self) {
@@ -174,7 +174,7 @@ impl ScalingTable {
                 ", EXCEEDED"
             };
             let values = row.values.map(format_value).into_iter();
-            std::iter::once(row.what.clone())
+            std::iter::once(row.label.clone())
                 .chain(values)
                 .chain([
                     format!("{:.2}", row.exponent()),
@@ -189,7 +189,7 @@ impl ScalingTable {
     pub(super) fn to_json(&self) -> Value {
         let row = |row: &Row| {
             json!({
-                "what": row.what, "values": row.values, "exponent": row.exponent(),
+                "what": row.label, "values": row.values, "exponent": row.exponent(),
                 "may_be": row.growth.name(), "grows_more": !row.is_within_limit(),
             })
         };
@@ -225,7 +225,7 @@ mod tests {
 
     fn row(growth: Growth, values: [f64; SIZES]) -> Row {
         Row {
-            what: "x".to_owned(),
+            label: "x".to_owned(),
             growth,
             values,
             floor: 0.0,

@@ -62,7 +62,7 @@ struct ScaleRun<'a> {
 
 impl ScaleRun<'_> {
     /// Fails if the run was interrupted, so that it unwinds and removes its temporary data.
-    fn check(&self) -> Result<()> {
+    fn check_interrupted(&self) -> Result<()> {
         ensure!(
             !self.stop.load(Ordering::Relaxed),
             "interrupted; temporary data has been removed"
@@ -144,7 +144,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
 
     run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
     let users = three_sizes(arguments.users);
-    let in_settings = measure_each_size(users, |size| {
+    let user_metrics = measure_each_size(users, |size| {
         run.bar
             .set_message(format!("{} users", with_separators(size)));
         settings::measure(&run, &dir.path().join(format!("users-{size}")), size)
@@ -152,7 +152,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
     tables.push(ScalingTable::new(
         "users with two buckets each, CPU time",
         users,
-        in_settings,
+        user_metrics,
     ));
     run.bar.finish_and_clear();
     dir.close()
@@ -169,7 +169,7 @@ fn measure_storage(
     run.bar.set_message("objects");
     let (index, mut stored) = (dir.join("index"), 0);
     let objects = three_sizes(arguments.objects);
-    let in_index = measure_each_size(objects, |size| {
+    let index_metrics = measure_each_size(objects, |size| {
         let metrics = objects::measure(run, &index, stored, size)?;
         stored = size;
         Ok(metrics)
@@ -178,15 +178,15 @@ fn measure_storage(
 
     run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
     let disks = three_sizes(arguments.disks.into());
-    let in_cluster = measure_each_size(disks, |size| {
+    let cluster_metrics = measure_each_size(disks, |size| {
         run.bar
             .set_message(format!("a cluster of {} disks", with_separators(size)));
         cluster::measure(run, &dir.join(format!("cluster-{size}")), size as u32)
     })?;
 
     let default_model = model::ModelArguments::with_defaults()?;
-    let in_model = measure_each_size(MODEL_NODES, |size| {
-        run.check()?;
+    let model_metrics = measure_each_size(MODEL_NODES, |size| {
+        run.check_interrupted()?;
         run.bar.set_message(format!(
             "modelling a disk rebuild with {} nodes",
             with_separators(size)
@@ -199,9 +199,13 @@ fn measure_storage(
         )])
     })?;
     Ok(vec![
-        ScalingTable::new("objects in an index group", objects, in_index),
-        ScalingTable::new("disks, each in its own node", disks, in_cluster),
-        ScalingTable::new("nodes with 12 disks, by the model", MODEL_NODES, in_model),
+        ScalingTable::new("objects in an index group", objects, index_metrics),
+        ScalingTable::new("disks, each in its own node", disks, cluster_metrics),
+        ScalingTable::new(
+            "nodes with 12 disks, by the model",
+            MODEL_NODES,
+            model_metrics,
+        ),
     ])
 }
 

@@ -93,7 +93,7 @@ pub(super) fn measure(
         group.apply(&initial_commands())?;
     }
     for first in (from..to).step_by(BATCH_SIZE as usize) {
-        run.check()?;
+        run.check_interrupted()?;
         ensure!(
             free_bytes(dir)? > FREE_BYTES_MIN,
             "the disk of {} is nearly full",
@@ -246,7 +246,7 @@ fn wait_for_compaction(run: &ScaleRun<'_>) -> Result<()> {
     let (started, pid) = (Instant::now(), std::process::id());
     let mut before = cpu_seconds(pid)?;
     while started.elapsed() < COMPACTION_TIMEOUT {
-        run.check()?;
+        run.check_interrupted()?;
         std::thread::sleep(COMPACTION_POLL_INTERVAL);
         let now = cpu_seconds(pid)?;
         if now - before < IDLE_CPU_SECONDS {
@@ -293,7 +293,7 @@ fn measure_reads_in_child(
         .stderr(Stdio::inherit())
         .output()
         .context("failed to start the reader process")?;
-    run.check()?;
+    run.check_interrupted()?;
     ensure!(
         output.status.success(),
         "the reader process failed: {}",

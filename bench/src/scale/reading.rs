@@ -72,20 +72,20 @@ impl QueryTotals {
     }
 
     /// Returns the time, rows and bytes, each divided by `parts`.
-    fn metrics(&self, what: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Measurement; 3] {
+    fn metrics(&self, label: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Measurement; 3] {
         [
             Measurement::new(
-                format!("{what}: µs"),
+                format!("{label}: µs"),
                 time,
                 self.elapsed.as_secs_f64() * 1e6 / parts,
             ),
             Measurement::new(
-                format!("{what}: rows read"),
+                format!("{label}: rows read"),
                 counts,
                 self.rows as f64 / parts,
             ),
             Measurement::new(
-                format!("{what}: bytes sent"),
+                format!("{label}: bytes sent"),
                 counts,
                 self.bytes as f64 / parts,
             ),
@@ -93,9 +93,9 @@ impl QueryTotals {
     }
 
     /// Returns the cost per query, which must stay constant.
-    fn constant(&self, what: &str) -> [Measurement; 3] {
+    fn constant(&self, label: &str) -> [Measurement; 3] {
         self.metrics(
-            what,
+            label,
             f64::from(self.queries),
             [Growth::Constant, Growth::Fixed],
         )

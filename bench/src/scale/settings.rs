@@ -77,7 +77,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<
                 requests(&metadata.config(), users)?,
                 start,
             ];
-            run.check()?;
+            run.check_interrupted()?;
             let started = cpu_time();
             let backup = back_up(&metadata).await?;
             metrics.push(proportional("a backup is read", started));
@@ -192,7 +192,7 @@ fn bucket_policy(user: u64, is_denied: bool) -> Result<String> {
 fn fill(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
     let (mut cluster, mut index) = (ClusterGroup::open(replica)?, IndexGroup::open(replica)?);
     for (revision, first) in (0..).zip((0..users).step_by(USERS_PER_BATCH as usize)) {
-        run.check()?;
+        run.check_interrupted()?;
         let (mut change, mut buckets) = (
             IdentityChange {
                 revision,
@@ -362,7 +362,7 @@ fn restore_to(
     replica: &MetadataServerConfig,
     (catalogue, snapshots): (Catalogue, Vec<Vec<u8>>),
 ) -> Result<()> {
-    let place = ReplicaLocation {
+    let location = ReplicaLocation {
         address: replica.listen.into(),
         dir: replica.dir.clone(),
     };
@@ -383,6 +383,6 @@ fn restore_to(
         shards: None,
         on_mismatch: &mut |_| {},
     };
-    let (restored, _) = restore(&BTreeMap::from([(1, place)]), source)?;
+    let (restored, _) = restore(&BTreeMap::from([(1, location)]), source)?;
     Ok(restored.publish()?)
 }

@@ -51,7 +51,7 @@ impl Checkpoint {
         rank: u16,
         deadline: Option<Instant>,
         worker: &mut Worker,
-        tally: &mut RequestStats,
+        stats: &mut RequestStats,
     ) -> Result<usize> {
         let mut upload = worker.begin_upload(&self.key(rank)).await?;
         let mut saved = 0;
@@ -59,7 +59,7 @@ impl Checkpoint {
             worker.prepare(content).await?;
             let started = Instant::now();
             worker.put_part(&mut upload).await?;
-            tally.record(started.elapsed(), content.len())?;
+            stats.record(started.elapsed(), content.len())?;
             saved += 1;
             if is_past(deadline) {
                 break;
@@ -76,7 +76,7 @@ impl Checkpoint {
         parts: usize,
         deadline: Option<Instant>,
         worker: &mut Worker,
-        tally: &mut RequestStats,
+        stats: &mut RequestStats,
     ) -> Result<()> {
         let key = self.key(rank);
         for (first, content) in self.parts(rank).take(parts) {
@@ -90,7 +90,7 @@ impl Checkpoint {
                 "{key} does not match the saved data in the {} bytes at offset {first}",
                 read.len()
             );
-            tally.record(started.elapsed(), content.len())?;
+            stats.record(started.elapsed(), content.len())?;
         }
         Ok(())
     }
@@ -105,25 +105,25 @@ impl Checkpoint {
         for (rank, mut worker) in (0..).zip(workers) {
             let checkpoint = self.clone();
             ranks.spawn(async move {
-                let mut tally = RequestStats::new()?;
+                let mut stats = RequestStats::new()?;
                 match direction {
                     Direction::Save => {
-                        checkpoint.save(rank, None, &mut worker, &mut tally).await?;
+                        checkpoint.save(rank, None, &mut worker, &mut stats).await?;
                     }
                     Direction::Resume => {
                         checkpoint
-                            .resume(rank, usize::MAX, None, &mut worker, &mut tally)
+                            .resume(rank, usize::MAX, None, &mut worker, &mut stats)
                             .await?;
                     }
                 }
-                anyhow::Ok(tally)
+                anyhow::Ok(stats)
             });
         }
-        let mut tally = RequestStats::new()?;
+        let mut stats = RequestStats::new()?;
         while let Some(done) = ranks.join_next().await {
-            tally.merge(&done??)?;
+            stats.merge(&done??)?;
         }
-        Ok(tally)
+        Ok(stats)
     }
 }
 

@@ -74,7 +74,7 @@ pub(super) struct TrainingResult {
     pub(super) images: u64,
     /// Time that the GPU spent waiting for images.
     pub(super) gpu_idle: Duration,
-    pub(super) tally: RequestStats,
+    pub(super) stats: RequestStats,
 }
 
 /// Runs the workers over their objects, and feeds their batches to the simulated GPU.
@@ -83,12 +83,12 @@ pub(super) async fn train(
     plan: TrainingPlan,
     workers: Vec<(Worker, Vec<Object>)>,
 ) -> Result<TrainingResult> {
-    let mut loading = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let mut queues = VecDeque::new();
     for (worker, objects) in workers {
         let (batches, queue) = mpsc::channel(BATCHES_READY);
         queues.push_back(queue);
-        loading.spawn(load(
+        tasks.spawn(load(
             set.clone(),
             worker,
             objects,
@@ -115,14 +115,14 @@ pub(super) async fn train(
         sleep_until(gpu.take(Instant::now(), batch as f64 / plan.batch as f64)).await;
     }
     sleep_until(gpu.free_at).await;
-    let mut tally = RequestStats::new()?;
-    while let Some(done) = loading.join_next().await {
-        tally.merge(&done??)?;
+    let mut stats = RequestStats::new()?;
+    while let Some(done) = tasks.join_next().await {
+        stats.merge(&done??)?;
     }
     Ok(TrainingResult {
         images,
         gpu_idle: gpu.idle,
-        tally,
+        stats,
     })
 }
 
@@ -133,22 +133,22 @@ async fn load(
     objects: Vec<Object>,
     mut batches: BatchBuilder,
 ) -> Result<RequestStats> {
-    let mut tally = RequestStats::new()?;
+    let mut stats = RequestStats::new()?;
     for object in objects {
-        let mut reading = ObjectCursor::new(&set, object);
+        let mut cursor = ObjectCursor::new(&set, object);
         loop {
-            match reading.next(&mut worker, &mut tally).await {
+            match cursor.next(&mut worker, &mut stats).await {
                 Ok(Some(images)) => batches.add(images).await,
                 Ok(None) => break,
                 Err(error) => {
                     batches.send(Err(error)).await;
-                    return Ok(tally);
+                    return Ok(stats);
                 }
             }
         }
     }
     batches.finish().await;
-    Ok(tally)
+    Ok(stats)
 }
 
 /// Groups images into batches as they arrive.

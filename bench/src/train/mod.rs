@@ -139,8 +139,8 @@ impl TrainArguments {
         Ok(())
     }
 
-    fn is_enabled(&self, load: Workload) -> bool {
-        match load {
+    fn is_enabled(&self, workload: Workload) -> bool {
+        match workload {
             Workload::Images | Workload::Shards => true,
             Workload::Save | Workload::Resume => self.ranks > 0,
             Workload::Tenants => self.tenants > 0,
@@ -176,20 +176,20 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
     let stored =
         stored.with_context(|| format!("failed to store the data set at {}", gateway.http))?;
     let mut rows = Vec::new();
-    for load in Workload::ALL
+    for workload in Workload::ALL
         .into_iter()
-        .filter(|load| arguments.is_enabled(*load))
+        .filter(|workload| arguments.is_enabled(*workload))
     {
         for (route, transport) in &routes {
-            let row = bench.measure(load, route, transport).await;
+            let row = bench.measure(workload, route, transport).await;
             let address = route
                 .as_ref()
                 .map_or_else(|| gateway.http.clone(), Endpoint::to_string);
-            let row = row.with_context(|| format!("{} at {address}", load.name()))?;
+            let row = row.with_context(|| format!("{} at {address}", workload.name()))?;
             eprintln!(
                 "{} over {}: {} in {:.1} s",
-                load.name(),
-                row.over,
+                workload.name(),
+                row.transport,
                 row.operations,
                 row.cost.seconds
             );
@@ -246,16 +246,24 @@ impl Bench<'_> {
             .with_context(|| format!("failed to connect to {endpoint}"))
     }
 
-    async fn measure(&self, load: Workload, route: &Route, transport: &Transport) -> Result<Row> {
-        match load {
-            Workload::Images | Workload::Shards => self.epochs(load, transport).await,
-            Workload::Save => self.checkpoint(load, Direction::Save, transport).await,
-            Workload::Resume => self.checkpoint(load, Direction::Resume, transport).await,
+    async fn measure(
+        &self,
+        workload: Workload,
+        route: &Route,
+        transport: &Transport,
+    ) -> Result<Row> {
+        match workload {
+            Workload::Images | Workload::Shards => self.epochs(workload, transport).await,
+            Workload::Save => self.checkpoint(workload, Direction::Save, transport).await,
+            Workload::Resume => {
+                self.checkpoint(workload, Direction::Resume, transport)
+                    .await
+            }
             Workload::Tenants => self.tenants(route, transport).await,
         }
     }
 
-    async fn epochs(&self, load: Workload, transport: &Transport) -> Result<Row> {
+    async fn epochs(&self, workload: Workload, transport: &Transport) -> Result<Row> {
         let arguments = self.arguments;
         let (epochs, batch, step) = (
             usize::from(arguments.epochs),
@@ -268,7 +276,7 @@ impl Bench<'_> {
             step,
         };
         let workers = usize::from(arguments.workers);
-        let objects = match load {
+        let objects = match workload {
             Workload::Images => plan.shuffled(&self.set, workers),
             _ => plan.in_order(&self.set, workers),
         };
@@ -285,34 +293,34 @@ impl Bench<'_> {
             .zip(after)
             .map(|(before, after)| after.saturating_sub(before));
         Ok(Row {
-            load,
-            over: transport.name.clone(),
+            workload,
+            transport: transport.name.clone(),
             operations: trained.images,
-            bytes: trained.tally.bytes,
-            latency: trained.tally,
+            bytes: trained.stats.bytes,
+            latency: trained.stats,
             cost,
             gpu_idle: (step > Duration::ZERO).then_some(trained.gpu_idle),
-            cache_hits: hits.filter(|_| load == Workload::Images),
+            cache_hits: hits.filter(|_| workload == Workload::Images),
             tenants: Vec::new(),
         })
     }
 
     async fn checkpoint(
         &self,
-        load: Workload,
+        workload: Workload,
         direction: Direction,
         transport: &Transport,
     ) -> Result<Row> {
         let workers = transport.workers(usize::from(self.arguments.ranks));
         let checkpoint = self.checkpoint_at("checkpoint");
         let working = checkpoint.all_ranks(direction, workers);
-        let (tally, cost) = Cost::measure(&self.gateway.processes, working).await?;
+        let (stats, cost) = Cost::measure(&self.gateway.processes, working).await?;
         Ok(Row {
-            load,
-            over: transport.name.clone(),
-            operations: tally.requests(),
-            bytes: tally.bytes,
-            latency: tally,
+            workload,
+            transport: transport.name.clone(),
+            operations: stats.requests(),
+            bytes: stats.bytes,
+            latency: stats,
             cost,
             gpu_idle: None,
             cache_hits: None,
@@ -338,8 +346,8 @@ impl Bench<'_> {
         let slowest =
             slowest.max_by(|one, other| one.quantile_ms(0.99).total_cmp(&other.quantile_ms(0.99)));
         Ok(Row {
-            load: Workload::Tenants,
-            over: transport.name.clone(),
+            workload: Workload::Tenants,
+            transport: transport.name.clone(),
             operations: all.requests(),
             bytes: all.bytes,
             latency: slowest.context("there is no tenant")?.clone(),

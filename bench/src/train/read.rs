@@ -42,7 +42,7 @@ impl<'a> ObjectCursor<'a> {
     pub(super) async fn next(
         &mut self,
         worker: &mut Worker,
-        tally: &mut RequestStats,
+        stats: &mut RequestStats,
     ) -> Result<Option<u64>> {
         let left = self.set.bytes(self.object) - self.position;
         if left == 0 {
@@ -68,7 +68,7 @@ impl<'a> ObjectCursor<'a> {
                 )
             }
         };
-        tally.record(started.elapsed(), bytes)?;
+        stats.record(started.elapsed(), bytes)?;
         self.position += bytes;
         Ok(Some(images))
     }

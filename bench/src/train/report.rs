@@ -11,9 +11,9 @@ use tenfour_daemon::table;
 
 /// One row of the results table.
 pub(super) struct Row {
-    pub(super) load: Workload,
+    pub(super) workload: Workload,
     /// Name of the transport.
-    pub(super) over: String,
+    pub(super) transport: String,
     /// Number of images for an epoch, and of requests for the other workloads.
     pub(super) operations: u64,
     /// Latency of all requests. For tenants, the image GETs of the tenant with the highest p99.
@@ -71,8 +71,8 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
         |percent: Option<f64>| percent.map_or("-".to_owned(), |percent| format!("{percent:.0}"));
     let line = |row: &Row| {
         let mut cells = vec![
-            row.load.name().to_owned(),
-            row.over.clone(),
+            row.workload.name().to_owned(),
+            row.transport.clone(),
             row.operations.to_string(),
             format!("{:.1}", row.cost.seconds),
             format!("{:.0}", row.per_second()),
@@ -111,8 +111,8 @@ pub(super) fn as_json(row: &Row) -> Value {
         })
     };
     json!({
-        "load": row.load.name(),
-        "over": row.over,
+        "load": row.workload.name(),
+        "over": row.transport,
         "operations": row.operations,
         "bytes": row.bytes,
         "seconds": row.cost.seconds,

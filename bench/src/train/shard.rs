@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_is_compared_in_chunks_of_any_length() {
+    fn shard_verifies_in_chunks_of_any_length() {
         let shard = shard(&members()).unwrap();
         for length in [1, 511, 512, 4096, shard.len()] {
             let mut verifier = ShardVerifier::new(members());

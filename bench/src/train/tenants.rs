@@ -41,7 +41,7 @@ pub(super) async fn run(
     duration: Duration,
 ) -> Result<Vec<TenantStats>> {
     let deadline = Instant::now() + duration;
-    let mut working = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let mut tenants = Vec::new();
     for (number, transport) in (0..).zip(transports) {
         tenants.push(TenantStats {
@@ -50,20 +50,20 @@ pub(super) async fn run(
         });
         for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS)) {
             let (set, checkpoint) = (set.clone(), checkpoint.clone());
-            working.spawn(async move {
-                let tally = match job {
+            tasks.spawn(async move {
+                let stats = match job {
                     Job::Images => read(&set, set.images(), worker, deadline).await,
                     Job::Shards => read(&set, set.shards(), worker, deadline).await,
                     Job::Checkpoints => {
                         save_and_resume(&checkpoint, number, worker, deadline).await
                     }
                 };
-                anyhow::Ok((number, job, tally?))
+                anyhow::Ok((number, job, stats?))
             });
         }
     }
-    while let Some(done) = working.join_next().await {
-        let (number, job, tally) = done??;
+    while let Some(done) = tasks.join_next().await {
+        let (number, job, stats) = done??;
         let Some(tenant) = tenants.get_mut(usize::from(number)) else {
             continue;
         };
@@ -72,7 +72,7 @@ pub(super) async fn run(
         } else {
             &mut tenant.others
         };
-        sum.merge(&tally)?;
+        sum.merge(&stats)?;
     }
     Ok(tenants)
 }
@@ -85,14 +85,14 @@ async fn read(
     deadline: Instant,
 ) -> Result<RequestStats> {
     let objects: Vec<Object> = objects.collect();
-    let mut tally = RequestStats::new()?;
+    let mut stats = RequestStats::new()?;
     while Instant::now() < deadline
         && let Some(object) = objects.get(rand::random_range(0..objects.len()))
     {
-        let mut reading = ObjectCursor::new(set, *object);
-        while reading.next(&mut worker, &mut tally).await?.is_some() && Instant::now() < deadline {}
+        let mut cursor = ObjectCursor::new(set, *object);
+        while cursor.next(&mut worker, &mut stats).await?.is_some() && Instant::now() < deadline {}
     }
-    Ok(tally)
+    Ok(stats)
 }
 
 async fn save_and_resume(
@@ -101,14 +101,14 @@ async fn save_and_resume(
     mut worker: Worker,
     deadline: Instant,
 ) -> Result<RequestStats> {
-    let mut tally = RequestStats::new()?;
+    let mut stats = RequestStats::new()?;
     while Instant::now() < deadline {
         let saved = checkpoint
-            .save(tenant, Some(deadline), &mut worker, &mut tally)
+            .save(tenant, Some(deadline), &mut worker, &mut stats)
             .await?;
         checkpoint
-            .resume(tenant, saved, Some(deadline), &mut worker, &mut tally)
+            .resume(tenant, saved, Some(deadline), &mut worker, &mut stats)
             .await?;
     }
-    Ok(tally)
+    Ok(stats)
 }

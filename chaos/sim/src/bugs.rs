@@ -3,7 +3,7 @@
 //! must pass without the bug.
 
 use crate::Arguments;
-use crate::kernel::host::{Processors, disable_aslr};
+use crate::kernel::host::{CpuList, disable_aslr};
 use crate::world::{Outcome, SeedProcess};
 use anyhow::{Result, bail};
 use clap::Parser;
@@ -142,8 +142,9 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
         bail!("this build has no planted bugs: rebuild with --features planted-bugs");
     }
     disable_aslr();
-    let processors = Processors::for_process();
-    let is_selected = |hunt: &&BugScenario| arguments.only.is_none_or(|only| only == hunt.0);
+    let processors = CpuList::for_process();
+    let is_selected =
+        |scenario: &&BugScenario| arguments.only.is_none_or(|only| only == scenario.0);
     let scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
     let next = || {
         scenarios
@@ -154,15 +155,16 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     let work = |slot| {
         processors.pin(slot);
         let mut all_found = true;
-        while let Some(hunt) = next() {
+        while let Some(scenario) = next() {
             let started = Instant::now();
-            let found = find(hunt, arguments.seeds)?;
+            let found = find(scenario, arguments.seeds)?;
             all_found &= found.is_some();
-            let text = found
-                .unwrap_or_else(|| format!("NOT FOUND with {} seeds: {}", arguments.seeds, hunt.1));
+            let text = found.unwrap_or_else(|| {
+                format!("NOT FOUND with {} seeds: {}", arguments.seeds, scenario.1)
+            });
             println!(
                 "{:<18} {:>3} s  {text}",
-                hunt.0.name(),
+                scenario.0.name(),
                 started.elapsed().as_secs()
             );
         }
@@ -214,8 +216,8 @@ fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<S
                 .iter()
                 .any(|invariant| line.starts_with(invariant))
         };
-        if let Some(broken) = planted.text.lines().map(str::trim_start).find(is_expected) {
-            return Ok(Some(format!("seed {seed}: {broken}")));
+        if let Some(violation) = planted.text.lines().map(str::trim_start).find(is_expected) {
+            return Ok(Some(format!("seed {seed}: {violation}")));
         }
     }
     Ok(None)

@@ -55,8 +55,8 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             cluster.boot(machine);
         }
         Kind::PowerCut | Kind::Blackout => {
-            let hit = |of: &Machine| *of == machine || fault.kind == Kind::Blackout;
-            let powered_off: Vec<Machine> = cluster.machines().filter(hit).collect();
+            let is_affected = |other: &Machine| *other == machine || fault.kind == Kind::Blackout;
+            let powered_off: Vec<Machine> = cluster.machines().filter(is_affected).collect();
             for machine in &powered_off {
                 cluster.stop(*machine);
                 set_reachable(&cluster, *machine, 0, false);

@@ -20,7 +20,7 @@ mod world;
 
 use anyhow::{Result, bail};
 use clap::Parser;
-use kernel::host::Processors;
+use kernel::host::CpuList;
 use plan::{FaultSpec, Kind};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -151,7 +151,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
              may differ"
         );
     }
-    let (started, processors) = (Instant::now(), Processors::for_process());
+    let (started, processors) = (Instant::now(), CpuList::for_process());
     let start = |seed, slot, trace| {
         processors.pin(slot);
         SeedProcess::start(arguments, seed, trace)
@@ -172,11 +172,11 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         );
     }
     println!("both runs match: {}", one.digest);
-    let (mut broken, mut incomplete) = (0, 0);
+    let (mut failed, mut incomplete) = (0, 0);
     let mut report = |outcome: Result<Outcome>| match outcome {
         Ok(outcome) => {
             println!("{}", outcome.text);
-            broken += usize::from(!outcome.passed);
+            failed += usize::from(!outcome.passed);
         }
         Err(error) => {
             println!("{error:#}");
@@ -202,7 +202,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     });
     let (seeds, seconds) = (arguments.seeds, started.elapsed().as_secs());
     println!(
-        "{seeds} seeds in {seconds} s: {broken} violated an invariant, {incomplete} did not finish"
+        "{seeds} seeds in {seconds} s: {failed} violated an invariant, {incomplete} did not finish"
     );
-    Ok(broken + incomplete == 0)
+    Ok(failed + incomplete == 0)
 }

@@ -246,12 +246,12 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
         } else {
             role
         };
-        let of_role: Vec<Machine> = machines
+        let candidates: Vec<Machine> = machines
             .iter()
             .copied()
-            .filter(|of| cluster.role(*of) == role)
+            .filter(|candidate| cluster.role(*candidate) == role)
             .collect();
-        let Some(machine) = pick(&mut random, &of_role) else {
+        let Some(machine) = pick(&mut random, &candidates) else {
             continue;
         };
         let duration = milliseconds(&mut random, 20, 1_500).min(load.saturating_sub(at));
@@ -262,7 +262,7 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
             kind,
             detail: random.next_u64(),
         };
-        if is_within_budget(&faults, &fault, role, of_role.len(), cluster) {
+        if is_within_budget(&faults, &fault, role, candidates.len(), cluster) {
             faults.push(fault);
         }
     }
@@ -292,7 +292,7 @@ fn is_within_budget(
         .filter(|fault| cluster.role(fault.machine) == role)
         .map(|fault| fault.machine)
         .collect();
-    let losing: BTreeSet<Machine> = faults
+    let data_loss_nodes: BTreeSet<Machine> = faults
         .iter()
         .chain([new])
         .filter(|fault| fault.kind.loses_data())
@@ -310,7 +310,7 @@ fn is_within_budget(
     };
     !affected.contains(&new.machine)
         && affected.len() < limit.max(1)
-        && losing.len() <= DATA_LOSS_NODES_MAX
+        && data_loss_nodes.len() <= DATA_LOSS_NODES_MAX
 }
 
 fn pick<T: Copy>(random: &mut Random, from: &[T]) -> Option<T> {

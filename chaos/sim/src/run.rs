@@ -81,8 +81,8 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
 async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (cluster, metadata) = Cluster::start(options.size, options.time_scale).await?;
     let cluster = Rc::new(cluster);
-    let ended = Rc::new(RefCell::new(Vec::new()));
-    let (supervised, exit_log) = (Rc::clone(&cluster), Rc::clone(&ended));
+    let exits = Rc::new(RefCell::new(Vec::new()));
+    let (supervised, exit_log) = (Rc::clone(&cluster), Rc::clone(&exits));
     tokio::task::spawn_local(async move { supervised.supervise(&exit_log).await });
     let endpoints = endpoints(&cluster, options.versions).await?;
     kernel::trace_note("the cluster is up; starting the load");
@@ -99,7 +99,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let end = load_start + options.load;
     // A shorter load would end before any object expires.
     let expires = options.versions && options.load >= 2 * expiry::DAY;
-    let mut days = JoinSet::new();
+    let mut day_ticker = JoinSet::new();
     if expires {
         let address = cluster
             .endpoints()
@@ -107,7 +107,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             .next()
             .context("no gateway")?;
         expiry::put_lifecycle_rule(&address).await?;
-        days.spawn_local(expiry::advance_days(metadata.clone()));
+        day_ticker.spawn_local(expiry::advance_days(metadata.clone()));
     }
     let mut guests = JoinSet::new();
     if options.versions {
@@ -127,8 +127,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             end,
         ));
     }
-    let watched = Elections::watch(metadata.clone(), options.size.metas, journal.clone(), end);
-    let elections = tokio::task::spawn_local(watched);
+    let election_watch =
+        Elections::watch(metadata.clone(), options.size.metas, journal.clone(), end);
+    let elections = tokio::task::spawn_local(election_watch);
     let faults = plan(seed, options.load, &options.faults, &cluster);
     let incomplete = inject(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
@@ -156,7 +157,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // Skip this after a violation: lost data does not come back, so the wait would only time out.
     if violations.is_empty() {
         kernel::trace_note("everything was read back; waiting for all stripes to be intact");
-        days.abort_all();
+        day_ticker.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
         // An object whose stripes were collected by mistake has no stripe rows to check, so only a
         // read detects the loss.
@@ -172,15 +173,15 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     }
     let history = journal.records();
     let mut panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
-    let mut ended = std::mem::take(&mut *ended.borrow_mut());
+    let mut exits = std::mem::take(&mut *exits.borrow_mut());
     // Each injected panic explains one exit of its replica.
     panics.retain(|text| !text.ends_with(RAFT_PANIC_FILE));
     for fault in faults.iter().filter(|fault| fault.kind == Kind::RaftPanic) {
-        if let Some(at) = ended.iter().position(|exit| *exit == (fault.machine, 1)) {
-            ended.remove(at);
+        if let Some(at) = exits.iter().position(|exit| *exit == (fault.machine, 1)) {
+            exits.remove(at);
         }
     }
-    let ended = ended.into_iter().map(|(machine, status)| {
+    let exits = exits.into_iter().map(|(machine, status)| {
         format!(
             "{:?} {machine} ended with status {status}",
             cluster.role(machine)
@@ -189,7 +190,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     violations.extend(
         panics
             .into_iter()
-            .chain(ended)
+            .chain(exits)
             .map(|text| Violation::new("I9", text)),
     );
     Ok(RunResult {
@@ -235,8 +236,11 @@ async fn verify_quiescent(
 
 /// Returns whether there are violations and all of them are uncollected garbage (I6). A retry would
 /// hide any other kind.
-fn is_only_garbage(found: &[Violation]) -> bool {
-    !found.is_empty() && found.iter().all(|violation| violation.invariant == "I6")
+fn is_only_garbage(violations: &[Violation]) -> bool {
+    !violations.is_empty()
+        && violations
+            .iter()
+            .all(|violation| violation.invariant == "I6")
 }
 
 /// Waits until every gateway serves, creates the buckets, and returns an endpoint for each gateway.
@@ -274,11 +278,16 @@ mod tests {
 
     #[test]
     fn only_pure_garbage_is_retried() {
-        let found = |invariants: &[&'static str]| {
+        let is_retried = |invariants: &[&'static str]| {
             let violation = |invariant: &&'static str| Violation::new(invariant, String::new());
             is_only_garbage(&invariants.iter().map(violation).collect::<Vec<_>>())
         };
-        assert!(found(&["I6"]) && found(&["I6", "I6"]));
-        assert!(!found(&[]) && !found(&["I5"]) && !found(&["I5", "I6"]) && !found(&["I6", "I7"]));
+        assert!(is_retried(&["I6"]) && is_retried(&["I6", "I6"]));
+        assert!(
+            !is_retried(&[])
+                && !is_retried(&["I5"])
+                && !is_retried(&["I5", "I6"])
+                && !is_retried(&["I6", "I7"])
+        );
     }
 }

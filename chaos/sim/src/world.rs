@@ -202,12 +202,12 @@ fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) 
             continue;
         };
         let _ = writeln!(text, "  history of {key} up to that point:");
-        let mut until: Vec<_> = records
+        let mut earlier: Vec<_> = records
             .into_iter()
             .filter(|record| record.began <= violation.at)
             .collect();
-        until.sort_by_key(|record| record.began);
-        for record in &until[until.len().saturating_sub(SHOWN_MAX)..] {
+        earlier.sort_by_key(|record| record.began);
+        for record in &earlier[earlier.len().saturating_sub(SHOWN_MAX)..] {
             let (started, ended, client, endpoint) =
                 (record.began, record.ended, record.client, &record.endpoint);
             let _ = writeln!(

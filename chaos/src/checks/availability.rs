@@ -100,7 +100,7 @@ pub async fn read_all(
     journal: &Journal,
     seed: u64,
 ) -> (usize, Vec<Violation>) {
-    let (mut verified, mut unread) = (0, Vec::new());
+    let (mut verified, mut violations) = (0, Vec::new());
     let end = Instant::now() + RECOVERY_TIMEOUT;
     for (number, endpoint) in (0..).zip(endpoints) {
         let mut reader = Worker::new(
@@ -125,11 +125,11 @@ pub async fn read_all(
                     verified += 1;
                     pending.extend(versions_of(outcome));
                 }
-                Err(found) => unread.push(found),
+                Err(violation) => violations.push(violation),
             }
         }
     }
-    (verified, unread)
+    (verified, violations)
 }
 
 /// Returns a read action for each listed version.
@@ -148,7 +148,7 @@ fn versions_of(outcome: Outcome) -> Vec<(String, Action)> {
 /// Stores an object through every endpoint, since a read-only cluster has not recovered. Returns a
 /// violation for each write that did not succeed in time.
 pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> Vec<Violation> {
-    let mut rejected = Vec::new();
+    let mut violations = Vec::new();
     let end = Instant::now() + RECOVERY_TIMEOUT;
     for ((number, endpoint), key) in (0..).zip(endpoints).zip(keys().iter().cycle()) {
         let mut writer = Worker::new(
@@ -158,7 +158,7 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
             seed,
         );
         let put = |writer: &mut Worker| writer.put_small(Condition::None);
-        rejected.extend(
+        violations.extend(
             retry_until(
                 &mut writer,
                 key,
@@ -169,7 +169,7 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
             .err(),
         );
     }
-    rejected
+    violations
 }
 
 /// Retries an action until it succeeds or the deadline passes.
@@ -214,7 +214,7 @@ mod tests {
             ended: started + 10,
             outcome: Outcome::Failed("no".to_owned()),
         };
-        let done = |kind: Kind, victim: &str| InjectedFault {
+        let injected = |kind: Kind, victim: &str| InjectedFault {
             kind,
             victim: victim.to_owned(),
             at: 1_000_000,
@@ -222,32 +222,32 @@ mod tests {
             note: String::new(),
             happened: true,
         };
-        let is_found =
+        let is_violation =
             |endpoint, started, fault| check(&[record(endpoint, started)], &[fault]).is_some();
-        assert!(!is_found(
+        assert!(!is_violation(
             "gateway-1 http",
             2_000_000,
-            done(Kind::KillGateway, "gateway-1")
+            injected(Kind::KillGateway, "gateway-1")
         ));
-        assert!(is_found(
+        assert!(is_violation(
             "gateway-2 http",
             2_000_000,
-            done(Kind::KillGateway, "gateway-1")
+            injected(Kind::KillGateway, "gateway-1")
         ));
-        assert!(is_found(
+        assert!(is_violation(
             "gateway-1 http",
             40_000_000,
-            done(Kind::KillGateway, "gateway-1")
+            injected(Kind::KillGateway, "gateway-1")
         ));
-        assert!(is_found(
+        assert!(is_violation(
             "gateway-1 http",
             2_000_000,
-            done(Kind::KillNode, "node-01")
+            injected(Kind::KillNode, "node-01")
         ));
-        assert!(!is_found(
+        assert!(!is_violation(
             "gateway-1 http",
             2_000_000,
-            done(Kind::KillMany, "node-01")
+            injected(Kind::KillMany, "node-01")
         ));
         let intruder = Record {
             client: 2000,
@@ -269,12 +269,13 @@ mod tests {
             .unwrap();
         let mut writer = Worker::new(FIRST_WRITER, endpoint, Journal::default(), 1);
         let put = |writer: &mut Worker| writer.put_small(Condition::None);
-        let found = retry_until(&mut writer, "hot/0", put, Instant::now())
+        let violation = retry_until(&mut writer, "hot/0", put, Instant::now())
             .await
             .unwrap_err();
         assert!(
-            found.invariant == "I7" && found.text.starts_with("PUT hot/0 through gateway-1: "),
-            "{found:?}"
+            violation.invariant == "I7"
+                && violation.text.starts_with("PUT hot/0 through gateway-1: "),
+            "{violation:?}"
         );
     }
 }

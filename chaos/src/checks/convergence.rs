@@ -128,7 +128,10 @@ async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
 
 /// Describes a node that has not completed a full scan since its round count in `first`, if there
 /// is one.
-fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) -> Option<String> {
+fn lagging_node(
+    first: &mut BTreeMap<NodeId, u64>,
+    current: &BTreeMap<NodeId, u64>,
+) -> Option<String> {
     let is_behind = |(node, gc_rounds): (&NodeId, &u64)| {
         let first = first.entry(*node).or_insert(*gc_rounds);
         // A restarted node counts from zero again.
@@ -136,10 +139,10 @@ fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) 
         (*gc_rounds < *first + ROUNDS)
             .then(|| format!("{node} has not finished scanning its shards"))
     };
-    if now.is_empty() {
+    if current.is_empty() {
         Some("no node has reported".to_owned())
     } else {
-        now.iter().filter_map(is_behind).last()
+        current.iter().filter_map(is_behind).last()
     }
 }
 
@@ -176,9 +179,9 @@ async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
 }
 
 /// Runs [`converge`] against a cluster of real processes.
-pub async fn wait(cluster: &Cluster, timeout: Duration, collected: bool) -> Result<Convergence> {
+pub async fn wait(cluster: &Cluster, timeout: Duration, wait_for_gc: bool) -> Result<Convergence> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
-    let convergence = converge(&gateway, METAS as usize, timeout, collected).await;
+    let convergence = converge(&gateway, METAS as usize, timeout, wait_for_gc).await;
     gateway.shutdown().await;
     Ok(convergence)
 }
@@ -198,11 +201,11 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
     wait_while(timeout, async || {
         // Start a gateway in each attempt, because starting one also needs the metadata service.
         let gateway = internal_gateway(&section, Fabric::Auto).await?;
-        let found = async { widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
+        let stats = async { widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
-        let found = found?;
-        let is_unreadable = found.stripes > 0 && found.min_intact < DATA_SHARDS;
-        Ok(is_unreadable.then(|| format!("a stripe has only {} intact shards", found.min_intact)))
+        let stats = stats?;
+        let is_unreadable = stats.stripes > 0 && stats.min_intact < DATA_SHARDS;
+        Ok(is_unreadable.then(|| format!("a stripe has only {} intact shards", stats.min_intact)))
     })
     .await
 }

@@ -158,12 +158,12 @@ fn evaluate(
     // orphans.
     targets.retain(|target, _| !table.map.is_lost(*target));
     // Metadata backups have no stripe rows, and are not orphans.
-    let left = targets
+    let orphans = targets
         .values()
         .flatten()
         .filter(|(key, _)| !key.stripe.is_backup())
         .map(|(_, copy)| copy);
-    (report.orphans, report.orphan_bytes) = left.fold((0, 0), |(count, bytes), copy| {
+    (report.orphans, report.orphan_bytes) = orphans.fold((0, 0), |(count, bytes), copy| {
         (count + 1, bytes + copy.record_bytes as u64)
     });
     report

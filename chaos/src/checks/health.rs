@@ -97,8 +97,8 @@ impl Losses {
                 .collect();
             bound.nodes = bound
                 .nodes
-                .min(survived(&shards, |target| map.node_of(target)));
-            bound.disks = bound.disks.min(survived(&shards, |target| target));
+                .min(tolerated_losses(&shards, |target| map.node_of(target)));
+            bound.disks = bound.disks.min(tolerated_losses(&shards, |target| target));
         }
         bound
     }
@@ -110,7 +110,10 @@ impl Losses {
 
 /// Removes the failure domain with the most shards until fewer than ten are left. A shard that may
 /// have several copies is never lost.
-fn survived<D: Ord>(shards: &[Vec<TargetId>], domain_of: impl Fn(TargetId) -> D) -> Option<usize> {
+fn tolerated_losses<D: Ord>(
+    shards: &[Vec<TargetId>],
+    domain_of: impl Fn(TargetId) -> D,
+) -> Option<usize> {
     let mut held: BTreeMap<D, usize> = BTreeMap::new();
     for copies in shards {
         if let [only] = copies[..] {

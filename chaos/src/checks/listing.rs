@@ -30,8 +30,8 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
                 problems.push((format!("{key} is listed twice"), listing.clone()));
             }
         }
-        let is_of_bucket = |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
-        let known = writes.keys().copied().filter(is_of_bucket);
+        let is_in_bucket = |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
+        let known = writes.keys().copied().filter(is_in_bucket);
         let keys: BTreeSet<&str> = known.chain(listed.keys().copied()).collect();
         for key in keys {
             let writes = writes.get(key).map_or(&[][..], Vec::as_slice);

@@ -56,8 +56,9 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         }
     }
     let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    let is_of_key = |record: &&Record| !record.key.is_empty() && !versions::is_impossible(record);
-    for record in history.iter().filter(is_of_key) {
+    let is_key_operation =
+        |record: &&Record| !record.key.is_empty() && !versions::is_impossible(record);
+    for record in history.iter().filter(is_key_operation) {
         keys.entry(&record.key).or_default().push(record);
     }
     for (key, records) in keys {

@@ -38,7 +38,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
         .take_while(|change| is_certain(change))
         .count();
     let known = changes.get(..=certain).unwrap_or(&changes);
-    let wrong = |request: &&Record| {
+    let find_violation = |request: &&Record| {
         let first = known
             .iter()
             .rposition(|change| is_certain(change) && change.ended < request.began)?;
@@ -67,7 +67,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
             at: request.ended,
         })
     };
-    requests.iter().filter_map(wrong).collect()
+    requests.iter().filter_map(find_violation).collect()
 }
 
 /// Returns whether `request` is allowed after `change`.

@@ -306,22 +306,22 @@ fn reachable_states(
     number: usize,
 ) -> Option<Vec<SearchState>> {
     let mut reached = Vec::new();
-    let mut known = VisitedStates::default();
+    let mut visited = VisitedStates::default();
     // Start with the states that have applied the fewest operations, so that dominating states are
     // visited first.
     let mut next: VecDeque<SearchState> = VecDeque::new();
     let mut states: Vec<SearchState> = states.into_iter().collect();
-    states.sort_by_key(|config| config.applied.len());
+    states.sort_by_key(|search_state| search_state.applied.len());
     next.extend(
         states
             .into_iter()
-            .filter(|config| known.add(config, operations)),
+            .filter(|search_state| visited.add(search_state, operations)),
     );
-    while let Some(config) = next.pop_front() {
-        if config.applied.contains(&number) {
-            let mut config = config;
-            config.applied.remove(&number);
-            reached.push(config);
+    while let Some(search_state) = next.pop_front() {
+        if search_state.applied.contains(&number) {
+            let mut search_state = search_state;
+            search_state.applied.remove(&number);
+            reached.push(search_state);
             continue;
         }
         for &candidate in open {
@@ -330,21 +330,22 @@ fn reachable_states(
             };
             let is_enabled = operation
                 .after
-                .is_none_or(|before| config.applied.contains(&before));
-            if !is_enabled || config.applied.contains(&candidate) {
+                .is_none_or(|before| search_state.applied.contains(&before));
+            if !is_enabled || search_state.applied.contains(&candidate) {
                 continue;
             }
-            let below = |top| underlying_versions(operations, completed, &config.applied, top);
-            for state in apply(operation.effect, config.state, below) {
-                let mut applied = config.applied.clone();
+            let below =
+                |top| underlying_versions(operations, completed, &search_state.applied, top);
+            for state in apply(operation.effect, search_state.state, below) {
+                let mut applied = search_state.applied.clone();
                 applied.insert(candidate);
                 let later = SearchState { state, applied };
-                if known.add(&later, operations) {
+                if visited.add(&later, operations) {
                     next.push_back(later);
                 }
             }
         }
-        if known.configs > STATES_MAX {
+        if visited.count > STATES_MAX {
             return None;
         }
     }
@@ -356,23 +357,23 @@ fn reachable_states(
 #[derive(Default)]
 struct VisitedStates {
     groups: HashMap<SearchState, Vec<BTreeSet<usize>>>,
-    configs: usize,
+    count: usize,
 }
 
 impl VisitedStates {
     /// Records a state. Returns false if it is dominated.
-    fn add(&mut self, config: &SearchState, operations: &[Operation<'_>]) -> bool {
+    fn add(&mut self, search_state: &SearchState, operations: &[Operation<'_>]) -> bool {
         let completes = |number: &usize| {
             operations
                 .get(*number)
                 .is_some_and(|operation| operation.completes)
         };
         let (completed, unknown): (BTreeSet<usize>, BTreeSet<usize>) =
-            config.applied.iter().copied().partition(completes);
+            search_state.applied.iter().copied().partition(completes);
         let group = self
             .groups
             .entry(SearchState {
-                state: config.state,
+                state: search_state.state,
                 applied: completed,
             })
             .or_default();
@@ -380,14 +381,14 @@ impl VisitedStates {
             return false;
         }
         group.push(unknown);
-        self.configs += 1;
+        self.count += 1;
         true
     }
 }
 
 /// Removes dominated states (see `VisitedStates`).
 fn without_dominated(
-    configs: Vec<SearchState>,
+    states: Vec<SearchState>,
     operations: &[Operation<'_>],
 ) -> HashSet<SearchState> {
     let completes = |number: &usize| {
@@ -396,7 +397,7 @@ fn without_dominated(
             .is_some_and(|operation| operation.completes)
     };
     let mut groups: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
-    for SearchState { state, applied } in configs {
+    for SearchState { state, applied } in states {
         let (completed, unknown) = applied.into_iter().partition(completes);
         groups
             .entry(SearchState {
@@ -416,13 +417,13 @@ fn without_dominated(
     ) in groups
     {
         unknown.sort_by_key(BTreeSet::len);
-        let mut least: Vec<BTreeSet<usize>> = Vec::new();
+        let mut minimal: Vec<BTreeSet<usize>> = Vec::new();
         for used in unknown {
-            if !least.iter().any(|fewer| fewer.is_subset(&used)) {
-                least.push(used);
+            if !minimal.iter().any(|fewer| fewer.is_subset(&used)) {
+                minimal.push(used);
             }
         }
-        kept.extend(least.into_iter().map(|used| SearchState {
+        kept.extend(minimal.into_iter().map(|used| SearchState {
             state,
             applied: &completed | &used,
         }));

@@ -43,20 +43,20 @@ impl Elections {
         journal: Journal,
         end: Instant,
     ) -> Self {
-        let mut seen = Self {
+        let mut elections = Self {
             last_all_voting: journal.now(),
             ..Self::default()
         };
         while Instant::now() < end {
             let status = metadata.status().await;
             if let Ok(status) = &status {
-                seen.observe(status, journal.now());
+                elections.observe(status, journal.now());
             }
-            let survived = status.ok().and_then(|status| status.tolerated_failures());
-            seen.record_voting(survived >= Some((replicas - 1) / 2), journal.now());
+            let tolerated = status.ok().and_then(|status| status.tolerated_failures());
+            elections.record_voting(tolerated >= Some((replicas - 1) / 2), journal.now());
             sleep(POLL_INTERVAL).await;
         }
-        seen
+        elections
     }
 
     fn record_voting(&mut self, all_vote: bool, at: u64) {
@@ -185,17 +185,17 @@ mod tests {
 
     #[test]
     fn detects_two_leaders_in_one_term_across_samples() {
-        let mut seen = Elections::default();
-        seen.observe(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
-        seen.observe(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
-        assert_eq!((seen.terms(), seen.violations.len()), (3, 0));
-        seen.observe(&status(&[(2, 5, 2)]), 3);
-        assert_eq!(seen.violations.len(), 1);
+        let mut elections = Elections::default();
+        elections.observe(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
+        elections.observe(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
+        assert_eq!((elections.terms(), elections.violations.len()), (3, 0));
+        elections.observe(&status(&[(2, 5, 2)]), 3);
+        assert_eq!(elections.violations.len(), 1);
     }
 
     #[test]
     fn detects_replica_that_never_votes_again() {
-        let mut seen = Elections::default();
+        let mut elections = Elections::default();
         let votes = [
             (1, true),
             (30, false),
@@ -205,11 +205,11 @@ mod tests {
             (121, false),
         ];
         for (second, all_vote) in votes {
-            seen.record_voting(all_vote, second * 1_000_000);
-            assert_eq!(seen.violations.len(), 0, "after {second} s");
+            elections.record_voting(all_vote, second * 1_000_000);
+            assert_eq!(elections.violations.len(), 0, "after {second} s");
         }
-        seen.record_voting(false, 122_000_000);
-        assert_eq!(seen.violations.len(), 1);
+        elections.record_voting(false, 122_000_000);
+        assert_eq!(elections.violations.len(), 1);
     }
 
     #[test]

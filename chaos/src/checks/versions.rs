@@ -87,10 +87,10 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
             });
     }
     // Skip versions that were only written: the check of their key already covers them.
-    let is_seen = |record: &Record| !matches!(record.action, Action::Put { .. });
+    let is_non_write = |record: &Record| !matches!(record.action, Action::Put { .. });
     let seen = histories
         .into_iter()
-        .filter(|(_, records)| records.iter().any(is_seen));
+        .filter(|(_, records)| records.iter().any(is_non_write));
     seen.map(|((key, version), records)| (key, version, records))
         .collect()
 }
@@ -182,7 +182,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
 
 /// Checks the versions of one key in a listing, and returns the first problem found.
 fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record) -> Option<String> {
-    let adds = |version: Value| {
+    let write_that_added = |version: Value| {
         writes
             .iter()
             .find(|write| write.action.adds() == Some(version))
@@ -208,7 +208,8 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         .collect();
     for (at, entry) in known.iter().enumerate() {
         let version = entry.version;
-        let Some(added) = adds(version).filter(|added| added.began <= listing.ended) else {
+        let Some(added) = write_that_added(version).filter(|added| added.began <= listing.ended)
+        else {
             return Some(format!("{version:?} is listed, but was never added"));
         };
         if is_removed(writes, version, listing) {
@@ -220,7 +221,8 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         }
         let is_newer = |other: &&&&ListedVersion| {
             other.version.is_marker() == version.is_marker()
-                && adds(other.version).is_some_and(|other| other.began > latest_effect_time(added))
+                && write_that_added(other.version)
+                    .is_some_and(|other| other.began > latest_effect_time(added))
         };
         if let Some(newer) = after.iter().find(is_newer) {
             return Some(format!(

@@ -95,17 +95,17 @@ impl DiskSnapshot {
     /// content is written to another block of the same segment. Returns a summary.
     pub fn lose_writes(&self, misdirect: bool, random: &mut StdRng) -> Result<String> {
         let mut written = Vec::new();
-        for (path, then) in &self.0 {
-            let now = std::fs::read(path).unwrap_or_default();
-            let blocks = then
+        for (path, old) in &self.0 {
+            let new = std::fs::read(path).unwrap_or_default();
+            let blocks = old
                 .chunks_exact(BLOCK_BYTES)
-                .zip(now.chunks_exact(BLOCK_BYTES))
+                .zip(new.chunks_exact(BLOCK_BYTES))
                 .enumerate();
-            let changed = blocks.filter(|(_, (then, now))| then != now);
-            written.extend(changed.map(|(at, (then, now))| (path, at, then, now.to_vec())));
+            let changed = blocks.filter(|(_, (old, new))| old != new);
+            written.extend(changed.map(|(at, (old, new))| (path, at, old, new.to_vec())));
         }
         let lost = written.sample(random, LOST_MAX).collect::<Vec<_>>();
-        for (path, at, then, now) in &lost {
+        for (path, at, old, new) in &lost {
             let file = open(path)?;
             if misdirect {
                 let last = written
@@ -114,9 +114,9 @@ impl DiskSnapshot {
                     .map(|(_, at, ..)| *at)
                     .max();
                 let other_block = random.random_range(0..=last.unwrap_or(0));
-                file.write_all_at(now, (other_block * BLOCK_BYTES) as u64)?;
+                file.write_all_at(new, (other_block * BLOCK_BYTES) as u64)?;
             }
-            file.write_all_at(then, (at * BLOCK_BYTES) as u64)?;
+            file.write_all_at(old, (at * BLOCK_BYTES) as u64)?;
         }
         if lost.is_empty() {
             bail!("nothing was written in the meantime");

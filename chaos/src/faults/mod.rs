@@ -88,7 +88,7 @@ pub async fn inject(
             }
             let at = journal.now();
             let injected = match fault.kind {
-                Kind::WipeMeta if !can_lose_a_store(metadata).await => Err(anyhow!(
+                Kind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
                     "skipped: losing this store would cost some group its majority, because \
                      another replica is not a voter yet"
                 )),
@@ -102,14 +102,14 @@ pub async fn inject(
                 Ok((_, note)) => (true, note.clone()),
                 Err(error) => (false, format!("{error:#}")),
             };
-            if let Ok((end, _)) = injected
+            if let Ok((undo_action, _)) = injected
                 && !fault.duration.is_zero()
             {
-                match end {
+                match undo_action {
                     Undo::StopThrottling(pid) => slow_down(pid, fault.duration).await,
                     _ => sleep(fault.duration).await,
                 }
-                if let Err(error) = undo(cluster, end) {
+                if let Err(error) = undo(cluster, undo_action) {
                     note = format!("{note}; failed to undo it: {error:#}");
                 }
             }
@@ -129,7 +129,7 @@ pub async fn inject(
 }
 
 /// Whether every group keeps its majority if one replica loses its store.
-async fn can_lose_a_store(metadata: &Metadata) -> bool {
+async fn can_lose_replica_store(metadata: &Metadata) -> bool {
     metadata
         .status()
         .await

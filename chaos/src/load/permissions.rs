@@ -73,7 +73,7 @@ impl Admin<'_> {
     async fn run(mut self, guest: &AtomicU32, end: Instant) {
         for next in 1.. {
             let mut is_certain =
-                self.set_allowed(next, true).await && self.create_guest(next).await;
+                self.set_allowed(next, true).await && self.create_guest_bucket(next).await;
             if is_certain {
                 guest.store(next, Ordering::Relaxed);
             }
@@ -95,7 +95,7 @@ impl Admin<'_> {
     }
 
     /// Creates the guest's bucket, owned by the guest.
-    async fn create_guest(&mut self, guest: u32) -> bool {
+    async fn create_guest_bucket(&mut self, guest: u32) -> bool {
         let Some(address) = self.gateways.iter().cycle().nth(guest as usize) else {
             return false;
         };

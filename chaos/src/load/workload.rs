@@ -29,7 +29,7 @@ const VERSION_BYTES_MAX: u64 = 64 << 10;
 /// the end of the run.
 const RECENT_VERSIONS: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
-const DEADLINE: Duration = Duration::from_secs(30);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between a client's operations.
 const PAUSE_MS: std::ops::Range<u64> = 5..60;
 
@@ -376,14 +376,16 @@ impl Worker {
                 _ => Outcome::Failed("this action requires the versioned bucket".to_owned()),
             }
         };
-        let outcome = timeout(DEADLINE, operation).await.unwrap_or_else(|_| {
-            let reason = format!("timed out after {} s", DEADLINE.as_secs());
-            if action.is_write() {
-                Outcome::Unknown(reason)
-            } else {
-                Outcome::Failed(reason)
-            }
-        });
+        let outcome = timeout(OPERATION_TIMEOUT, operation)
+            .await
+            .unwrap_or_else(|_| {
+                let reason = format!("timed out after {} s", OPERATION_TIMEOUT.as_secs());
+                if action.is_write() {
+                    Outcome::Unknown(reason)
+                } else {
+                    Outcome::Failed(reason)
+                }
+            });
         match (&outcome, &action) {
             (Outcome::Saw(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
                 if !value.is_marker() =>

@@ -37,7 +37,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
 /// Number of nodes and of gateways.
-const SIZE: (u32, u16) = (14, 2);
+const CLUSTER_SIZE: (u32, u16) = (14, 2);
 /// Duration of the load before and after the split.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Timeout of the split: a base, plus an amount per object.
@@ -83,8 +83,8 @@ struct SplitReport {
 pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
         program: program(arguments.tenfour.as_deref())?,
-        nodes: SIZE.0,
-        gateways: SIZE.1,
+        nodes: CLUSTER_SIZE.0,
+        gateways: CLUSTER_SIZE.1,
         isolated: false,
         cache: true,
         lifecycle_day: None,

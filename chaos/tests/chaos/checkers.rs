@@ -136,24 +136,28 @@ fn a_lost_acknowledged_write_is_caught() {
 
 #[test]
 fn a_lost_update_is_caught() {
-    let on = |number, when, outcome| put_if(number, Condition::Is(value(1)), when, outcome);
+    let put_if_match =
+        |number, when, outcome| put_if(number, Condition::Is(value(1)), when, outcome);
     let both = [
         put(1, (0, 10)),
-        on(2, (20, 40), Outcome::Done),
-        on(3, (25, 45), Outcome::Done),
+        put_if_match(2, (20, 40), Outcome::Done),
+        put_if_match(3, (25, 45), Outcome::Done),
     ];
     assert_caught(&both, "explains PUT if-match");
     assert_accepted(&[
         put(1, (0, 10)),
-        on(2, (20, 40), Outcome::Done),
-        on(3, (25, 45), Outcome::Refused),
+        put_if_match(2, (20, 40), Outcome::Done),
+        put_if_match(3, (25, 45), Outcome::Refused),
     ]);
     let created = |number, when| put_if(number, Condition::Absent, when, Outcome::Done);
     assert_caught(
         &[created(1, (0, 10)), created(2, (5, 15))],
         "explains PUT if-none-match",
     );
-    assert_caught(&[on(2, (0, 10), Outcome::Done)], "explains PUT if-match");
+    assert_caught(
+        &[put_if_match(2, (0, 10), Outcome::Done)],
+        "explains PUT if-match",
+    );
 }
 
 #[test]
@@ -451,10 +455,10 @@ fn version_persists_until_removed() {
         &[&removed[..], &[get_version(Some(1), (80, 90))]].concat(),
         "explains GET",
     );
-    let perhaps = [&covered[..], &[remove(value(1), (60, 70), unknown())]].concat();
+    let maybe_removed = [&covered[..], &[remove(value(1), (60, 70), unknown())]].concat();
     assert_accepted(
         &[
-            &perhaps[..],
+            &maybe_removed[..],
             &[
                 get_version(Some(1), (80, 90)),
                 get_version(None, (100, 110)),

@@ -100,13 +100,13 @@ fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
             assert!(header.write(&block_sums(&payload), crc64, &mut memory[..start]));
             memory[start..start + PAYLOAD].copy_from_slice(&payload);
             let record = Verified::verify(memory, start + PAYLOAD).ok().unwrap();
-            let (response, responded) = channel();
+            let (sender, receiver) = channel();
             target.store(
                 record,
-                Box::new(move |outcome| response.send(outcome.result.map(drop)).unwrap()),
+                Box::new(move |outcome| sender.send(outcome.result.map(drop)).unwrap()),
             );
             assert_eq!(
-                responded.recv_timeout(Duration::from_secs(15)).unwrap(),
+                receiver.recv_timeout(Duration::from_secs(15)).unwrap(),
                 Ok(())
             );
         }

@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_secs(9);
 
 /// Number of further failures that the cluster must tolerate.
 #[derive(Clone, Copy, Debug)]
-pub struct Required {
+pub struct RequiredTolerance {
     /// The value of `--check`.
     pub nodes: usize,
     /// The value of `--check-disks`.
@@ -27,7 +27,7 @@ pub struct Required {
 
 /// Fails unless the cluster accepts writes, and tolerates the required failures and the loss of a
 /// metadata replica.
-pub async fn run(cluster: &ClusterArguments, required: Required) -> Result<()> {
+pub async fn run(cluster: &ClusterArguments, required: RequiredTolerance) -> Result<()> {
     match collect(cluster)
         .await
         .and_then(|health| evaluate(&health, required))
@@ -59,7 +59,7 @@ async fn collect(cluster: &ClusterArguments) -> Result<Health> {
 }
 
 /// Returns the line to print; as an error if the check fails.
-fn evaluate(health: &Health, required: Required) -> Result<String> {
+fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
     let mut problems = Vec::new();
     let required_disks = required.disks.unwrap_or(0);
     match health.tolerance {
@@ -102,13 +102,13 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
         Some(_) => {}
     }
     let status = &health.status;
-    if SpaceUsage::for_cluster(status).fullest.is_some() && object_bytes_left(status).all == 0 {
+    if SpaceUsage::for_cluster(status).fullest.is_some() && object_bytes_left(status).total == 0 {
         problems.push("disks are full, and PUTs are rejected".to_owned());
     }
     if leases(status).next().is_some() && leases(status).all(|gateway| gateway.is_silent()) {
         problems.push("no gateway is responding".to_owned());
     }
-    let damage = describe_damage(health);
+    let damage = describe_failures(health);
     if !problems.is_empty() {
         bail!("{}{damage}", problems.join("; "));
     }
@@ -122,7 +122,7 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
 }
 
 /// Describes the current failures, whether or not the check passes.
-fn describe_damage(health: &Health) -> String {
+fn describe_failures(health: &Health) -> String {
     let status = &health.status;
     let down = health
         .effective_map
@@ -139,8 +139,8 @@ fn describe_damage(health: &Health) -> String {
         ("disks out of service", offline_disks(status)),
     ];
     let mut damage = String::new();
-    for (what, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
-        damage += &format!("; {what}: {}", list.join(", "));
+    for (label, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
+        damage += &format!("; {label}: {}", list.join(", "));
     }
     let shards_left = repair::sum(status).shards_left;
     if shards_left > 0 {
@@ -226,7 +226,7 @@ mod tests {
     }
 
     fn line(health: &Health, nodes: usize, disks: Option<usize>) -> Result<String, String> {
-        evaluate(health, Required { nodes, disks }).map_err(|error| error.to_string())
+        evaluate(health, RequiredTolerance { nodes, disks }).map_err(|error| error.to_string())
     }
 
     fn failure_line(health: &Health, nodes: usize) -> String {

@@ -96,9 +96,9 @@ fn create(arguments: &NewArguments) -> Result<()> {
         gateways,
     } = arguments;
     fs::create_dir_all(dir).with_path(dir)?;
-    let [file, key, master, credentials] =
+    let [file, key, master_key, credentials] =
         ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
-    if let Some(existing) = [&file, &key, &master, &credentials]
+    if let Some(existing) = [&file, &key, &master_key, &credentials]
         .into_iter()
         .find(|path| path.exists())
     {
@@ -144,7 +144,7 @@ fn create(arguments: &NewArguments) -> Result<()> {
     }
     SharedConfig::read(text.parse()?)?;
     let disks_per_node = vec![config::expand(disks)?.len(); nodes];
-    create_master_key(&master)?;
+    create_master_key(&master_key)?;
     write_private_text(
         &key,
         &format!("{}\n", hex::encode(random.random::<[u8; 32]>())),
@@ -258,20 +258,20 @@ fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Tabl
 
 /// Returns the optional settings with their default values.
 fn defaults(role: &str) -> Result<Table> {
-    let needed = match role {
+    let required = match role {
         "meta" => "id = 1\nlisten = '127.0.0.1:1'\nfolder = ''\npeers = {}",
         "node" => "id = 1\nlisten = []\ntarget = []",
         _ => "listen = '127.0.0.1:1'",
     };
     let minimal: Table =
-        format!("{needed}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
-    let mut all = match role {
+        format!("{required}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
+    let mut options = match role {
         "meta" => Table::try_from(minimal.clone().try_into::<MetaFile>()?)?,
         "node" => Table::try_from(minimal.clone().try_into::<NodeFile>()?)?,
         _ => Table::try_from(minimal.clone().try_into::<GatewayFile>()?)?,
     };
-    all.retain(|name, _| !minimal.contains_key(name));
-    Ok(all)
+    options.retain(|name, _| !minimal.contains_key(name));
+    Ok(options)
 }
 
 #[cfg(test)]

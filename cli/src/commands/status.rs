@@ -51,7 +51,7 @@ pub struct StatusArguments {
 /// Prints the cluster's status.
 pub async fn run(arguments: StatusArguments) -> Result<()> {
     if arguments.check.is_some() || arguments.check_disks.is_some() {
-        let required = check::Required {
+        let required = check::RequiredTolerance {
             nodes: arguments.check.unwrap_or(0),
             disks: arguments.check_disks,
         };
@@ -279,8 +279,8 @@ fn print_counters(counters: &Counters) {
     let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
     println!();
     let transports = ["verbs", "shm", "tcp"].map(|name| {
-        let cell = |what: &str| counter(&format!("{name}_{what}"));
-        let mib = |what: &str| format!("{:.1}", cell(what) as f64 / f64::from(1 << 20));
+        let cell = |suffix: &str| counter(&format!("{name}_{suffix}"));
+        let mib = |suffix: &str| format!("{:.1}", cell(suffix) as f64 / f64::from(1 << 20));
         vec![
             name.to_owned(),
             cell("stored_shards").to_string(),
@@ -297,12 +297,12 @@ fn print_counters(counters: &Counters) {
     let stages = counters::stages(&Counters::new(), counters)
         .into_iter()
         .map(|stage| {
-            let each = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.times as f64);
+            let mean_ms = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.times as f64);
             vec![
                 stage.name.to_owned(),
                 stage.times.to_string(),
-                each(stage.busy_seconds),
-                each(stage.wall_seconds),
+                mean_ms(stage.busy_seconds),
+                mean_ms(stage.wall_seconds),
             ]
         });
     table::print(

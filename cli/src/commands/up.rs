@@ -246,12 +246,15 @@ fn print_welcome(cluster: &LocalCluster) {
     } else {
         format!("  over RDMA   {rdma}\n")
     };
-    let console = cluster.layout.console().map_or_else(String::new, |at| {
-        format!(
-            "  console     {}\n",
-            console::url(at, first.starts_with("https:"))
-        )
-    });
+    let console = cluster
+        .layout
+        .console()
+        .map_or_else(String::new, |address| {
+            format!(
+                "  console     {}\n",
+                console::url(address, first.starts_with("https:"))
+            )
+        });
     // Ignore write errors: a closed stdout must not stop the cluster.
     let _ = writeln!(
         std::io::stdout(),

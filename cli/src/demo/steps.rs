@@ -57,7 +57,7 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
         println!(
             "  {} {:<58} {}",
             if line.passed { '✔' } else { '✘' },
-            line.what,
+            line.label,
             line.detail
         );
     }
@@ -72,7 +72,7 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
 }
 
 struct CheckResult {
-    what: String,
+    label: String,
     detail: String,
     passed: bool,
 }
@@ -154,9 +154,9 @@ impl<'a> Demo<'a> {
             .wait_for_full_width(STEP_TIMEOUT.scaled())
             .await?;
         self.list.client()?.create_bucket().await?;
-        let amount = DataSize::from_arguments(arguments);
+        let data_size = DataSize::from_arguments(arguments);
         let objects = if arguments.files.is_empty() {
-            self.generate_objects("before", amount.large.0, amount.small_objects)
+            self.generate_objects("before", data_size.large.0, data_size.small_objects)
         } else {
             from_files(&arguments.files)?
         };
@@ -170,7 +170,11 @@ impl<'a> Demo<'a> {
         self.read_back("every byte read back with 4 nodes dead", &objects)
             .await?;
 
-        let during = self.generate_objects("during", amount.large.0 / 4, amount.small_objects / 10);
+        let during = self.generate_objects(
+            "during",
+            data_size.large.0 / 4,
+            data_size.small_objects / 10,
+        );
         self.store("new objects stored with 4 nodes dead", during.clone())
             .await?;
         self.check_widths("each new stripe has 14 durable shards", &before)
@@ -222,7 +226,7 @@ impl<'a> Demo<'a> {
         .collect()
     }
 
-    async fn store(&mut self, what: &str, objects: Vec<StoredObject>) -> Result<()> {
+    async fn store(&mut self, label: &str, objects: Vec<StoredObject>) -> Result<()> {
         let started = Instant::now();
         let total = objects
             .iter()
@@ -230,20 +234,20 @@ impl<'a> Demo<'a> {
             .sum::<Result<u64>>()?;
         let bar = progress("storing", objects.len() as u64);
         let client = self.list.client()?;
-        let mut waiting = tokio::task::JoinSet::new();
+        let mut in_flight = tokio::task::JoinSet::new();
         for object in objects.clone() {
-            if waiting.len() >= CONCURRENCY {
-                waiting.join_next().await.transpose()?.transpose()?;
+            if in_flight.len() >= CONCURRENCY {
+                in_flight.join_next().await.transpose()?.transpose()?;
                 bar.inc(1);
             }
             let client = client.clone();
-            waiting.spawn(async move {
+            in_flight.spawn(async move {
                 put(&client, &object)
                     .await
                     .with_context(|| format!("object {:?}", object.key))
             });
         }
-        while let Some(done) = waiting.join_next().await {
+        while let Some(done) = in_flight.join_next().await {
             done??;
             bar.inc(1);
         }
@@ -256,7 +260,7 @@ impl<'a> Demo<'a> {
             total as f64 / 1e6 / seconds
         );
         self.list.objects.extend(objects);
-        self.record(what, true, detail);
+        self.record(label, true, detail);
         Ok(())
     }
 
@@ -264,7 +268,7 @@ impl<'a> Demo<'a> {
     /// of those stripes.
     async fn check_widths(
         &mut self,
-        what: &str,
+        label: &str,
         known: &BTreeSet<StripeId>,
     ) -> Result<BTreeSet<StripeId>> {
         let mut rows = all_stripes(self.cluster.metadata()).await?;
@@ -276,7 +280,7 @@ impl<'a> Demo<'a> {
         } = widths(&self.gateway, &rows).await?;
         let passed = stripes > 0 && full == stripes;
         self.record(
-            what,
+            label,
             passed,
             format!("{full} of {stripes} stripes; the worst has {narrowest} shards"),
         );
@@ -312,11 +316,11 @@ impl<'a> Demo<'a> {
     }
 
     async fn kill_nodes(&mut self) -> Result<Vec<usize>> {
-        let mut all: Vec<usize> = (0..self.cluster.nodes.len()).collect();
-        all.shuffle(&mut self.random);
-        all.truncate(VICTIMS);
+        let mut victims: Vec<usize> = (0..self.cluster.nodes.len()).collect();
+        victims.shuffle(&mut self.random);
+        victims.truncate(VICTIMS);
         let mut dead = Vec::new();
-        for victim in &all {
+        for victim in &victims {
             let Some(node) = self.cluster.nodes.get(*victim) else {
                 continue;
             };
@@ -338,11 +342,11 @@ impl<'a> Demo<'a> {
             dead.len() == VICTIMS,
             detail,
         );
-        Ok(all)
+        Ok(victims)
     }
 
     /// Drops the page cache, and verifies the objects in a separate process.
-    async fn read_back(&mut self, what: &str, objects: &[StoredObject]) -> Result<()> {
+    async fn read_back(&mut self, label: &str, objects: &[StoredObject]) -> Result<()> {
         let list = ObjectList {
             objects: objects.to_vec(),
             ..self.list.clone()
@@ -379,14 +383,14 @@ impl<'a> Demo<'a> {
             ByteSize(total),
             total as f64 / 1e6 / seconds
         );
-        self.record(what, output.status.success(), detail);
+        self.record(label, output.status.success(), detail);
         Ok(())
     }
 
-    fn record(&mut self, what: &str, passed: bool, detail: String) {
-        println!("{} {what}: {detail}", if passed { '✔' } else { '✘' });
+    fn record(&mut self, label: &str, passed: bool, detail: String) {
+        println!("{} {label}: {detail}", if passed { '✔' } else { '✘' });
         self.results.push(CheckResult {
-            what: what.to_owned(),
+            label: label.to_owned(),
             detail,
             passed,
         });
@@ -416,11 +420,11 @@ async fn put(client: &S3, object: &StoredObject) -> Result<()> {
     Ok(())
 }
 
-fn progress(what: &'static str, length: u64) -> ProgressBar {
+fn progress(label: &'static str, length: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:40} {pos}/{len} {elapsed}");
     ProgressBar::new(length)
         .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
-        .with_message(what)
+        .with_message(label)
 }
 
 /// Drops the kernel's page cache, which requires root.

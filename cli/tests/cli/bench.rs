@@ -15,7 +15,7 @@ fn bench(arguments: &[&str]) -> (String, Output) {
     (String::from_utf8_lossy(&output.stdout).into_owned(), output)
 }
 
-fn succeeded(arguments: &[&str]) -> String {
+fn bench_ok(arguments: &[&str]) -> String {
     let (text, output) = bench(arguments);
     assert!(
         output.status.success(),
@@ -28,8 +28,8 @@ fn succeeded(arguments: &[&str]) -> String {
 #[test]
 fn fabric_bench_runs_on_shm_and_tcp() {
     // The benchmark takes all cores, so no cluster may run meanwhile.
-    let _turn = TestDirectory::new();
-    let text = succeeded(&[
+    let _guard = TestDirectory::new();
+    let text = bench_ok(&[
         "fabric",
         "--fabric",
         "shm,tcp",
@@ -78,7 +78,7 @@ fn rdma_bench_compares_with_http() {
         "--json",
         &json_file,
     ];
-    let text = succeeded(
+    let text = bench_ok(
         &[
             &["rdma", "--data", &dir, "--fabric", "shm,tcp"],
             &options[..],
@@ -150,7 +150,7 @@ fn rdma_bench_compares_with_http() {
         "--sizes",
         "1B",
     ];
-    let text = succeeded(
+    let text = bench_ok(
         &[
             &explicit[..],
             &keys,
@@ -187,13 +187,13 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
         "--json",
         &json_file,
     ];
-    let text = succeeded(&options);
+    let text = bench_ok(&options);
     assert!(
         text.contains("added / openssl") && text.contains("One core encrypts"),
         "{text}"
     );
-    let found = rows(&json);
-    for (row, operation) in [(&found["rows"][0], "PUT"), (&found["rows"][1], "GET")] {
+    let results = rows(&json);
+    for (row, operation) in [(&results["rows"][0], "PUT"), (&results["rows"][1], "GET")] {
         assert!(
             row["operation"] == operation && row["over"] == "http",
             "{row}"
@@ -205,12 +205,12 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
             );
         }
     }
-    let counted = Command::new(program())
+    let usage = Command::new(program())
         .args(["admin", "kms", "usage", "--data", &dir])
         .output();
-    let counted =
-        String::from_utf8_lossy(&counted.expect("failed to run the command").stdout).into_owned();
-    let buckets: Vec<Vec<&str>> = counted
+    let usage =
+        String::from_utf8_lossy(&usage.expect("failed to run the command").stdout).into_owned();
+    let buckets: Vec<Vec<&str>> = usage
         .lines()
         .skip(1)
         .map(|line| line.split_whitespace().take(2).collect())
@@ -280,17 +280,17 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     let checkpoint = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
     let tenants = ["--tenants", "2", "--seconds", "1"];
     let options = [&data[..], &training, &checkpoint].concat();
-    let text = succeeded(&[&["train", "--data", &dir][..], &options, &tenants].concat());
-    let found = rows(&json);
+    let text = bench_ok(&[&["train", "--data", &dir][..], &options, &tenants].concat());
+    let results = rows(&json);
     assert_eq!(
-        found["stored_objects"], 151,
+        results["stored_objects"], 151,
         "150 images and a shard: {text}"
     );
     for transport in ["http", "shm"] {
         let row = |load: &str| {
             let is_line = |line: &str| line.split_whitespace().take(2).eq([load, transport]);
             assert!(text.lines().any(is_line), "{load} over {transport}: {text}");
-            let mut rows = found["rows"].as_array().expect("rows").iter();
+            let mut rows = results["rows"].as_array().expect("rows").iter();
             rows.find(|row| row["load"] == load && row["over"] == transport)
                 .expect("a row")
         };
@@ -338,7 +338,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         access_key,
         secret_key,
     } = &up.credentials;
-    let at = [
+    let endpoint_args = [
         "train",
         "--endpoint",
         &up.endpoints[0],
@@ -346,17 +346,26 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         access_key,
         "--secret-key",
     ];
-    let few = ["--ranks", "0", "--tenants", "0"];
-    succeeded(&[&at[..], &[secret_key], &data, &training, &few].concat());
-    let found = rows(&json);
+    let minimal_args = ["--ranks", "0", "--tenants", "0"];
+    bench_ok(
+        &[
+            &endpoint_args[..],
+            &[secret_key],
+            &data,
+            &training,
+            &minimal_args,
+        ]
+        .concat(),
+    );
+    let results = rows(&json);
     assert_eq!(
         (
-            &found["stored_objects"],
-            found["rows"].as_array().map(Vec::len)
+            &results["stored_objects"],
+            results["rows"].as_array().map(Vec::len)
         ),
         (&0.into(), Some(2))
     );
-    let rejected = bench(&[&at[..], &["wrong"], &data, &few].concat()).1;
+    let rejected = bench(&[&endpoint_args[..], &["wrong"], &data, &minimal_args].concat()).1;
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(
         !rejected.status.success() && stderr.contains(&up.endpoints[0]) && stderr.contains("403"),

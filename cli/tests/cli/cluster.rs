@@ -19,7 +19,7 @@ use tenfour_report::stripes::all_stripes;
 
 #[test]
 fn small_demo_passes() {
-    let _place = TestDirectory::new();
+    let _guard = TestDirectory::new();
     let output = Command::new(program())
         .args(["demo", "--small", "--seed", "104"])
         .output()
@@ -52,11 +52,11 @@ fn exit_status_reports_error_when_log_is_unwritable() {
         .write(true)
         .open("/dev/full")
         .expect("open /dev/full");
-    let ended = Command::new(program())
+    let status = Command::new(program())
         .args(["meta", "--config", "/nowhere"])
         .stderr(full)
         .status();
-    assert_eq!(ended.expect("failed to run the command").code(), Some(1));
+    assert_eq!(status.expect("failed to run the command").code(), Some(1));
 }
 
 #[test]
@@ -106,11 +106,11 @@ fn data_survives_restart() {
     // Earlier versions created the directory with these permissions.
     std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("set permissions");
     // Start with a stale secret key in the environment, as after a rotation.
-    let older = [
+    let stale_env = [
         ("TENFOUR_ACCESS_KEY", &*keys.access_key),
         ("TENFOUR_SECRET_KEY", "an-older-secret"),
     ];
-    let up = TestCluster::try_start(&temp_dir, 1, &[], &older).expect("failed to start");
+    let up = TestCluster::try_start(&temp_dir, 1, &[], &stale_env).expect("failed to start");
     let output_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(
         output_text.contains("TENFOUR_SECRET_KEY is out of date"),
@@ -194,7 +194,7 @@ fn unmodified_s3_clients() {
         ])
         .output()
         .expect("boto3");
-    succeeded(&checked);
+    assert_success(&checked);
 
     let files = temp_dir.path().join("files");
     std::fs::create_dir_all(files.join("deep")).expect("a directory");
@@ -234,7 +234,7 @@ fn unmodified_s3_clients() {
             .env("AWS_MAX_ATTEMPTS", "1")
             .output()
             .expect("aws");
-        succeeded(&output);
+        assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     s3(&["mb", "s3://work"]);
@@ -244,7 +244,7 @@ fn unmodified_s3_clients() {
         .args([endpoint, &keys.access_key, &keys.secret_key, "work"])
         .output()
         .expect("run the training libraries' checks");
-    succeeded(&checked);
+    assert_success(&checked);
     s3(&["cp", "large", "s3://work/large"]);
     s3(&["cp", "s3://work/large", "back"]);
     assert!(
@@ -259,7 +259,7 @@ fn unmodified_s3_clients() {
         60
     );
     s3(&["sync", "s3://work/files", "again"]);
-    succeeded(
+    assert_success(
         &Command::new("diff")
             .args(["-r", "files", "again"])
             .current_dir(temp_dir.path())
@@ -289,7 +289,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
     shell
         .args(["-c", &format!("openssl req -x509{command}")])
         .current_dir(temp_dir.path());
-    succeeded(&shell.output().expect("openssl"));
+    assert_success(&shell.output().expect("openssl"));
     let [certificate, key] =
         ["cert.pem", "key.pem"].map(|name| temp_dir.path().join(name).display().to_string());
     let up = TestCluster::start(
@@ -331,7 +331,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
             .output()
             .expect("aws");
-        succeeded(&output);
+        assert_success(&output);
     }
     assert!(
         std::fs::read(temp_dir.path().join("back")).expect("back")
@@ -348,7 +348,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         .current_dir(temp_dir.path());
     reading.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key);
     reading.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key);
-    succeeded(&reading.output().expect("obstore"));
+    assert_success(&reading.output().expect("obstore"));
     let measured = Command::new(program())
         .args([
             "bench",
@@ -363,11 +363,11 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
         .output()
         .expect("bench");
-    succeeded(&measured);
+    assert_success(&measured);
 }
 
 #[test]
-fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
+fn conflicting_cluster_start_is_rejected() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
@@ -474,7 +474,12 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         );
         client.delete("deleted").await?;
         let started = Instant::now();
-        while gateway.verify(&rows).await.iter().all(|whole| *whole == 14) {
+        while gateway
+            .verify(&rows)
+            .await
+            .iter()
+            .all(|intact| *intact == 14)
+        {
             assert!(
                 started.elapsed() < Duration::from_secs(120),
                 "the deleted object's shards were not collected"
@@ -529,14 +534,14 @@ fn status_exits_silently_on_broken_pipe() {
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let output_text = Command::new(program())
+    let output = Command::new(program())
         .args(["status", "--data"])
         .arg(&up.dir)
         .stdout(writer)
         .output();
-    let output_text = output_text.expect("status");
-    let stderr = String::from_utf8_lossy(&output_text.stderr);
-    assert_eq!((output_text.status.code(), &*stderr), (Some(141), ""));
+    let output = output.expect("status");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!((output.status.code(), &*stderr), (Some(141), ""));
 }
 
 #[test]
@@ -688,7 +693,7 @@ fn users_own_their_buckets() {
             .arg(&up.dir)
             .output()
             .expect("admin");
-        succeeded(&output);
+        assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     for name in ["alice", "bobby"] {
@@ -783,7 +788,7 @@ fn users_own_their_buckets() {
         // Root's new secret is saved even if standard output is closed.
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        let unread = Command::new(program())
+        let exit_status = Command::new(program())
             .args([
                 "admin",
                 "user",
@@ -795,7 +800,7 @@ fn users_own_their_buckets() {
             .env("TENFOUR_USER_SECRET_KEY", "another-secret-of-root")
             .stdout(writer)
             .status();
-        assert_eq!(unread.expect("admin").code(), Some(141));
+        assert_eq!(exit_status.expect("admin").code(), Some(141));
         assert!(
             denied(old.get_bytes("key", None).await),
             "a leaked secret of root"
@@ -810,7 +815,7 @@ fn users_own_their_buckets() {
     });
 }
 
-fn succeeded(output: &Output) {
+fn assert_success(output: &Output) {
     let (out, err) = (
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),

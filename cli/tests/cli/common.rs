@@ -66,13 +66,13 @@ impl TestCluster {
         variables: &[(&str, &str)],
     ) -> Result<Self, String> {
         let dir = test_dir.path().join("data");
-        let ports = free_ports(gateways);
+        let first_port = free_ports(gateways);
         let mut child = Command::new(program())
             .args(["up", "--end-with-stdin", "--segment", "8MiB", "--data"])
             .arg(&dir)
             .args([
                 "--s3",
-                &format!("127.0.0.1:{ports}"),
+                &format!("127.0.0.1:{first_port}"),
                 "--gateways",
                 &gateways.to_string(),
             ])
@@ -100,7 +100,7 @@ impl TestCluster {
         let credentials =
             config::read(&dir.join("credentials")).map_err(|error| error.to_string())?;
         let endpoints = (0..gateways)
-            .map(|offset| format!("http://127.0.0.1:{}", ports + offset))
+            .map(|offset| format!("http://127.0.0.1:{}", first_port + offset))
             .collect();
         Ok(Self {
             dir,

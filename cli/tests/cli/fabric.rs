@@ -42,7 +42,7 @@ fn status(up: &TestCluster) -> serde_json::Value {
 fn transport_used_is_reported() {
     let temp_dir = TestDirectory::new();
     for (fabric, unused_transport) in [("auto", "tcp"), ("tcp", "shm")] {
-        let carried = if fabric == "auto" { "shm" } else { fabric };
+        let expected_transport = if fabric == "auto" { "shm" } else { fabric };
         let up = TestCluster::start(
             &temp_dir,
             1,
@@ -51,16 +51,17 @@ fn transport_used_is_reported() {
         store(&up, "object");
         assert_eq!(
             transport_of(&up, "object"),
-            format!("http; fabric={carried}")
+            format!("http; fabric={expected_transport}")
         );
         let counters = &status(&up)["gateways"];
         let count = |name: String| counters[name].as_u64().expect("a counter");
         assert!(
-            count(format!("{carried}_stored_shards")) >= 14,
+            count(format!("{expected_transport}_stored_shards")) >= 14,
             "{counters}"
         );
         assert!(
-            count(format!("{carried}_fetched_bytes")) > 0 && count("encode_times".to_owned()) > 0,
+            count(format!("{expected_transport}_fetched_bytes")) > 0
+                && count("encode_times".to_owned()) > 0,
             "{counters}"
         );
         assert_eq!(count(format!("{unused_transport}_stored_shards")), 0);

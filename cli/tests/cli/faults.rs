@@ -21,11 +21,11 @@ struct CrashingGateway {
 }
 
 impl CrashingGateway {
-    fn start(up: &TestCluster, test_dir: &TestDirectory, stop_at: &str) -> Self {
-        Self::start_as("armed", up, test_dir, stop_at)
+    fn start(up: &TestCluster, test_dir: &TestDirectory, failpoint: &str) -> Self {
+        Self::start_as("armed", up, test_dir, failpoint)
     }
 
-    fn start_as(name: &str, up: &TestCluster, test_dir: &TestDirectory, stop_at: &str) -> Self {
+    fn start_as(name: &str, up: &TestCluster, test_dir: &TestDirectory, failpoint: &str) -> Self {
         let mut config: GatewayFile =
             config::read(&up.dir.join("gateway-1/config.toml")).expect("a configuration");
         config.name = Some(name.to_owned());
@@ -38,7 +38,7 @@ impl CrashingGateway {
         let mut child = Command::new(program())
             .args(["gateway", "--end-with-stdin", "--config"])
             .arg(&file)
-            .env("TENFOUR_STOP_AT", stop_at)
+            .env("TENFOUR_STOP_AT", failpoint)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -86,14 +86,14 @@ fn duplicate_gateway_name_is_reported() {
     let client = up.client(0, "shared");
     let other = CrashingGateway::start_as("gateway-1", &up, &test_dir, "nowhere");
     let keys = &up.credentials;
-    let others = S3::new(
+    let other_client = S3::new(
         &other.endpoint,
         "us-east-1",
         "shared",
         &keys.access_key,
         &keys.secret_key,
     );
-    let others = others.expect("client");
+    let other_client = other_client.expect("client");
     block_on(async {
         let started = Instant::now();
         while !up
@@ -109,7 +109,7 @@ fn duplicate_gateway_name_is_reported() {
             let _ = client.create_bucket().await;
             let _ = (
                 client.put("key", Pattern::new(1, 10)).await,
-                others.put("key", Pattern::new(2, 10)).await,
+                other_client.put("key", Pattern::new(2, 10)).await,
             );
         }
     });
@@ -155,10 +155,10 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             let new = Pattern::new(1000 + number as u64, OBJECT_BYTES);
             client.put(&replaced, old).await.expect("the first version");
             for (key, old) in [(&replaced, Some(&old)), (&created, None)] {
-                let armed = CrashingGateway::start(&up, &test_dir, &stop_at);
+                let gateway = CrashingGateway::start(&up, &test_dir, &stop_at);
                 let keys = &up.credentials;
                 let crashing = S3::new(
-                    &armed.endpoint,
+                    &gateway.endpoint,
                     "us-east-1",
                     "crash",
                     &keys.access_key,
@@ -172,7 +172,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                      first"
                 );
                 assert!(
-                    armed.died(),
+                    gateway.died(),
                     "{stop_at}: the gateway did not reach the failpoint"
                 );
                 let is_new = read(&client, key, old, &new)
@@ -221,11 +221,11 @@ async fn read(
         Err(ClientError::Status { status, .. }) if old.is_none() && status == 404 => {
             return Ok(false);
         }
-        found => found.map_err(|error| error.to_string())?,
+        result => result.map_err(|error| error.to_string())?,
     };
-    let holds =
+    let matches =
         |pattern: &Pattern| pattern.len() == bytes.len() as u64 && pattern.matches(0, &bytes);
-    match (holds(new), old.is_some_and(holds)) {
+    match (matches(new), old.is_some_and(matches)) {
         (true, _) => Ok(true),
         (false, true) => Ok(false),
         (false, false) => Err(format!("{} bytes that nobody stored", bytes.len())),

@@ -70,7 +70,7 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
     panic!("the disks never filled up");
 }
 
-fn run_command(up: &TestCluster, arguments: &[&str]) -> String {
+fn run_status(up: &TestCluster, arguments: &[&str]) -> String {
     let output = Command::new(program())
         .arg("status")
         .args(arguments)
@@ -118,7 +118,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     assert!(bytes > 290 << 20, "{bytes}");
 
     let status: serde_json::Value =
-        serde_json::from_str(&run_command(&up, &["--json"])).expect("JSON");
+        serde_json::from_str(&run_status(&up, &["--json"])).expect("JSON");
     assert!(
         status["nodes_that_may_be_lost"].as_u64() >= Some(2),
         "{status:#}"
@@ -127,7 +127,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         status["worst_stripe_survives"].as_u64() >= Some(2),
         "{status:#}"
     );
-    let check = run_command(&up, &["--check", "2"]);
+    let check = run_status(&up, &["--check", "2"]);
     // Garbage collection may have freed a little space since the last rejection.
     assert!(
         check.starts_with("FAILED: disks are full") || check.starts_with("OK: "),
@@ -167,7 +167,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
 
 /// Stops nodes that together hold more shards of some objects than can be lost, and checks that all
 /// outputs report it.
-fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
+fn assert_all_outputs_report_unreadable(up: &TestCluster, stopped_nodes: &[u32]) {
     let mut exporter = Command::new(program());
     exporter
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
@@ -177,7 +177,7 @@ fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let address = lines.next().expect("a line").expect("text");
     let address = address.split('/').nth(2).expect("an address");
-    let pids = up.node_pids(silent);
+    let pids = up.node_pids(stopped_nodes);
     signal(&pids, "-STOP");
     let started = Instant::now();
     loop {
@@ -191,13 +191,13 @@ fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
         assert!(started.elapsed() < TIMEOUT, "{page}");
         std::thread::sleep(Duration::from_millis(200));
     }
-    let check = run_command(up, &["--check", "0"]);
+    let check = run_status(up, &["--check", "0"]);
     assert!(
         check.starts_with("FAILED: some objects cannot be read until nodes return"),
         "{check}"
     );
     let status: serde_json::Value =
-        serde_json::from_str(&run_command(up, &["--json"])).expect("JSON");
+        serde_json::from_str(&run_status(up, &["--json"])).expect("JSON");
     assert!(status["nodes_that_may_be_lost"].is_null(), "{status:#}");
     signal(&pids, "-CONT");
 }

@@ -118,7 +118,7 @@ async fn compare(client: &S3) {
 }
 
 #[test]
-fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
+fn grow_drain_and_replace_nodes_under_load() {
     let temp_dir = TestDirectory::new();
     // A backup would pin overwritten data, which would then be moved too.
     let up = TestCluster::start(
@@ -139,7 +139,7 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| block_on(load(&client, &stop, &done)));
-        let stops = StopOnDrop(&stop);
+        let stop_guard = StopOnDrop(&stop);
 
         let started = Instant::now();
         let text = admin(&up, &["add", "--count", "12"]);
@@ -199,7 +199,7 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
         admin(&up, &["remove", "3"]);
         let nodes = status(&up)["nodes"].as_array().expect("nodes").len();
         assert_eq!(nodes, 14);
-        drop(stops);
+        drop(stop_guard);
     });
     eprintln!(
         "{} PUTs and GETs meanwhile, none failed",
@@ -246,7 +246,7 @@ fn remotely_removed_node_is_not_restarted() {
 }
 
 #[test]
-fn a_metadata_replica_moves_to_another_machine() {
+fn metadata_replica_moves_to_another_machine() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let client = up.client(0, "moved");
@@ -278,16 +278,13 @@ fn a_metadata_replica_moves_to_another_machine() {
         .stderr(stderr);
     let _new = Process(new.spawn().expect("failed to start"));
     let started = Instant::now();
-    let moved_bytes = loop {
+    let output = loop {
         match replica(&["replace", "1", &address]) {
             Ok(text) => break text,
             Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
     };
-    assert!(
-        moved_bytes.contains("has replaced 1 as a voter"),
-        "{moved_bytes}"
-    );
+    assert!(output.contains("has replaced 1 as a voter"), "{output}");
 
     // The old replica has left, so the cluster survives losing it and one more.
     signal(&up.pids_of("meta-1"), "-STOP");
@@ -329,6 +326,6 @@ fn shards_bytes(object: u64) -> f64 {
     let stripe = |bytes: u64| tenfour_types::shard_bytes(bytes as usize) * 14;
     let full: u64 = 10 << 20;
     (0..object.div_ceil(full))
-        .map(|at| stripe((object - at * full).min(full)) as f64)
+        .map(|index| stripe((object - index * full).min(full)) as f64)
         .sum()
 }

@@ -50,7 +50,7 @@ fn status(up: &TestCluster) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
-fn is_full(status: &serde_json::Value) -> bool {
+fn is_full_width(status: &serde_json::Value) -> bool {
     status["groups"] == status["groups_at_full_width"] && status["stripes_below_full_width"] == 0
 }
 
@@ -84,7 +84,7 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let before = wait_until(&up, "at first", is_full);
+    let before = wait_until(&up, "at first", is_full_width);
     wipe(&up.dir.join("node-05"));
     wait_until(&up, "the loss is noticed", |status| {
         status["stripes_below_full_width"].as_u64() > Some(0)
@@ -93,7 +93,7 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
     });
     // Rebuilt shards are reported with the next heartbeat.
     let after = wait_until(&up, "healed", |status| {
-        is_full(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+        is_full_width(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     assert!(after["epoch"].as_u64() > before["epoch"].as_u64());
     let verify = Command::new(program())
@@ -167,7 +167,7 @@ fn out_node_idles_until_returned_to_service() {
     let up = TestCluster::start(&temp_dir, 1, &[]);
     let client = up.client(0, "outside");
     let (body, pid) = (Pattern::new(1, 3 << 20), up.node_pids(&[7]));
-    let log_contains = |what| {
+    let wait_for_log = |what| {
         let started = Instant::now();
         while !up.log("node-07").contains(what) {
             assert!(
@@ -193,7 +193,7 @@ fn out_node_idles_until_returned_to_service() {
             .await
             .expect("metadata")
             .expect("the disk should be marked out");
-        log_contains("was taken out of the cluster");
+        wait_for_log("was taken out of the cluster");
         client.put("meanwhile", body).await.expect("put");
         client.get_compare("before", &body).await.expect("get");
     });
@@ -202,9 +202,9 @@ fn out_node_idles_until_returned_to_service() {
         .args(["admin", "node", "return", "7", "--data"])
         .arg(&up.dir);
     assert!(readmit.status().expect("the command").success());
-    log_contains("was returned to service");
+    wait_for_log("was returned to service");
     wait_until(&up, "whole again", |status| {
-        is_full(status) && status["nodes"][6]["state"] == "up"
+        is_full_width(status) && status["nodes"][6]["state"] == "up"
     });
     assert_eq!(up.node_pids(&[7]), pid, "the process was not restarted");
     block_on(async {
@@ -226,7 +226,7 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
         target(21, &mounted, 128 << 20),
         target(22, &unmounted, 1 << 60),
     ];
-    let start = |file: &NodeFile, log_contains: &str| {
+    let start = |file: &NodeFile, expected_log: &str| {
         config::write_private(&config_file, file).expect("its file");
         let log_text = std::fs::File::create(&log).expect("its log");
         let mut node = Command::new(program());
@@ -236,9 +236,9 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
             .stdout(log_text.try_clone().expect("a file"))
             .stderr(log_text);
         let node = Process(node.spawn().expect("failed to start"));
-        (node, wait_for(&log, log_contains))
+        (node, wait_for_log_text(&log, expected_log))
     };
-    let end = |mut node: Process| {
+    let stop = |mut node: Process| {
         signal(&[node.0.id()], "-TERM");
         assert!(node.0.wait().expect("it should terminate").success());
     };
@@ -247,18 +247,18 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
         log_text.contains("mount its disk") && !unmounted.exists(),
         "{log_text}"
     );
-    end(node);
+    stop(node);
 
     std::fs::rename(&mounted, &elsewhere).expect("not mounted");
-    end(start(&file, "none of the node's disks was found").0);
+    stop(start(&file, "none of the node's disks was found").0);
     let (node, _) = start(&file, "none of the node's disks was found");
     std::fs::rename(&elsewhere, &mounted).expect("mounted");
-    wait_for(&log, READY_LINE);
-    end(node);
+    wait_for_log_text(&log, READY_LINE);
+    stop(node);
 
     let moved = vec![file.listen[0].replace("127.0.0.1", "127.0.0.2")];
     let before = std::mem::replace(&mut file.listen, moved.clone());
-    end(start(&file, READY_LINE).0);
+    stop(start(&file, READY_LINE).0);
 
     let new = temp_dir.path().join("disk-31");
     (file.targets, file.listen) = (vec![target(31, &new, 128 << 20)], before);
@@ -266,9 +266,9 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     assert!(!copied.0.wait().expect("it should terminate").success() && !new.exists());
     file.listen = moved;
     let (node, _) = start(&file, READY_LINE);
-    let log_text = wait_for(&log, "configuration does not list it");
+    let log_text = wait_for_log_text(&log, "configuration does not list it");
     assert!(log_text.contains("target_id=t21"), "{log_text}");
-    end(node);
+    stop(node);
 }
 
 fn target(id: u32, dir: &Path, capacity: u64) -> TargetSection {
@@ -293,12 +293,12 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     }
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
-    let [config_file, log, open, slow] =
+    let [config_file, log, fast, slow] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
     let mut file: NodeFile =
         config::read(&up.dir.join("node-01/config.toml")).expect("a node configuration file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
-    file.targets = vec![target(21, &open, 128 << 20), target(22, &slow, 128 << 20)];
+    file.targets = vec![target(21, &fast, 128 << 20), target(22, &slow, 128 << 20)];
     config::write_private(&config_file, &file).expect("its file");
     let start = |mut command: Command| {
         let log_text = std::fs::File::create(&log).expect("its log");
@@ -307,7 +307,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
             .stdout(log_text.try_clone().expect("a file"))
             .stderr(log_text);
         let node = Process(command.spawn().expect("failed to start"));
-        wait_for(&log, READY_LINE);
+        wait_for_log_text(&log, READY_LINE);
         node
     };
     let mut node = start(Command::new(program()));
@@ -325,17 +325,18 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     assert!(node.0.wait().expect("it should terminate").success());
 
     // Delay any open of the second disk's segment by half an hour.
-    let mut held = Command::new("strace");
-    held.args(["-f", "-q", "-o", "/dev/null", "-P"])
+    let mut strace_command = Command::new("strace");
+    strace_command
+        .args(["-f", "-q", "-o", "/dev/null", "-P"])
         .arg(slow.join("tenfour/segment-00000000"));
-    held.args([
+    strace_command.args([
         "-e",
         "trace=open,openat",
         "-e",
         "inject=open,openat:delay_enter=1800000000",
         program(),
     ]);
-    let strace = start(held);
+    let strace = start(strace_command);
     let status = wait_until(&up, "one disk is late", |status| {
         status["nodes"][1]["state"] == "up"
             && status["disks_out"]
@@ -357,7 +358,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
 }
 
 /// Waits until the log contains `what`, and returns the log.
-fn wait_for(log: &Path, what: &str) -> String {
+fn wait_for_log_text(log: &Path, what: &str) -> String {
     let started = Instant::now();
     loop {
         let log_text = std::fs::read_to_string(log).expect("a log");
@@ -472,7 +473,7 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
             .as_u64()
             .expect("a number")
     };
-    let before = rebuilt(&wait_until(&up, "at first", is_full));
+    let before = rebuilt(&wait_until(&up, "at first", is_full_width));
     let flipped: Vec<usize> = (2..=5)
         .map(|node| corrupt(&up.dir.join(format!("node-{node:02}/target"))))
         .collect();
@@ -483,19 +484,19 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
             .arg(&up.dir)
             .output();
         let output = output.expect(command);
-        let log_text = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
             output.status.success(),
-            "{command}: {log_text}{}",
+            "{command}: {stdout}{}",
             String::from_utf8_lossy(&output.stderr)
         );
-        log_text
+        stdout
     };
     println!("{}", admin("scrub"));
     let status = status(&up);
     let scrub = &status["scrub"];
     assert!(
-        is_full(&status) && scrub["shards_damaged"].as_u64() > Some(20),
+        is_full_width(&status) && scrub["shards_damaged"].as_u64() > Some(20),
         "{status:#}"
     );
     assert_eq!(

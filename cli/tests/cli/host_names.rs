@@ -21,7 +21,7 @@ const NAMESPACE_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \
 /// The cluster's files, and the ports of its processes.
 struct HostFiles {
     dir: TestDirectory,
-    ports: u16,
+    first_port: u16,
 }
 
 impl HostFiles {
@@ -35,8 +35,8 @@ impl HostFiles {
     }
 
     /// Replaces the entries of the hosts file.
-    fn write_hosts(&self, others: &str) {
-        self.write("hosts", &format!("127.0.0.1 localhost\n{others}"));
+    fn write_hosts(&self, entries: &str) {
+        self.write("hosts", &format!("127.0.0.1 localhost\n{entries}"));
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -89,7 +89,7 @@ impl HostFiles {
     /// Returns the gateway's response to `/-/ready`.
     fn readiness(&self) -> String {
         let probe = || {
-            let mut stream = TcpStream::connect(("127.0.0.1", self.ports + 2))?;
+            let mut stream = TcpStream::connect(("127.0.0.1", self.first_port + 2))?;
             stream.write_all(b"GET /-/ready HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")?;
             let mut response = String::new();
             stream.read_to_string(&mut response).map(|_| response)
@@ -107,13 +107,13 @@ fn stop(mut process: Process) {
 fn cluster() -> HostFiles {
     let files = HostFiles {
         dir: TestDirectory::new(),
-        ports: free_ports(3),
+        first_port: free_ports(3),
     };
     let (root, meta, node, gateway) = (
         files.dir.path().display(),
-        files.ports,
-        files.ports + 1,
-        files.ports + 2,
+        files.first_port,
+        files.first_port + 1,
+        files.first_port + 2,
     );
     files.write("nsswitch", "hosts: files\n");
     files.write("key", &"5e".repeat(32));
@@ -193,7 +193,7 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
         files.readiness().starts_with("HTTP/1.1 200")
     });
     let client = S3::new(
-        &format!("http://127.0.0.1:{}", files.ports + 2),
+        &format!("http://127.0.0.1:{}", files.first_port + 2),
         "us-east-1",
         "names",
         "names-root",

@@ -144,11 +144,11 @@ impl Hosts {
     }
 
     /// Waits until the host `store` has saved exactly these replica addresses.
-    fn wait_for_cached_replicas(&self, last: &[u32]) {
+    fn wait_for_cached_replicas(&self, last_octet: &[u32]) {
         let cache_file = self.etc("store").join("metadata-replicas");
-        let expected: BTreeSet<String> = last
+        let expected: BTreeSet<String> = last_octet
             .iter()
-            .map(|last| format!("127.78.0.{last}:9101"))
+            .map(|last_octet| format!("127.78.0.{last_octet}:9101"))
             .collect();
         let cached = || fs::read_to_string(&cache_file).unwrap_or_default();
         wait_until(
@@ -165,13 +165,13 @@ impl Hosts {
     }
 }
 
-fn wait_until(condition: impl Fn() -> bool, shown: &Path) {
+fn wait_until(condition: impl Fn() -> bool, diagnostic_file: &Path) {
     let started = Instant::now();
     while !condition() {
         assert!(
             started.elapsed() < TIMEOUT,
             "{}",
-            fs::read_to_string(shown).unwrap_or_default()
+            fs::read_to_string(diagnostic_file).unwrap_or_default()
         );
         std::thread::sleep(Duration::from_millis(200));
     }

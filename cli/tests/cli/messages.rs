@@ -30,14 +30,14 @@ fn io_errors_name_the_path() {
     std::fs::write(&file, "").expect("a file");
     // A path below a regular file fails even for root, who bypasses permissions.
     let below = format!("{file}/below");
-    let configured = |name: &str, options: &str, key: &str| {
+    let write_config = |name: &str, options: &str, key: &str| {
         let config = path(name);
         std::fs::write(&config, format!("{options}\n{CLUSTER}key_file = '{key}'\n"))
             .expect("a configuration");
         config
     };
     let target = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
-    let node = configured(
+    let node = write_config(
         "node",
         &format!("id = 1\nlisten = ['127.0.0.1:0']\n{target}"),
         &below,
@@ -45,16 +45,16 @@ fn io_errors_name_the_path() {
     let meta = |dir: &str| {
         format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{dir}'\npeers = {{ 1 = '127.0.0.1:1' }}")
     };
-    let replica = configured("meta", &meta(&below), &key);
+    let replica = write_config("meta", &meta(&below), &key);
     let bootstrap = format!(
         "bootstrap = true\ncredentials_file = '{below}'\n{}",
         meta(&path("replica"))
     );
-    let bootstrap = configured("founder", &bootstrap, &key);
+    let bootstrap = write_config("founder", &bootstrap, &key);
     let gateway = "listen = '127.0.0.1:0'";
     let tls = format!("{gateway}\ntls = {{ certificate = '{below}', key = '{key}' }}");
-    let tls = configured("tls", &tls, &key);
-    let counters = configured(
+    let tls = write_config("tls", &tls, &key);
+    let counters = write_config(
         "counters",
         &format!("{gateway}\ncounters = '{below}'"),
         &key,
@@ -171,7 +171,7 @@ fn doctor_fails_on_fatal_findings() {
     let text =
         format!("id = 1\nlisten = ['127.0.0.1:9201']\n{target}\n{CLUSTER}key_file = 'none'\n");
     std::fs::write(&config, text).expect("a configuration");
-    let doctor = |more: &[&str]| {
+    let doctor = |extra_args: &[&str]| {
         let mut command = Command::new(program());
         command
             .arg("doctor")
@@ -179,7 +179,7 @@ fn doctor_fails_on_fatal_findings() {
             .arg(&host)
             .arg("--config")
             .arg(&config)
-            .args(more);
+            .args(extra_args);
         let output = command
             .stdin(Stdio::null())
             .output()
@@ -189,25 +189,25 @@ fn doctor_fails_on_fatal_findings() {
             String::from_utf8_lossy(&output.stdout).into_owned(),
         )
     };
-    let (status, stderr) = doctor(&[]);
-    assert_eq!(status, Some(0), "{stderr}");
+    let (status, stdout) = doctor(&[]);
+    assert_eq!(status, Some(0), "{stdout}");
     assert_eq!(
         doctor(&["--strict"]).0,
         Some(1),
-        "there are warnings: {stderr}"
+        "there are warnings: {stdout}"
     );
     std::fs::write(
         host.join("etc/fstab"),
         "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n",
     )
     .expect("a table");
-    let (status, stderr) = doctor(&["--fix"]);
-    assert_eq!(status, Some(1), "{stderr}");
+    let (status, stdout) = doctor(&["--fix"]);
+    assert_eq!(status, Some(1), "{stdout}");
     assert!(
-        stderr.lines().any(|line| line == "mount /mnt/disk-1"),
-        "{stderr}"
+        stdout.lines().any(|line| line == "mount /mnt/disk-1"),
+        "{stdout}"
     );
-    let (_, reported) = doctor(&["--json"]);
-    let reported: serde_json::Value = serde_json::from_str(&reported).expect("JSON");
-    assert_eq!(reported["findings"][0]["about"], "disks", "{reported}");
+    let (_, report) = doctor(&["--json"]);
+    let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
+    assert_eq!(report["findings"][0]["about"], "disks", "{report}");
 }

@@ -114,8 +114,8 @@ fn collector() -> (String, mpsc::Receiver<String>) {
             loop {
                 let mut line = String::new();
                 stream.read_line(&mut line).expect("a header");
-                if let Some(output) = line.to_ascii_lowercase().strip_prefix("content-length: ") {
-                    length = output.trim().parse().expect("a number");
+                if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length: ") {
+                    length = value.trim().parse().expect("a number");
                 }
                 if line.trim().is_empty() {
                     break;
@@ -143,7 +143,7 @@ fn referenced_metrics() -> BTreeSet<String> {
         .expect("dashboards")
         .flatten()
         .map(|entry| entry.path());
-    let mut all = BTreeSet::new();
+    let mut metrics = BTreeSet::new();
     for path in dashboards.chain([deploy.join("prometheus/tenfour.rules.yml")]) {
         let text = std::fs::read_to_string(&path).expect("a file");
         let expressions: String = match path.extension().is_some_and(|end| end == "json") {
@@ -158,15 +158,16 @@ fn referenced_metrics() -> BTreeSet<String> {
             }
             false => text,
         };
-        let words = expressions.split(|next: char| !next.is_ascii_alphanumeric() && next != '_');
-        all.extend(
+        let words = expressions
+            .split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+        metrics.extend(
             words
                 .filter(|word| word.starts_with("tenfour_"))
                 .map(str::to_owned),
         );
     }
-    assert!(all.len() > 40, "{all:?}");
-    all
+    assert!(metrics.len() > 40, "{metrics:?}");
+    metrics
 }
 
 #[test]
@@ -195,10 +196,10 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         .stdin(Stdio::null())
         .stdout(Stdio::null());
     command.stderr(std::fs::File::create(&log).expect("its log"));
-    let another = Process(command.spawn().expect("failed to start"));
-    let at = format!("127.0.0.1:{}", ports + 1);
+    let extra_gateway = Process(command.spawn().expect("failed to start"));
+    let metrics_address = format!("127.0.0.1:{}", ports + 1);
     wait_until("it shows metrics", || {
-        std::net::TcpStream::connect(&at).is_ok()
+        std::net::TcpStream::connect(&metrics_address).is_ok()
     });
 
     let keys = &up.credentials;
@@ -253,14 +254,14 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let mut exporter = Process(exporter.spawn().expect("failed to start"));
     let mut output = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let output = output.next().expect("a line").expect("text");
-    let exporter_at = output.split('/').nth(2).expect("an address").to_owned();
+    let exporter_address = output.split('/').nth(2).expect("an address").to_owned();
     // This metric exists only if an event target is configured.
     let mut missing = referenced_metrics();
     assert!(missing.remove("tenfour_event_target_failing"));
     wait_until("all metrics are there", || {
         let pages = [
-            http_get(&exporter_at, "/metrics"),
-            http_get(&at, "/metrics"),
+            http_get(&exporter_address, "/metrics"),
+            http_get(&metrics_address, "/metrics"),
         ]
         .concat();
         let exported: BTreeSet<_> = pages
@@ -271,7 +272,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         eprintln!("missing: {missing:?}");
         missing.is_empty()
     });
-    let page = http_get(&at, "/metrics");
+    let page = http_get(&metrics_address, "/metrics");
     let put = "{gateway=\"another\",operation=\"PutObject\",status=\"2xx\",transport=\"http\"} 1";
     assert!(
         page.contains(&format!(
@@ -297,14 +298,14 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
             .map(|line| serde_json::from_str::<Value>(line).expect("JSON"))
             .collect::<Vec<_>>()
     };
-    let debugs = || lines().iter().any(|line| line["level"] == "DEBUG");
-    assert!(!lines().is_empty() && !debugs());
+    let has_debug_lines = || lines().iter().any(|line| line["level"] == "DEBUG");
+    assert!(!lines().is_empty() && !has_debug_lines());
     file.log_level = Some("info,tenfour_gateway::access=debug".to_owned());
     config::write_private(&path, &file).expect("its file");
-    signal(&[another.0.id()], "-HUP");
+    signal(&[extra_gateway.0.id()], "-HUP");
     wait_until("it logs requests", || {
         block_on(client.get_bytes("large", Some((0, 1)))).expect("get");
-        debugs()
+        has_debug_lines()
     });
 
     // The support bundle.

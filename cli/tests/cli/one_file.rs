@@ -11,7 +11,7 @@ use tenfour_daemon::config::{self, Credentials};
 
 /// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const NO_HOST: &str = "does not survive the loss of a host";
+const HOST_LOSS_WARNING: &str = "does not survive the loss of a host";
 
 fn run(arguments: &[&str]) -> Output {
     Command::new(program())
@@ -57,7 +57,7 @@ fn wait_until_ready(dir: &Path, host: &str, role: &str) {
 fn three_hosts_run_from_one_config_file() {
     let temp_dir = TestDirectory::new();
     let dir = temp_dir.path().join("etc");
-    let shown = dir.display().to_string();
+    let dir_text = dir.display().to_string();
     let disks = format!("{}/disk-{{1...2}}", temp_dir.path().display());
     let hosts = [
         "--hosts",
@@ -69,13 +69,13 @@ fn three_hosts_run_from_one_config_file() {
         "--gateways",
         "1",
     ];
-    let made = run(&[&["config", "new", &shown][..], &hosts].concat());
-    assert!(made.status.success(), "{made:?}");
+    let created = run(&[&["config", "new", &dir_text][..], &hosts].concat());
+    assert!(created.status.success(), "{created:?}");
 
     // The three hosts share this machine, so give each its own address and directories.
     let file = dir.join("cluster.toml");
     let mut text = std::fs::read_to_string(&file).expect("the file");
-    text = text.replace("/etc/tenfour", &shown);
+    text = text.replace("/etc/tenfour", &dir_text);
     for number in 1..=3 {
         let host = format!("name = \"storage-{number}\"\n");
         let host_dir = format!("{}/host-{number}", temp_dir.path().display());
@@ -118,10 +118,10 @@ fn three_hosts_run_from_one_config_file() {
     }
     let groups_created = run(&["admin", "lay-groups", "--config", &config]);
     assert!(groups_created.status.success(), "{groups_created:?}");
-    for output in [&made, &checked, &groups_created] {
+    for output in [&created, &checked, &groups_created] {
         let warning = String::from_utf8_lossy(&output.stderr);
         assert!(
-            warning.contains(NO_HOST) && warning.contains("any 1 disk"),
+            warning.contains(HOST_LOSS_WARNING) && warning.contains("any 1 disk"),
             "{output:?}"
         );
     }
@@ -176,12 +176,12 @@ fn config_new_warns_only_of_losses_that_are_not_survived() {
             "--capacity",
             "1GiB",
         ];
-        let made = run(&[&["config", "new", &dir][..], &options].concat());
-        assert!(made.status.success(), "{made:?}");
-        let text = String::from_utf8_lossy(&made.stderr);
+        let created = run(&[&["config", "new", &dir][..], &options].concat());
+        assert!(created.status.success(), "{created:?}");
+        let text = String::from_utf8_lossy(&created.stderr);
         assert_eq!(
             [
-                text.contains(NO_HOST),
+                text.contains(HOST_LOSS_WARNING),
                 text.contains("the metadata does not survive")
             ],
             expected,

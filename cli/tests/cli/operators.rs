@@ -138,16 +138,16 @@ fn console_listens_as_configured_and_s3_is_independent() {
     assert!(
         status["health"]["sentence"]
             .as_str()
-            .is_some_and(|reported| reported.ends_with('.')),
+            .is_some_and(|sentence| sentence.ends_with('.')),
         "{status:#}"
     );
 
     // The extra gateway is configured with the same console port, which is in use.
-    let another = ExtraGateway {
+    let extra_gateway = ExtraGateway {
         up: &up,
         test_dir: &test_dir,
     };
-    let (child, log) = another.start(|file| file.listen = ([127, 0, 0, 1], ports + 1).into());
+    let (child, log) = extra_gateway.start(|file| file.listen = ([127, 0, 0, 1], ports + 1).into());
     let child = Process(child);
     wait_until("it serves without a console", || {
         serves(ports + 1, "/-/ready")
@@ -165,7 +165,7 @@ fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
     let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let names = || leases(&up).into_values().collect::<Vec<_>>();
-    let (before, another) = (
+    let (before, extra_gateway) = (
         leases(&up),
         ExtraGateway {
             up: &up,
@@ -174,13 +174,13 @@ fn gateways_drain_gracefully_and_release_leases() {
     );
 
     // A gateway with the same name and port fails to bind, without disturbing the running one.
-    let log = another.fail(|file| file.name = Some("gateway-1".to_owned()));
+    let log = extra_gateway.fail(|file| file.name = Some("gateway-1".to_owned()));
     assert!(log.contains("Another process is using the port"), "{log}");
     assert_eq!(leases(&up), before);
     // This gateway fails only after it has taken its lease.
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = free_ports(1);
-    let log = another.fail(|file| {
+    let log = extra_gateway.fail(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
         file.rdma_listen = vec![format!(
             "tcp:{}",
@@ -190,7 +190,7 @@ fn gateways_drain_gracefully_and_release_leases() {
     assert!(log.contains("is in use"), "{log}");
     assert_eq!(names(), ["gateway-1"]);
 
-    let (child, _) = another.start(|file| {
+    let (child, _) = extra_gateway.start(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
         file.drain = Period(Duration::from_secs(3600));
     });
@@ -309,13 +309,13 @@ fn command_errors_suggest_a_fix() {
         (output.status.success(), output_text(&output))
     };
     assert!(bucket(&["create", "photos"]).0 && bucket(&["create", "hers", "--owner", "ALICE-2"]).0);
-    let (made, text) = bucket(&["create", "photos"]);
+    let (created, text) = bucket(&["create", "photos"]);
     assert!(
-        !made && text.contains("bucket photos already exists; it is owned by root"),
+        !created && text.contains("bucket photos already exists; it is owned by root"),
         "{text}"
     );
-    let (made, text) = bucket(&["create", "other", "--owner", "nobody"]);
-    assert!(!made && text.contains("admin user list"), "{text}");
+    let (created, text) = bucket(&["create", "other", "--owner", "nobody"]);
+    assert!(!created && text.contains("admin user list"), "{text}");
     block_on(up.client(0, "photos").put("k", Pattern::new(1, 1)))
         .expect("the client should connect");
     let (removed, text) = bucket(&["remove", "photos"]);
@@ -383,42 +383,42 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         0o600
     );
     let gateway = up.pids("gateway")[0];
-    let dumped =
+    let coredump_filter =
         std::fs::read_to_string(format!("/proc/{gateway}/coredump_filter")).expect("its filter");
-    assert_eq!(dumped.trim(), "00000010", "no memory is dumped");
+    assert_eq!(coredump_filter.trim(), "00000010", "no memory is dumped");
 
     let kms = |words: &[&str]| {
         let output = tenfour(&up, &[&["admin", "kms"], words].concat());
         (output.status.success(), output_text(&output))
     };
-    let done = |words: &[&str]| {
-        let (is_done, said) = kms(words);
-        assert!(is_done, "{words:?}: {said}");
+    let run_ok = |words: &[&str]| {
+        let (succeeded, said) = kms(words);
+        assert!(succeeded, "{words:?}: {said}");
         said
     };
-    let rejected = |words: &[&str], reason: &str| {
-        let (is_done, said) = kms(words);
-        assert!(!is_done && said.contains(reason), "{words:?}: {said}");
+    let assert_rejected = |words: &[&str], reason: &str| {
+        let (succeeded, said) = kms(words);
+        assert!(!succeeded && said.contains(reason), "{words:?}: {said}");
     };
-    assert!(done(&["list"]).contains("no keys yet"));
-    done(&["create", "orders", "--description", "of the shop"]);
-    rejected(&["create", "orders"], "the key orders already exists");
-    rejected(&["create", "a/b"], "invalid key id");
-    rejected(&["rotate", "none"], "the key none does not exist");
+    assert!(run_ok(&["list"]).contains("no keys yet"));
+    run_ok(&["create", "orders", "--description", "of the shop"]);
+    assert_rejected(&["create", "orders"], "the key orders already exists");
+    assert_rejected(&["create", "a/b"], "invalid key id");
+    assert_rejected(&["rotate", "none"], "the key none does not exist");
     let shop = up.client(0, "shop");
-    let by_key = [
+    let kms_headers = [
         (SSE, "aws:kms"),
         (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders"),
     ];
     block_on(async {
         shop.create_bucket().await.expect("a bucket");
         shop.put("plain", Pattern::new(1, 9)).await.expect("stored");
-        shop.ask("PUT", Some("june"), &[], &by_key, "secret".to_owned())
+        shop.ask("PUT", Some("june"), &[], &kms_headers, "secret".to_owned())
             .await
             .expect("stored");
         let rule = format!(
             "<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>{}</KMSMasterKeyID>",
-            by_key[1].1
+            kms_headers[1].1
         );
         let rule = format!(
             "<Rule><ApplyServerSideEncryptionByDefault>{rule}</ApplyServerSideEncryptionByDefault></Rule>"
@@ -463,65 +463,69 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         shop.delete("july").await.expect("a marker");
     });
     let by_orders = serde_json::json!([row("SSE-KMS", Some("orders"), 1020, 1026)]);
-    assert_eq!(usage(&[by_key[1].1, "--bucket", "shop"]), by_orders);
+    assert_eq!(usage(&[kms_headers[1].1, "--bucket", "shop"]), by_orders);
     let words = |line: &str| {
         line.split_whitespace()
             .take(5)
             .eq(["shop", "SSE-KMS", "orders", "1", "1020"])
     };
-    assert!(done(&["usage"]).lines().any(words), "{}", done(&["usage"]));
-    assert!(done(&["usage", "other"]).contains("no object is encrypted with the key other"));
-    rejected(&["usage", "--bucket", "none"], "no such bucket: none");
-    done(&["rotate", "orders"]);
+    assert!(
+        run_ok(&["usage"]).lines().any(words),
+        "{}",
+        run_ok(&["usage"])
+    );
+    assert!(run_ok(&["usage", "other"]).contains("no object is encrypted with the key other"));
+    assert_rejected(&["usage", "--bucket", "none"], "no such bucket: none");
+    run_ok(&["rotate", "orders"]);
     assert_eq!(
         read(&shop),
         "secret",
         "data wrapped by older key material is still readable"
     );
-    done(&["disable", "orders"]);
-    rejected(&["rotate", "orders"], "disabled");
+    run_ok(&["disable", "orders"]);
+    assert_rejected(&["rotate", "orders"], "disabled");
     assert!(
         read(&shop).contains("KMS.DisabledException"),
         "{}",
         read(&shop)
     );
-    done(&["enable", "orders"]);
-    done(&["restrict", "orders"]);
+    run_ok(&["enable", "orders"]);
+    run_ok(&["restrict", "orders"]);
     assert!(
-        done(&["list"]).contains("enabled, restricted"),
+        run_ok(&["list"]).contains("enabled, restricted"),
         "{}",
-        done(&["list"])
+        run_ok(&["list"])
     );
     assert_eq!(read(&shop), "secret", "root may do everything");
-    done(&["unrestrict", "orders"]);
-    let listed = done(&["list"]);
+    run_ok(&["unrestrict", "orders"]);
+    let listed = run_ok(&["list"]);
     assert!(
         listed
             .lines()
             .any(|line| line.contains("orders") && line.contains("shop  ")),
         "{listed}"
     );
-    rejected(
+    assert_rejected(
         &["delete", "orders", "--confirm", "order"],
         "nothing was changed",
     );
-    rejected(&["delete", "orders"], "permanently unreadable");
-    done(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
-    rejected(&["enable", "orders"], "cancel-deletion");
+    assert_rejected(&["delete", "orders"], "permanently unreadable");
+    run_ok(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
+    assert_rejected(&["enable", "orders"], "cancel-deletion");
     assert!(
-        done(&["list"]).contains("deleted in "),
+        run_ok(&["list"]).contains("deleted in "),
         "{}",
-        done(&["list"])
+        run_ok(&["list"])
     );
-    done(&["cancel-deletion", "orders"]);
-    rejected(&["cancel-deletion", "orders"], "not pending deletion");
+    run_ok(&["cancel-deletion", "orders"]);
+    assert_rejected(&["cancel-deletion", "orders"], "not pending deletion");
     assert!(
         read(&shop).contains("KMS.DisabledException"),
         "{}",
         read(&shop)
     );
-    done(&["enable", "orders"]);
-    assert!(done(&["status"]).contains("key orders: can be unsealed"));
+    run_ok(&["enable", "orders"]);
+    assert!(run_ok(&["status"]).contains("key orders: can be unsealed"));
 
     let status = || output_text(&tenfour(&up, &["status"]));
     assert!(
@@ -558,14 +562,15 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         secret_key,
     } = &up.credentials;
     let endpoint = format!("http://127.0.0.1:{port}");
-    let others = S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
+    let other_client =
+        S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
     assert!(
-        read(&others).contains("does not have the master key"),
+        read(&other_client).contains("does not have the master key"),
         "{}",
-        read(&others)
+        read(&other_client)
     );
     assert_eq!(
-        block_on(others.get_bytes("plain", None))
+        block_on(other_client.get_bytes("plain", None))
             .expect("it needs no key")
             .len(),
         9
@@ -575,13 +580,13 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let both = format!("{secret}\n{}\n", "5e".repeat(32));
     std::fs::write(&other, both).expect("written");
     let other = other.to_str().expect("a path");
-    rejected(
+    assert_rejected(
         &["status", "--master-key-file", "/nowhere/key"],
         "/nowhere/key",
     );
-    done(&["reseal", "--master-key-file", other]);
-    rejected(&["status"], "does not have the master key");
-    assert_eq!(read(&others), "secret");
+    run_ok(&["reseal", "--master-key-file", other]);
+    assert_rejected(&["status"], "does not have the master key");
+    assert_eq!(read(&other_client), "secret");
     assert!(
         read(&shop).contains("does not have the master key"),
         "{}",

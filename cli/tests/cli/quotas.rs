@@ -36,7 +36,7 @@ fn admin_ok(up: &TestCluster, arguments: &[&str]) -> String {
     text
 }
 
-fn used(up: &TestCluster, bucket: &str) -> Usage {
+fn bucket_usage(up: &TestCluster, bucket: &str) -> Usage {
     let text = admin_ok(up, &["usage", "--exact", "--bucket", bucket]);
     let line = text
         .lines()
@@ -73,7 +73,7 @@ async fn put(client: &S3, key: &str, bytes: u64) -> bool {
 }
 
 #[test]
-fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
+fn concurrent_writes_fill_quota_without_exceeding_it() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
     let clients = [0, 1].map(|gateway| up.client(gateway, "full"));
@@ -126,7 +126,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
             "every object that fits is accepted, whatever its metadata group"
         );
         assert_eq!(
-            used(&up, "full"),
+            bucket_usage(&up, "full"),
             Usage {
                 objects: capacity,
                 bytes: capacity * bytes
@@ -212,7 +212,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
 
 /// Returns the usage of the objects that `released/store.py` expects in the store of release
 /// d270f17.
-fn released() -> Usage {
+fn released_store_usage() -> Usage {
     let sizes = [
         0,
         1,
@@ -236,7 +236,7 @@ fn released() -> Usage {
 }
 
 #[test]
-fn first_release_data_is_counted() {
+fn usage_counts_data_from_first_release() {
     let Some(python) = python_tool("python") else {
         return;
     };
@@ -260,7 +260,7 @@ fn first_release_data_is_counted() {
         assert!(started.elapsed() < TIMEOUT, "{}", admin(&up, &["level"]).1);
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert_eq!(used(&up, "released"), released());
+    assert_eq!(bucket_usage(&up, "released"), released_store_usage());
     block_on(async {
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
             .await
@@ -281,12 +281,12 @@ fn first_release_data_is_counted() {
             .await
             .expect("a response")
             .expect("counted");
-        assert_eq!(used[0].bytes, released().bytes - 11 * MIB);
+        assert_eq!(used[0].bytes, released_store_usage().bytes - 11 * MIB);
     });
 }
 
 #[test]
-fn any_access_key_names_its_user_and_names_are_printable() {
+fn any_access_key_identifies_its_user_and_unprintable_names_are_rejected() {
     let Some(aws) = python_tool("aws") else {
         return;
     };

@@ -9,14 +9,14 @@ use crate::common::{TestCluster, TestDirectory, program, python_tool};
 use std::path::Path;
 use std::process::Command;
 
-fn passes(mut command: Command) {
+fn run_released_script(mut command: Command) {
     // Allow only one cluster at a time.
     let _temp_dir = TestDirectory::new();
-    succeeds(command.env("TENFOUR", program()));
+    assert_succeeds(command.env("TENFOUR", program()));
 }
 
 /// Returns what the command printed.
-fn succeeds(command: &mut Command) -> String {
+fn assert_succeeds(command: &mut Command) -> String {
     let output = command.output().expect("failed to run the program");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{command:?}: {printed}");
@@ -38,21 +38,21 @@ fn released_store_opens_intact() {
     };
     let mut command = Command::new(python);
     command.args([&released("store.py"), program()]);
-    passes(command);
+    run_released_script(command);
 }
 
 #[test]
 fn released_config_files_are_accepted() {
     let mut command = Command::new("bash");
     command.arg(released("config.sh"));
-    passes(command);
+    run_released_script(command);
 }
 
 #[test]
 fn released_scripts_keep_working() {
     let mut command = Command::new("bash");
     command.args([&released("cli.sh"), "--short"]);
-    passes(command);
+    run_released_script(command);
 }
 
 /// The directory was created elsewhere, so this also shows that a directory of `tenfour up` can be
@@ -65,7 +65,7 @@ fn store_of_be64bb09_opens_intact() {
     let temp_dir = TestDirectory::new();
     let data = temp_dir.path().join("data");
     std::fs::create_dir(&data).expect("the data directory");
-    succeeds(
+    assert_succeeds(
         Command::new("tar")
             .arg("-xf")
             .arg(released("be64bb09/store.tar.xz"))
@@ -73,7 +73,7 @@ fn store_of_be64bb09_opens_intact() {
             .arg(&data),
     );
     let up = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
-    succeeds(
+    assert_succeeds(
         Command::new(python)
             .args([&released("be64bb09/data.py"), "check"])
             .arg(&data)
@@ -94,9 +94,11 @@ fn assert_options_kept(path: &str, released: &toml::Value, current: Option<&toml
                 assert_options_kept(&format!("{path}.{name}"), value, current.get(name));
             }
         }
-        (toml::Value::Array(items), toml::Value::Array(now)) if items.len() == now.len() => {
+        (toml::Value::Array(items), toml::Value::Array(current_items))
+            if items.len() == current_items.len() =>
+        {
             for (index, item) in items.iter().enumerate() {
-                assert_options_kept(&format!("{path}[{index}]"), item, now.get(index));
+                assert_options_kept(&format!("{path}[{index}]"), item, current_items.get(index));
             }
         }
         _ => assert_eq!(released, current, "{path}"),
@@ -116,8 +118,8 @@ fn cluster_files_of_be64bb09_configure_the_same_processes() {
         let [file, host, role] =
             ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
         let file = released(&format!("be64bb09/{file}"));
-        succeeds(Command::new(program()).args(["config", "check", &file]));
-        let shown = succeeds(
+        assert_succeeds(Command::new(program()).args(["config", "check", &file]));
+        let shown = assert_succeeds(
             Command::new(program())
                 .args(["config", "show", role, "--config", &file, "--host", host]),
         );

@@ -38,7 +38,7 @@ fn output_text(output: &Output) -> String {
 }
 
 /// Creates a versioned bucket with two versions of `k` and a delete marker, and returns their ids.
-async fn versions_of_a_deleted_object(bucket: &S3) -> Vec<String> {
+async fn create_versions_and_delete_marker(bucket: &S3) -> Vec<String> {
     let enabled =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
     bucket.create_bucket().await.expect("a bucket");
@@ -77,16 +77,20 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 .expect("stored");
         }
     });
-    let versions = block_on(versions_of_a_deleted_object(&up.client(0, "history")));
-    let kept = admin(&dir, &["kms", "create", "orders"]);
-    assert!(kept.status.success(), "{}", output_text(&kept));
-    let by_key = [
+    let versions = block_on(create_versions_and_delete_marker(&up.client(0, "history")));
+    let key_created = admin(&dir, &["kms", "create", "orders"]);
+    assert!(
+        key_created.status.success(),
+        "{}",
+        output_text(&key_created)
+    );
+    let kms_headers = [
         ("x-amz-server-side-encryption", "aws:kms"),
         ("x-amz-server-side-encryption-aws-kms-key-id", "orders"),
     ];
     let stored = async {
         up.client(0, "kept")
-            .ask("PUT", Some("secret"), &[], &by_key, body(2))
+            .ask("PUT", Some("secret"), &[], &kms_headers, body(2))
             .await
     };
     block_on(stored).expect("stored");
@@ -490,10 +494,10 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         "a-secret-of-root",
     );
     let client = client.expect("a client");
-    let stored = async |key: &str, number| {
+    let store = async |key: &str, number| {
         eventually(async || client.put(key, body(number)).await).await;
     };
-    let is_readable = async |key: &str, number| {
+    let assert_readable = async |key: &str, number| {
         assert_eq!(
             eventually(async || client.get_bytes(key, None).await).await,
             body(number),
@@ -502,39 +506,42 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     };
     block_on(async {
         eventually(async || client.create_bucket().await).await;
-        stored("old", 3).await;
+        store("old", 3).await;
     });
-    let (backup, text) = hosts.admin(&["backup-metadata"]);
-    assert!(backup, "{text}");
+    let (backed_up, text) = hosts.admin(&["backup-metadata"]);
+    assert!(backed_up, "{text}");
     // Lose two of three replicas. The last one has what was stored after the first was lost.
     drop(metas.remove(0));
-    block_on(stored("newer", 4));
+    block_on(store("newer", 4));
     let last = hosts.test_dir.path().join("meta-3").display().to_string();
-    let take = [
+    let restore_args = [
         "restore-metadata",
         "--host",
         "host-3",
         "--from-replica",
         last.as_str(),
     ];
-    let (done, text) = hosts.admin(&take);
+    let (succeeded, text) = hosts.admin(&restore_args);
     assert!(
-        !done && text.contains("is running; stop it first"),
+        !succeeded && text.contains("is running; stop it first"),
         "{text}"
     );
     drop(metas.pop());
-    let (done, text) = hosts.admin(&take);
-    assert!(!done && text.contains("a majority"), "{text}");
+    let (succeeded, text) = hosts.admin(&restore_args);
+    assert!(!succeeded && text.contains("a majority"), "{text}");
     metas.clear();
-    let (done, text) = hosts.admin(&take);
-    assert!(!done && text.contains("add --yes"), "{text}");
-    let (done, text) = hosts.admin(&[&take[..], &["--yes"]].concat());
-    assert!(done && text.contains("0 of them cannot be read"), "{text}");
+    let (succeeded, text) = hosts.admin(&restore_args);
+    assert!(!succeeded && text.contains("add --yes"), "{text}");
+    let (succeeded, text) = hosts.admin(&[&restore_args[..], &["--yes"]].concat());
+    assert!(
+        succeeded && text.contains("0 of them cannot be read"),
+        "{text}"
+    );
     metas.push(hosts.start("meta", 3, "1.0"));
     block_on(async {
-        is_readable("newer", 4).await;
-        stored("newest", 5).await;
-        is_readable("newest", 5).await;
+        assert_readable("newer", 4).await;
+        store("newest", 5).await;
+        assert_readable("newest", 5).await;
     });
 
     // Lose all replicas. Restart the third node, whose shards are needed to read any stripe.
@@ -545,25 +552,25 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     drop(nodes.pop());
     nodes.push(hosts.start("node", 3, "0.3"));
     hosts.wait_for("node", 3, "serves only its metadata backups");
-    let (done, text) = hosts.admin(&["restore-metadata", "--host", "host-1", "--list"]);
+    let (succeeded, text) = hosts.admin(&["restore-metadata", "--host", "host-1", "--list"]);
     assert!(
-        done && text.contains("whole") && !text.contains("skipped:"),
+        succeeded && text.contains("whole") && !text.contains("skipped:"),
         "{text}"
     );
-    let (done, text) = hosts.admin(&["restore-metadata", "--host", "host-1"]);
+    let (succeeded, text) = hosts.admin(&["restore-metadata", "--host", "host-1"]);
     assert!(
-        done && text.contains("restored the metadata from backup 1,"),
+        succeeded && text.contains("restored the metadata from backup 1,"),
         "{text}"
     );
     metas.push(hosts.start("meta", 1, "1.0"));
     hosts.wait_for("node", 3, "tenfour: ready");
     block_on(async {
-        is_readable("old", 3).await;
+        assert_readable("old", 3).await;
         assert!(
             client.get_bytes("newer", None).await.is_err(),
             "it was stored after the backup"
         );
-        stored("after", 6).await;
-        is_readable("after", 6).await;
+        store("after", 6).await;
+        assert_readable("after", 6).await;
     });
 }

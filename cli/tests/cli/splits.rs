@@ -95,7 +95,7 @@ fn kill_leader(up: &TestCluster, group: u64) -> bool {
 }
 
 /// Asserts that every object is listed exactly once and has the expected content.
-fn check(client: &S3, objects: u64) {
+fn assert_objects_intact(client: &S3, objects: u64) {
     block_on(async {
         let (mut listed, mut after) = (Vec::new(), None);
         loop {
@@ -134,13 +134,14 @@ fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     let config_file = test_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &file).expect("the new replica's configuration file");
     let log = File::create(test_dir.path().join("meta-9.log")).expect("its log");
-    let mut new = Command::new(program());
-    new.arg("meta")
+    let mut replica = Command::new(program());
+    replica
+        .arg("meta")
         .arg("--config")
         .arg(&config_file)
         .stdout(log.try_clone().expect("its log"))
         .stderr(log);
-    let new = Process(new.spawn().expect("failed to start"));
+    let replica = Process(replica.spawn().expect("failed to start"));
     let started = Instant::now();
     while let (false, reason) = tenfour(
         up,
@@ -148,7 +149,7 @@ fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     ) {
         assert!(started.elapsed() < TIMEOUT, "{reason}");
     }
-    new
+    replica
 }
 
 #[test]
@@ -156,13 +157,14 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
     let test_dir = TestDirectory::new();
     let up = TestCluster::start(&test_dir, 2, &[]);
     let _host = start_host(&test_dir, &up);
-    let moves = |arguments: &[&str]| tenfour(&up, &[&["admin", "move-group"], arguments].concat());
-    let (_, shown) = moves(&["--spread", "off"]);
+    let move_group =
+        |arguments: &[&str]| tenfour(&up, &[&["admin", "move-group"], arguments].concat());
+    let (_, shown) = move_group(&["--spread", "off"]);
     assert!(
         shown.contains("1, 2, 3") && shown.contains("groups do not move automatically"),
         "{shown}"
     );
-    let (is_started, rejected) = moves(&["1", "--from", "1", "--to", "7"]);
+    let (is_started, rejected) = move_group(&["1", "--from", "1", "--to", "7"]);
     assert!(
         !is_started && rejected.contains("there is no replica 7"),
         "{rejected}"
@@ -177,7 +179,7 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
         std::thread::sleep(Duration::from_secs(2));
         // Move the group away, and back again.
         for (from, to) in [("1", "9"), ("9", "1")] {
-            let (is_started, text) = moves(&["1", "--from", from, "--to", to]);
+            let (is_started, text) = move_group(&["1", "--from", from, "--to", to]);
             assert!(is_started, "{text}");
             let (started, mut killed) = (Instant::now(), 0);
             loop {
@@ -189,7 +191,7 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
                 killed += u64::from(killed < 3 && kill_leader(&up, 1));
                 std::thread::sleep(Duration::from_millis(300));
             }
-            let (_, shown) = moves(&[]);
+            let (_, shown) = move_group(&[]);
             let expected = if to == "9" { "2, 3, 9" } else { "1, 2, 3" };
             let row = shown
                 .lines()
@@ -201,7 +203,7 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
         writing.join().expect("no failure after retries")
     });
     assert!(objects > 20, "{objects}");
-    check(&up.client(1, "moved"), objects);
+    assert_objects_intact(&up.client(1, "moved"), objects);
     let (is_intact, verified) = tenfour(&up, &["admin", "verify"]);
     assert!(is_intact, "{verified}");
     up.stop();
@@ -260,7 +262,7 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
     );
     assert!(objects > 20, "{objects}");
 
-    check(&up.client(1, "split"), objects);
+    assert_objects_intact(&up.client(1, "split"), objects);
     let (is_intact, verified) = tenfour(&up, &["admin", "verify"]);
     assert!(is_intact, "{verified}");
     up.stop();

@@ -97,15 +97,15 @@ async fn restart(up: &TestCluster, metadata: &Metadata, names: &[String], level:
     for name in names {
         let file = up.dir.join(name).join("config.toml");
         let text = std::fs::read_to_string(&file).expect("its configuration");
-        let plain: Vec<&str> = text
+        let other_lines: Vec<&str> = text
             .lines()
             .filter(|line| !line.starts_with("level = "))
             .collect();
         let pinned = level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
         let text = if pinned.is_empty() {
-            plain.join("\n")
+            other_lines.join("\n")
         } else {
-            plain.join("\n").replace("[cluster]", &pinned)
+            other_lines.join("\n").replace("[cluster]", &pinned)
         };
         std::fs::write(&file, text).expect("its configuration");
     }
@@ -256,15 +256,14 @@ fn status_works_at_first_level_while_shards_move() {
             .expect("a response")
             .expect("the node is marked out");
     });
-    let stop_flag = Command::new(program())
+    let output = Command::new(program())
         .args(["status", "--data"])
         .arg(&up.dir)
         .output()
         .expect("status");
     signal(&up.pids("node"), "-CONT");
-    let stop_flag =
-        String::from_utf8_lossy(&[stop_flag.stdout, stop_flag.stderr].concat()).into_owned();
-    assert!(stop_flag.contains("time left unknown"), "{stop_flag}");
+    let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.contains("time left unknown"), "{output}");
 }
 
 /// A cluster pinned to level 1 is raised past level 2, and gains that level's features.
@@ -312,22 +311,22 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         assert_eq!(metadata.level(), RELEASE_LEVEL);
         let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
         let started = Instant::now();
-        let to = |names: Vec<String>, level| {
+        let restart_at = |names: Vec<String>, level| {
             let (up, metadata) = (&up, &metadata);
             async move { restart(up, metadata, &names, level).await }
         };
-        to(vec!["meta-1".to_owned()], None).await;
-        to(nodes(1..=3), None).await;
+        restart_at(vec!["meta-1".to_owned()], None).await;
+        restart_at(nodes(1..=3), None).await;
         let (raised, reason) = admin_level(&up, &["--raise"]);
         assert!(
             !raised && reason.contains("the cluster stays at level 2"),
             "{reason}"
         );
         // Roll back, as if the new version were faulty.
-        to(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
-        to(nodes(1..=1), Some(RELEASE_LEVEL)).await;
+        restart_at(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
+        restart_at(nodes(1..=1), Some(RELEASE_LEVEL)).await;
         for meta in 1..=3 {
-            to(vec![format!("meta-{meta}")], None).await;
+            restart_at(vec![format!("meta-{meta}")], None).await;
         }
         for names in [
             nodes(1..=1),
@@ -336,10 +335,10 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             nodes(10..=12),
             nodes(13..=14),
         ] {
-            to(names, None).await;
+            restart_at(names, None).await;
         }
         for gateway in 1..=2 {
-            to(vec![format!("gateway-{gateway}")], None).await;
+            restart_at(vec![format!("gateway-{gateway}")], None).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let early = client

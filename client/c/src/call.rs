@@ -104,7 +104,7 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
     let cancelled = async {
         match call_handle.map(|call_handle| call_handle.is_cancelled.subscribe()) {
             // Cannot fail: the borrowed `Call` holds the sender.
-            Some(mut completion) => drop(completion.wait_for(|is_cancelled| *is_cancelled).await),
+            Some(mut receiver) => drop(receiver.wait_for(|is_cancelled| *is_cancelled).await),
             None => pending().await,
         }
     };
@@ -137,14 +137,14 @@ impl Completion {
     async fn notify(self, client: Arc<Client>, outcome: Outcome) {
         match self {
             Self::Callback(done, context) => {
-                let completion = move || {
+                let callback = move || {
                     done(
                         context,
                         outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL),
                     );
                 };
                 // The callback may block, and may make further calls.
-                drop(tokio::task::spawn_blocking(move || tell(&client, completion)).await);
+                drop(tokio::task::spawn_blocking(move || tell(&client, callback)).await);
             }
             Self::Queue(queue, context) => {
                 queue
@@ -229,10 +229,10 @@ extern "C" fn tenfour_queue_next(
         let next = queue.share().and_then(|queue| {
             queue.next(u64::try_from(timeout_ms).ok().map(Duration::from_millis))
         });
-        let Some((completion, outcome)) = next else {
+        let Some((user_data, outcome)) = next else {
             return false;
         };
-        context.set(|| completion);
+        context.set(|| user_data);
         err.set(|| outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL));
         true
     })

@@ -139,7 +139,7 @@ pub enum WriteSource {
 pub struct Memory {
     sdk: Client,
     registered: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
-    process: u32,
+    pid: u32,
 }
 
 /// Memory on loan to a call.
@@ -186,14 +186,14 @@ impl Memory {
         Self {
             sdk,
             registered: Mutex::default(),
-            process: std::process::id(),
+            pid: std::process::id(),
         }
     }
 
     /// Returns whether this process is a forked child of the one that connected. A child has the
     /// memory, but neither the threads nor the devices.
     pub fn is_inherited(&self) -> bool {
-        self.process != std::process::id()
+        self.pid != std::process::id()
     }
 
     /// Closes the inherited descriptors that would keep gateways from noticing the parent's exit.
@@ -212,31 +212,31 @@ impl Memory {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn describe(
+    fn adopt_host(
         &self,
         slice: RawSlice,
         is_writable: bool,
         pages: Option<Pages>,
     ) -> (Region, Freed) {
-        let (end, freed) = watch::channel(());
-        let described = CallerMemory {
+        let (freed_sender, freed) = watch::channel(());
+        let caller_memory = CallerMemory {
             slice,
             is_writable,
             _pages: pages,
-            _freed_sender: end,
+            _freed_sender: freed_sender,
         };
-        (Region::Host(self.sdk.adopt(described)), freed)
+        (Region::Host(self.sdk.adopt(caller_memory)), freed)
     }
 
     fn lend(&self, slice: RawSlice, is_writable: bool) -> (Region, Range<usize>, Borrowed) {
         let (first, end) = address_range(slice);
-        let known = self.registered();
-        let buffer = known
+        let registered = self.registered();
+        let buffer = registered
             .range(..=(first, usize::MAX))
             .next_back()
-            .filter(|(ends, _)| end <= ends.1);
-        if let Some((ends, RegisteredRegion { region, .. })) = buffer {
-            let (offset, (end, freed)) = (first - ends.0, watch::channel(()));
+            .filter(|(bounds, _)| end <= bounds.1);
+        if let Some((bounds, RegisteredRegion { region, .. })) = buffer {
+            let (offset, (end, freed)) = (first - bounds.0, watch::channel(()));
             let borrowed = Borrowed {
                 freed,
                 is_registered: true,
@@ -248,8 +248,8 @@ impl Memory {
             };
             return (region, offset..offset + slice.bytes, borrowed);
         }
-        drop(known);
-        let (region, freed) = self.describe(slice, is_writable, None);
+        drop(registered);
+        let (region, freed) = self.adopt_host(slice, is_writable, None);
         (
             region,
             0..slice.bytes,
@@ -311,24 +311,24 @@ impl Memory {
             start: pages.start,
             bytes,
         };
-        self.register(slice, true, self.describe(slice, true, Some(pages)))
+        self.register(slice, true, self.adopt_host(slice, true, Some(pages)))
     }
 
     /// Makes the caller's host memory a reusable buffer.
     pub fn adopt(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
-        self.register(slice, false, self.describe(slice, true, None))
+        self.register(slice, false, self.adopt_host(slice, true, None))
     }
 
     /// Makes the caller's GPU memory a reusable buffer.
     pub fn adopt_device(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
-        let (end, freed) = watch::channel(());
-        let described = CallerMemory {
+        let (freed_sender, freed) = watch::channel(());
+        let caller_memory = CallerMemory {
             slice,
             is_writable: true,
             _pages: None,
-            _freed_sender: end,
+            _freed_sender: freed_sender,
         };
-        let region = self.sdk.adopt_device(described);
+        let region = self.sdk.adopt_device(caller_memory);
         let region = region.map_err(|error| CallError::argument(error.to_string()))?;
         self.register(slice, false, (Region::Device(region), freed))
     }
@@ -339,13 +339,13 @@ impl Memory {
         is_owned: bool,
         (region, freed): (Region, Freed),
     ) -> Result<RegisteredBuffer, CallError> {
-        let mut known = self.registered();
-        if known.contains_key(&address_range(slice)) {
+        let mut registered = self.registered();
+        if registered.contains_key(&address_range(slice)) {
             return Err(CallError::argument(
                 "this memory is already registered as a buffer of this client".to_owned(),
             ));
         }
-        known.insert(address_range(slice), RegisteredRegion { region, freed });
+        registered.insert(address_range(slice), RegisteredRegion { region, freed });
         Ok(RegisteredBuffer {
             memory: self.clone(),
             slice,

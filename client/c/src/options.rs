@@ -303,7 +303,7 @@ impl CListOptions {
             self.token.optional("token")?,
             self.start_after.optional("start_after")?,
         );
-        let env_name = match (token, after) {
+        let from = match (token, after) {
             (Some(token), _) => From::Token(token),
             (None, Some(key)) => From::After(key),
             (None, None) => From::Start,
@@ -319,7 +319,7 @@ impl CListOptions {
             ListOptions {
                 prefix,
                 delimiter,
-                from: env_name,
+                from,
                 most: limit,
             },
             self.versions != 0,

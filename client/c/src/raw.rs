@@ -105,13 +105,13 @@ impl<T: Options> In<T> {
                     "invalid struct_size {bytes} in the options: set it to the size of the struct"
                 )));
             }
-            let known = bytes.min(size_of::<T>());
+            let copied_bytes = bytes.min(size_of::<T>());
             let from = self.0.cast::<u8>();
             // SAFETY: the caller's structure has `bytes` bytes, ours has at least as many as are
             // copied.
-            unsafe { from.copy_to_nonoverlapping(options.as_mut_ptr().cast(), known) };
+            unsafe { from.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
             // SAFETY: as above.
-            if (known..bytes).any(|index| unsafe { *from.add(index) } != 0) {
+            if (copied_bytes..bytes).any(|index| unsafe { *from.add(index) } != 0) {
                 return Err(CallError::argument(
                     "an unknown option is set: this library is older than the header".to_owned(),
                 ));

@@ -92,7 +92,7 @@ extern "C" fn tenfour_upload_part(
         &call,
         |client| {
             let upload = upload?;
-            let (body, loan) = client.memory.borrow_for_write(data.place(size)?)?;
+            let (body, borrowed) = client.memory.borrow_for_write(data.place(size)?)?;
             let call = async move {
                 let Upload {
                     client,
@@ -122,7 +122,7 @@ extern "C" fn tenfour_upload_part(
             };
             Ok(Work {
                 call,
-                borrowed: Some(loan),
+                borrowed: Some(borrowed),
                 changes: true,
             })
         },

@@ -46,15 +46,15 @@ impl View for ErrorView {
 }
 
 /// Converts an error to a `tenfour_error`.
-pub fn error(problem: &CallError) -> ViewPtr<ErrorView> {
+pub fn error(call_error: &CallError) -> ViewPtr<ErrorView> {
     let mut strings = Texts::default();
     let view = ErrorView {
-        kind: problem.kind as c_int,
-        is_retryable: problem.is_retryable,
-        outcome_unknown: problem.outcome_unknown,
-        needed: problem.needed,
-        text: strings.add(&problem.text),
-        code: strings.add_optional(problem.code.as_deref()),
+        kind: call_error.kind as c_int,
+        is_retryable: call_error.is_retryable,
+        outcome_unknown: call_error.outcome_unknown,
+        needed: call_error.needed,
+        text: strings.add(&call_error.text),
+        code: strings.add_optional(call_error.code.as_deref()),
     };
     ViewPtr::new(view, strings)
 }
@@ -64,7 +64,7 @@ pub fn error(problem: &CallError) -> ViewPtr<ErrorView> {
 pub fn returned(call: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<ErrorView> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(())) => ViewPtr::NULL,
-        Ok(Err(problem)) => error(&problem),
+        Ok(Err(call_error)) => error(&call_error),
         Err(_) => error(&CallError::bug()),
     }
 }

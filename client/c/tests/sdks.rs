@@ -10,13 +10,13 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn every_transport_of_a_cluster() {
-    let built = std::env::current_exe()
+fn sdks_work_over_every_transport() {
+    let build_dir = std::env::current_exe()
         .unwrap()
         .parent()
         .unwrap()
         .to_path_buf();
-    let program = built.parent().unwrap().join("tenfour");
+    let program = build_dir.parent().unwrap().join("tenfour");
     assert!(
         program.is_file(),
         "{} is missing: cargo test --workspace builds it",
@@ -29,7 +29,7 @@ fn every_transport_of_a_cluster() {
         .arg("--tenfour")
         .arg(program)
         .arg("--build")
-        .arg(&built);
+        .arg(&build_dir);
     let output = checks.output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));

@@ -34,7 +34,7 @@ pub struct ClientCore {
     pub client: Client,
     registrations: Arc<RegistrationCache>,
     /// Smaller objects are copied even over an RDMA device, since registering them costs more.
-    zero_copy_from: usize,
+    zero_copy_min_bytes: usize,
     /// Larger objects are stored with a multipart upload.
     part_bytes: usize,
     /// Bytes copied by this layer, in addition to the SDK's copies.
@@ -101,7 +101,7 @@ impl ClientCore {
             .enable_all()
             .build()?;
         let client = wait_on(py, runtime.handle(), || Client::connect(config))?
-            .map_err(|error| errors::raise(py, &error))?;
+            .map_err(|error| errors::to_exception(py, &error))?;
         let registrations = RegistrationCache::new(cache_bytes);
         let weak = Arc::downgrade(&registrations);
         runtime.spawn(async move {
@@ -116,7 +116,7 @@ impl ClientCore {
         Ok(Self {
             client,
             registrations,
-            zero_copy_from,
+            zero_copy_min_bytes: zero_copy_from,
             part_bytes,
             copied_bytes,
             runtime_handle,
@@ -131,7 +131,7 @@ impl ClientCore {
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<T> {
         self.wait_for_result(py, call)?
-            .map_err(|error| errors::raise(py, &error))
+            .map_err(|error| errors::to_exception(py, &error))
     }
 
     /// Like `wait`, but returns the call's error to the caller. Only an interruption is raised.
@@ -204,7 +204,7 @@ impl ClientCore {
         if !self.uses_rdma_device().await? {
             return readable_slice(&self.client.adopt(memory), 0..bytes);
         }
-        if bytes < self.zero_copy_from {
+        if bytes < self.zero_copy_min_bytes {
             let mut buffer = self.client.buffer(bytes).await?;
             buffer.copy_from_slice(&readable_slice(&self.client.adopt(memory), 0..bytes)?);
             self.record_copy(bytes);
@@ -355,7 +355,7 @@ impl ClientCore {
         let capacity = memory.bytes();
         let uses_rdma_device = self.uses_rdma_device().await?;
         let RegionSlice { region, offset } =
-            match uses_rdma_device && capacity >= self.zero_copy_from {
+            match uses_rdma_device && capacity >= self.zero_copy_min_bytes {
                 true => self.registrations.get(&self.client, memory),
                 false => RegionSlice {
                     region: self.client.adopt(memory),
@@ -368,7 +368,7 @@ impl ClientCore {
                 .await;
         }
         let into = writable_slice(&region, offset..offset + capacity)?;
-        if uses_rdma_device && capacity < self.zero_copy_from {
+        if uses_rdma_device && capacity < self.zero_copy_min_bytes {
             let (buffer, got) = self.get(request, self.client.buffer(capacity).await?).await;
             let (got, buffer) = (got?, buffer.ok_or(Error::Broken)?);
             let mut into = into;

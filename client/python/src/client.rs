@@ -194,7 +194,7 @@ impl NativeClient {
             }
             let (bytes, memory) = PythonMemory::new_bytes(py, count)?;
             let region = calls.client.adopt(memory);
-            let to_exception = |error: Error| errors::raise(py, &error);
+            let to_exception = |error: Error| errors::to_exception(py, &error);
             writable_slice(&region, 0..first.len())
                 .map_err(to_exception)?
                 .copy_from_slice(first);
@@ -223,7 +223,7 @@ impl NativeClient {
                 Err(error) => return Err(to_exception(error)),
             }
         }
-        Err(errors::raise(py, &Error::Broken))
+        Err(errors::to_exception(py, &Error::Broken))
     }
 
     /// Returns an object's first bytes (all of them if it is small) and its metadata.
@@ -277,7 +277,7 @@ impl NativeClient {
             Err(Error::Refused(rejection)) if rejection.code == TOO_SMALL => Err(
                 errors::exception(py, TOO_SMALL, &rejection.message, None, false),
             ),
-            Err(error) => Err(errors::raise(py, &error)),
+            Err(error) => Err(errors::to_exception(py, &error)),
         }
     }
 
@@ -543,7 +543,7 @@ fn etag(text: &str) -> PyResult<ETag> {
 }
 
 fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
-    let message = |_| {
+    let error_message = |_| {
         format!(
             "customer_key must be 32 raw bytes (not hex or base64), got {} bytes",
             bytes.len()
@@ -552,7 +552,7 @@ fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
     bytes
         .try_into()
         .map(CustomerKey)
-        .map_err(|error| PyValueError::new_err(message(error)))
+        .map_err(|error| PyValueError::new_err(error_message(error)))
 }
 
 fn seconds(number: f64) -> Result<Duration, PyErr> {

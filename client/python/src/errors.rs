@@ -6,7 +6,7 @@ use tenfour_client::native::Error;
 use tenfour_rdma::LeaseError;
 
 /// Converts an SDK error to an exception.
-pub fn raise(py: Python<'_>, error: &Error) -> PyErr {
+pub fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
     exception(
         py,
         class_of(error),

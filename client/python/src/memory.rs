@@ -120,7 +120,7 @@ impl PythonMemory {
         };
         let buffer = PyUntypedBuffer::get(&view)?;
         let is_contiguous = buffer.is_c_contiguous() || buffer.is_fortran_contiguous();
-        let described = Self {
+        let memory = Self {
             start: NonNull::new(buffer.buf_ptr().cast()).unwrap_or(NonNull::dangling()),
             bytes: buffer.len_bytes(),
             is_writable: !buffer.readonly(),
@@ -133,7 +133,7 @@ impl PythonMemory {
                  numpy.ascontiguousarray(array))",
             ));
         }
-        Ok(described)
+        Ok(memory)
     }
 
     /// Creates a zeroed `bytes` object, which must not be exposed to Python before it is filled.

@@ -70,7 +70,7 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
     let cancelled = CANCELLED.with_borrow(Option::clone);
     py.detach(|| {
         // Enter the runtime, so that an abandoned call can spawn its cleanup when dropped.
-        let _inside = runtime_handle.enter();
+        let _runtime_guard = runtime_handle.enter();
         let mut call = pin!(call());
         loop {
             let step = async {

@@ -90,11 +90,11 @@ fn assert_passes_with_cluster(script: &str) {
 }
 
 #[test]
-fn every_transport_of_a_cluster() {
+fn client_works_over_every_transport() {
     assert_passes_with_cluster("check_client.py");
 }
 
 #[test]
-fn arrays_on_a_gpu() {
+fn gpu_arrays() {
     assert_passes_with_cluster("check_gpu.py");
 }

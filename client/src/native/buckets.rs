@@ -176,7 +176,7 @@ impl Client {
             }));
             Some(count)
         };
-        self.stream_over(link, &buckets::resource(""), &all, on_event)
+        self.stream_over_rdma(link, &buckets::resource(""), &all, on_event)
             .await?;
         Ok(found)
     }

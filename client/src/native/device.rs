@@ -298,7 +298,7 @@ impl Client {
             return self.get_copied(route, names, into, options).await;
         }
         let head = match route {
-            Route::Rdma(link) => self.head_over(link, names.0, names.1, options).await?,
+            Route::Rdma(link) => self.head_over_rdma(link, names.0, names.1, options).await?,
             Route::Http(http) => http.head(names.0, names.1, options).await?,
         };
         let version = PinnedVersion::from_head(head, into.len())?;
@@ -399,7 +399,7 @@ impl Client {
     ) -> Result<Got, Failure> {
         let buffer = self.buffer(into.len()).await?;
         let (buffer, got) = match route {
-            Route::Rdma(link) => self.get_over(link, bucket, key, buffer, options).await,
+            Route::Rdma(link) => self.get_over_rdma(link, bucket, key, buffer, options).await,
             Route::Http(http) => http.get(bucket, key, buffer, options).await,
         };
         let (got, mut buffer) = (got?, buffer.ok_or_else(unexpected)?);
@@ -449,19 +449,19 @@ impl Client {
             log_copy_fallback("the region is not aligned to 16 bytes");
             return Ok(None);
         }
-        let known = match region.shared.grantable.get() {
-            Some(known) => known.clone(),
+        let exported = match region.shared.grantable.get() {
+            Some(exported) => exported.clone(),
             None => {
                 let pool = self.inner.domain.pool().clone();
                 self.call_gpu(region, 0, move |shared, _| Ok(shared.grantable(&pool)))
                     .await?
             }
         };
-        let holding = |grantable: Grantable| match &region.keepalive {
+        let with_keepalive = |grantable: Grantable| match &region.keepalive {
             Some(keepalive) => grantable.with_keepalive(keepalive.clone()),
             None => grantable,
         };
-        Ok(known.map(holding))
+        Ok(exported.map(with_keepalive))
     }
 
     /// Computes the BLAKE3 digest of the first `bytes` bytes on the GPU.

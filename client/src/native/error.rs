@@ -135,7 +135,7 @@ impl std::error::Error for NotConnected {
 pub(crate) struct Failure {
     pub(crate) error: Error,
     /// Whether the request may have taken effect.
-    pub(crate) may_have_happened: bool,
+    pub(crate) may_have_applied: bool,
 }
 
 impl Failure {
@@ -143,30 +143,30 @@ impl Failure {
     pub(crate) fn not_applied(error: Error) -> Self {
         Self {
             error,
-            may_have_happened: false,
+            may_have_applied: false,
         }
     }
 
     /// The connection failed during the request.
-    pub(crate) fn broken(may_have_happened: bool) -> Self {
-        let error = if may_have_happened {
+    pub(crate) fn broken(may_have_applied: bool) -> Self {
+        let error = if may_have_applied {
             Error::OutcomeUnknown
         } else {
             Error::Broken
         };
         Self {
             error,
-            may_have_happened,
+            may_have_applied,
         }
     }
 }
 
 impl From<Refusal> for Failure {
     fn from(error: Refusal) -> Self {
-        let may_have_happened = error.retry == Retry::OutcomeUnknown;
+        let may_have_applied = error.retry == Retry::OutcomeUnknown;
         Self {
             error: Error::Refused(error),
-            may_have_happened,
+            may_have_applied,
         }
     }
 }

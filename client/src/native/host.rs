@@ -125,7 +125,9 @@ impl Client {
         for chunk in version.chunks(CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes())) {
             let buffer = self.buffer(chunk.len()).await?;
             let options = version.options(&chunk);
-            let (buffer, got) = self.get_over(link, bucket, key, buffer, &options).await;
+            let (buffer, got) = self
+                .get_over_rdma(link, bucket, key, buffer, &options)
+                .await;
             version.check(&chunk, got)?;
             let range = into.get_mut(chunk).ok_or_else(unexpected)?;
             range.copy_from_slice(&buffer.ok_or_else(unexpected)?);

@@ -86,14 +86,18 @@ impl HttpClient {
             ..
         } = config;
         let session_token = config.session_token.as_deref();
-        let access = ServiceConfig {
+        let service_config = ServiceConfig {
             endpoint: url,
             region,
             access_key,
             secret_key,
             session_token,
         };
-        let service = Service::new(&access, config.connect_deadline, config.answer_deadline);
+        let service = Service::new(
+            &service_config,
+            config.connect_deadline,
+            config.answer_deadline,
+        );
         let service = service.map_err(|error| Error::Config(error.to_string()))?;
         Ok(Self {
             service,
@@ -297,7 +301,7 @@ impl HttpClient {
     pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, Failure> {
         let call = Call::new(Method::GET, "/".to_owned());
         let text = response_text(self.send(call, false).await?, false).await?;
-        xml::buckets(&text).ok_or_else(unexpected)
+        xml::parse_buckets(&text).ok_or_else(unexpected)
     }
 
     /// Returns one page of versions, and the continuation token.
@@ -329,7 +333,7 @@ impl HttpClient {
             }
         }
         let text = response_text(self.send(call, false).await?, false).await?;
-        xml::versions(&text).ok_or_else(unexpected)
+        xml::parse_versions(&text).ok_or_else(unexpected)
     }
 
     pub(super) async fn list(
@@ -339,7 +343,7 @@ impl HttpClient {
         on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let path = bucket_path(bucket).map_err(invalid_name)?;
-        let (mut from, mut left) = (options.from.clone(), options.most);
+        let (mut from, mut remaining) = (options.from.clone(), options.most);
         loop {
             let mut call = Call::new(Method::GET, path.clone());
             call.query = vec![
@@ -347,7 +351,7 @@ impl HttpClient {
                 ("encoding-type", "url".to_owned()),
             ];
             call.query
-                .push(("max-keys", left.min(PAGE_KEYS).to_string()));
+                .push(("max-keys", remaining.min(PAGE_KEYS).to_string()));
             call.query.push(("prefix", options.prefix.clone()));
             if !options.delimiter.is_empty() {
                 call.query.push(("delimiter", options.delimiter.clone()));
@@ -379,10 +383,10 @@ impl HttpClient {
             }
             entries.extend(page.prefixes.into_iter().map(Entry::CommonPrefix));
             entries.sort_by(|a, b| sort_key(a).cmp(sort_key(b)));
-            left = left.saturating_sub(entries.len() as u64);
+            remaining = remaining.saturating_sub(entries.len() as u64);
             on_page(entries);
             match page.next_token {
-                Some(token) if left > 0 => from = From::Token(token),
+                Some(token) if remaining > 0 => from = From::Token(token),
                 next => return Ok((next, served())),
             }
         }
@@ -451,7 +455,7 @@ impl HttpClient {
             .as_deref()
             .and_then(parse_etag)
             .ok_or_else(|| Failure::broken(true))?;
-        let of_kind = |kind: ChecksumKind| {
+        let checksum_for = |kind: ChecksumKind| {
             let text = text_of(
                 &text,
                 &format!("Checksum{}", checksum_name(kind).to_uppercase()),
@@ -460,7 +464,7 @@ impl HttpClient {
         };
         let completed = Completed {
             etag,
-            checksum: KINDS.into_iter().find_map(of_kind),
+            checksum: KINDS.into_iter().find_map(checksum_for),
             served: served(),
         };
         Ok((completed, version))

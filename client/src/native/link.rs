@@ -357,13 +357,13 @@ impl Link {
         message: &[u8],
         content: &[u8],
     ) -> Result<(), OperationError> {
-        let begin = slot_body_offset(message.len());
+        let body_offset = slot_body_offset(message.len());
         let (bytes, slot) = (into.len(), guard.slot);
         let to = u32::try_from(bytes)
             .ok()
             .and_then(|bytes| slot.remote.sub(0, bytes));
         let to = to
-            .filter(|_| bytes == begin + content.len())
+            .filter(|_| bytes == body_offset + content.len())
             .ok_or(OperationError::LocalProtection)?;
         let mut target = |range: std::ops::Range<usize>, from: &[u8]| {
             if let Some(target) = into
@@ -375,16 +375,16 @@ impl Link {
         };
         target(HEADER_BYTES..HEADER_BYTES + message.len(), message);
         target(
-            HEADER_BYTES + message.len()..begin,
-            &[0; 64][..begin - HEADER_BYTES - message.len()],
+            HEADER_BYTES + message.len()..body_offset,
+            &[0; 64][..body_offset - HEADER_BYTES - message.len()],
         );
-        target(begin..bytes, content);
+        target(body_offset..bytes, content);
         let mut sealer = self.sealer.lock().await;
-        let head = sealer
+        let header = sealer
             .header(message)
             .map_err(|_| OperationError::MessageTooLong)?;
         if let Some(target) = into.get_mut(..HEADER_BYTES) {
-            target.copy_from_slice(&head);
+            target.copy_from_slice(&header);
         }
         self.core
             .connection
@@ -433,11 +433,11 @@ pub(super) fn open(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error>
 }
 
 fn frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
-    let head = sealer
+    let header = sealer
         .header(message)
         .map_err(|_| OperationError::MessageTooLong)?;
     let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
-    frame.put_slice(&head);
+    frame.put_slice(&header);
     frame.put_slice(message);
     Ok(frame.freeze())
 }

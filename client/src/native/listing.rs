@@ -19,7 +19,10 @@ impl Client {
             let on_entries = &mut |more: Vec<Entry>| entries.extend(more);
             let (next, served) = match route {
                 Route::Http(http) => http.list(bucket, options, on_entries).await?,
-                Route::Rdma(link) => self.list_over(&link, bucket, options, on_entries).await?,
+                Route::Rdma(link) => {
+                    self.list_over_rdma(&link, bucket, options, on_entries)
+                        .await?
+                }
             };
             Ok(Listed {
                 entries,
@@ -47,7 +50,10 @@ impl Client {
             };
             let listed = match self.route().await {
                 Ok(Route::Http(http)) => http.list(bucket, options, on_entries).await,
-                Ok(Route::Rdma(link)) => self.list_over(&link, bucket, options, on_entries).await,
+                Ok(Route::Rdma(link)) => {
+                    self.list_over_rdma(&link, bucket, options, on_entries)
+                        .await
+                }
                 Err(failure) => Err(failure),
             };
             match listed {
@@ -58,7 +64,7 @@ impl Client {
         }
     }
 
-    async fn list_over(
+    async fn list_over_rdma(
         &self,
         link: &Arc<Link>,
         bucket: &str,
@@ -73,12 +79,13 @@ impl Client {
             }
             _ => None,
         };
-        self.stream_over(link, bucket, options, on_entries).await
+        self.stream_over_rdma(link, bucket, options, on_entries)
+            .await
     }
 
     /// Streams a listing of objects or versions. `on_entries` returns the number of entries in an
     /// event, or `None` if it is of the wrong kind.
-    pub(super) async fn stream_over(
+    pub(super) async fn stream_over_rdma(
         &self,
         link: &Arc<Link>,
         bucket: &str,

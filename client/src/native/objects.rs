@@ -52,16 +52,18 @@ impl Client {
             let Some(into) = buffer.take() else {
                 return (None, Err(Error::Broken));
             };
-            let (returned, verify_read) = match self.route().await {
-                Ok(Route::Rdma(link)) => self.get_over(&link, bucket, key, into, options).await,
+            let (returned, result) = match self.route().await {
+                Ok(Route::Rdma(link)) => {
+                    self.get_over_rdma(&link, bucket, key, into, options).await
+                }
                 Ok(Route::Http(http)) => http.get(bucket, key, into, options).await,
                 Err(failure) => (Some(into), Err(failure)),
             };
             buffer = returned;
-            match verify_read.and_then(|verify_read| verify_read.check_range(options)) {
-                Ok(verify_read) => {
-                    self.record_transfer(is_host, &verify_read.served, verify_read.bytes);
-                    return (buffer, Ok(verify_read));
+            match result.and_then(|result| result.check_range(options)) {
+                Ok(result) => {
+                    self.record_transfer(is_host, &result.served, result.bytes);
+                    return (buffer, Ok(result));
                 }
                 Err(failure) => {
                     if let Err(error) = attempts.wait_for_retry(failure).await {
@@ -72,7 +74,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn get_over(
+    pub(super) async fn get_over_rdma(
         &self,
         link: &Arc<Link>,
         bucket: &str,
@@ -172,7 +174,7 @@ impl Client {
         let call = |route| async move {
             match route {
                 Route::Http(http) => http.head(bucket, key, options).await,
-                Route::Rdma(link) => self.head_over(&link, bucket, key, options).await,
+                Route::Rdma(link) => self.head_over_rdma(&link, bucket, key, options).await,
             }
         };
         self.with_retries(&mut attempts, call)
@@ -180,7 +182,7 @@ impl Client {
             .map_err(|error| explain_error(bucket, error))
     }
 
-    pub(super) async fn head_over(
+    pub(super) async fn head_over_rdma(
         &self,
         link: &Arc<Link>,
         bucket: &str,

@@ -177,7 +177,7 @@ impl PutAttempt<'_> {
     async fn run(self) -> Result<StoredVersion, Failure> {
         let mode = self.put_call.options.mode;
         if mode != PutMode::Pull
-            && let Some(stored) = self.in_slot().await?
+            && let Some(stored) = self.try_inline().await?
         {
             return Ok(stored);
         }
@@ -193,7 +193,7 @@ impl PutAttempt<'_> {
 
     /// Sends the request and body in a single WRITE. Returns `None` if the object is too large, or
     /// if no slot or copy buffer is free.
-    async fn in_slot(&self) -> Result<Option<StoredVersion>, Failure> {
+    async fn try_inline(&self) -> Result<Option<StoredVersion>, Failure> {
         if self.body.len() >= SLOT_BYTES {
             return Ok(None);
         }
@@ -219,8 +219,8 @@ impl PutAttempt<'_> {
     async fn pull(&self) -> Result<StoredVersion, Failure> {
         let mut grants = RequestGrants::default();
         let mut ranges = Vec::new();
-        for begin in (0..self.body.len()).step_by(RANGE_BYTES_MAX) {
-            let range = begin..self.body.len().min(begin + RANGE_BYTES_MAX);
+        for start in (0..self.body.len()).step_by(RANGE_BYTES_MAX) {
+            let range = start..self.body.len().min(start + RANGE_BYTES_MAX);
             let grant =
                 self.link
                     .core

@@ -26,7 +26,7 @@ impl PinnedVersion {
         capacity: usize,
     ) -> Result<Self, Failure> {
         Self::from_head(
-            client.head_over(link, bucket, key, options).await?,
+            client.head_over_rdma(link, bucket, key, options).await?,
             capacity,
         )
     }
@@ -48,7 +48,7 @@ impl PinnedVersion {
         let bytes = self.bytes;
         (0..bytes)
             .step_by(max_len)
-            .map(move |begin| begin..bytes.min(begin + max_len))
+            .map(move |start| start..bytes.min(start + max_len))
     }
 
     fn range(&self, chunk: &ops::Range<usize>) -> (u64, u64) {

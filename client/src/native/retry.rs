@@ -57,7 +57,7 @@ pub(super) struct Attempts {
     /// Time of the first failure.
     failing_since: Option<Instant>,
     /// Whether any attempt may have applied the change.
-    may_have_happened: bool,
+    may_have_applied: bool,
     /// Error code of the last attempt.
     last_error_code: Option<String>,
 }
@@ -80,7 +80,7 @@ impl Attempts {
             timeout: policy.patience.min(timeout_max).scaled(),
             backoff: policy.pause,
             failing_since: None,
-            may_have_happened: false,
+            may_have_applied: false,
             last_error_code: None,
         }
     }
@@ -94,12 +94,12 @@ impl Attempts {
         self.failing_since.get_or_insert_with(Instant::now);
         // Corrupt data does not indicate a restarting gateway, so it always counts as an attempt.
         self.remaining -= u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
-        let may_have_happened = failure.may_have_happened && self.safety != RetrySafety::ReadOnly;
-        self.may_have_happened |= may_have_happened;
-        let is_unsafe_to_retry = may_have_happened && self.safety == RetrySafety::Unsafe;
+        let may_have_applied = failure.may_have_applied && self.safety != RetrySafety::ReadOnly;
+        self.may_have_applied |= may_have_applied;
+        let is_unsafe_to_retry = may_have_applied && self.safety == RetrySafety::Unsafe;
         if self.remaining == 0 || is_unsafe_to_retry || !failure.error.is_retryable() {
             self.last_error_code = failure.error.code().map(str::to_owned);
-            return Err(if self.may_have_happened {
+            return Err(if self.may_have_applied {
                 Error::OutcomeUnknown
             } else {
                 failure.error
@@ -113,7 +113,7 @@ impl Attempts {
 
     /// Whether an attempt had an unknown outcome, and a later one was rejected with this code.
     pub(super) fn retry_failed_with(&self, code: &str) -> bool {
-        self.may_have_happened && self.last_error_code.as_deref() == Some(code)
+        self.may_have_applied && self.last_error_code.as_deref() == Some(code)
     }
 }
 

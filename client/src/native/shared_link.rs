@@ -269,12 +269,12 @@ async fn connect_first(
     order: Vec<(usize, Endpoint)>,
 ) -> Result<(Arc<Link>, usize), Error> {
     let mut last_error = Error::Config("specify at least one endpoint".to_owned());
-    for (number, endpoint) in order {
+    for (index, endpoint) in order {
         match Link::connect(domain, &endpoint, config)
             .await
             .map_err(|error| error.with_endpoint(&endpoint))
         {
-            Ok(link) => return Ok((link, number)),
+            Ok(link) => return Ok((link, index)),
             Err(error) if is_final(&error) => return Err(error),
             // Prefer a retryable error: an unreachable gateway may come back, but a missing local
             // device will not.

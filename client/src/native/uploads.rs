@@ -97,11 +97,11 @@ impl Client {
                         .await
                 }
                 Route::Rdma(link) => {
-                    let mut lists = parts.chunks(PARTS_PER_MESSAGE_MAX);
+                    let mut batches = parts.chunks(PARTS_PER_MESSAGE_MAX);
                     let operation = Operation::CompleteUpload {
                         upload: upload.to_owned(),
                         count: u32::try_from(parts.len()).unwrap_or(u32::MAX),
-                        parts: lists.next().unwrap_or_default().to_vec(),
+                        parts: batches.next().unwrap_or_default().to_vec(),
                         precondition: options.precondition.clone(),
                         checksum: options.checksum.clone(),
                         full_object: options.full_object,
@@ -109,7 +109,7 @@ impl Client {
                     };
                     let mut call = link.register_call(RequestGrants::default()).await?;
                     call.send(object_request(bucket, key, operation)).await?;
-                    for parts in lists {
+                    for parts in batches {
                         let more = ToGateway::MoreParts {
                             id: call.id,
                             parts: parts.to_vec(),

@@ -155,7 +155,7 @@ impl Client {
                 }
                 Route::Rdma(link) => {
                     let mut entries = Vec::new();
-                    let take = &mut |event| match event {
+                    let on_entries = &mut |event| match event {
                         Event::Versions(more) => {
                             let count = more.len();
                             entries.extend(more);
@@ -163,7 +163,10 @@ impl Client {
                         }
                         _ => None,
                     };
-                    let next = self.stream_over(&link, resource, options, take).await?.0;
+                    let next = self
+                        .stream_over_rdma(&link, resource, options, on_entries)
+                        .await?
+                        .0;
                     Ok(ListedVersions { entries, next })
                 }
             }

@@ -3,7 +3,7 @@
 
 use super::{
     ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred,
-    pair_address, pair_token, unquoted,
+    pair_address, pair_token, unquoted_header,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
@@ -103,15 +103,15 @@ impl TokenConnection<'_> {
             .await;
         exposed.end();
         let headers = check_rdma_reply(response?)?;
-        let moved = bytes_transferred(&headers)?;
-        if moved != requested {
+        let transferred = bytes_transferred(&headers)?;
+        if transferred != requested {
             return Err(TokenCallError::Length {
-                moved,
+                moved: transferred,
                 wanted: requested,
             });
         }
         Ok(TokenStored {
-            etag: unquoted(&headers, "etag")?,
+            etag: unquoted_header(&headers, "etag")?,
             headers,
         })
     }
@@ -151,18 +151,18 @@ impl TokenConnection<'_> {
             .and_then(check_rdma_reply)
             .and_then(|headers| Ok((bytes_transferred(&headers)?, headers)));
         match (read, buffer) {
-            (Ok((moved, headers)), Some(buffer)) if moved <= capacity => {
-                let bytes = usize::try_from(moved).unwrap_or(usize::MAX);
+            (Ok((transferred, headers)), Some(buffer)) if transferred <= capacity => {
+                let bytes = usize::try_from(transferred).unwrap_or(usize::MAX);
                 Ok(TokenRead {
                     buffer,
                     bytes,
                     headers,
                 })
             }
-            (Ok((moved, _)), buffer) => Err((
+            (Ok((transferred, _)), buffer) => Err((
                 buffer,
                 TokenCallError::Length {
-                    moved,
+                    moved: transferred,
                     wanted: capacity,
                 },
             )),

@@ -7,7 +7,7 @@
 
 use super::{
     ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred,
-    pair_address, pair_token, unquoted,
+    pair_address, pair_token, unquoted_header,
 };
 use crate::signed::object_path;
 use http::HeaderMap;
@@ -66,15 +66,15 @@ impl TokenClient {
         let (response, written) = tokio::join!(self.control(READY_PATH, &ready_headers), writing);
         let headers = response?;
         written?;
-        let moved = bytes_transferred(&headers)?;
-        if moved != requested {
+        let transferred = bytes_transferred(&headers)?;
+        if transferred != requested {
             return Err(TokenCallError::Length {
-                moved,
+                moved: transferred,
                 wanted: requested,
             });
         }
         Ok(TokenStored {
-            etag: unquoted(&headers, ETAG)?,
+            etag: unquoted_header(&headers, ETAG)?,
             headers,
         })
     }
@@ -141,12 +141,12 @@ impl TokenClient {
             key,
         };
         let headers = self.control(READY_PATH, &ready.to_headers()).await?;
-        let moved = bytes_transferred(&headers)?;
+        let transferred = bytes_transferred(&headers)?;
         let arrival = timeout(COMPLETION_TIMEOUT.scaled(), pair.arrival()).await;
         let arrival = arrival.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
-        if moved != requested || arrival.value != cookie {
+        if transferred != requested || arrival.value != cookie {
             return Err(TokenCallError::Length {
-                moved,
+                moved: transferred,
                 wanted: requested,
             });
         }

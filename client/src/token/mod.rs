@@ -16,7 +16,7 @@ mod hipobj;
 pub use connection::TokenConnection;
 
 use crate::signed::{Call, Service, ServiceConfig};
-use crate::{CONNECT_DEADLINE, ClientError, RESPONSE_DEADLINE};
+use crate::{CONNECT_TIMEOUT, ClientError, RESPONSE_TIMEOUT};
 use http::{HeaderMap, Method, StatusCode};
 use std::net::IpAddr;
 use tenfour_rdma::{
@@ -115,8 +115,8 @@ impl TokenCallError {
             Self::Memory(error) => error.is_retryable(),
             Self::Device(error) => error.is_retryable(),
             Self::Http(error) => {
-                let busy = |status: &StatusCode| status.is_server_error();
-                matches!(error, ClientError::Status { status, .. } if busy(status))
+                let is_server_error = |status: &StatusCode| status.is_server_error();
+                matches!(error, ClientError::Status { status, .. } if is_server_error(status))
                     || matches!(
                         error,
                         ClientError::Unreachable(_)
@@ -186,7 +186,7 @@ impl TokenClient {
             secret_key,
             session_token,
         };
-        let http = Service::new(&service_config, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
+        let http = Service::new(&service_config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         let domain = ForeignDomain::open(ForeignConfig {
             name: "client-tokens".to_owned(),
             pool_bytes: config.pool_bytes,
@@ -277,7 +277,7 @@ fn bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     number.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
 }
 
-fn unquoted(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
+fn unquoted_header(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
     let etag = ResponseHeaders(headers)
         .header(name)
         .map(|etag| etag.trim_matches('"').to_owned());

@@ -127,7 +127,7 @@ mod tests {
             config("webhook = \"http://h/\"").unwrap().target,
             AuditTarget::Webhook { .. }
         ));
-        for wrong in [
+        for invalid in [
             "",
             "file = \"a\"\nsyslog = \"/dev/log\"",
             "syslog = \"here\"",
@@ -135,8 +135,11 @@ mod tests {
             "file = \"a\"\non_failure = \"ignore\"",
         ] {
             assert!(
-                config(wrong).unwrap_err().to_string().starts_with("audit"),
-                "{wrong}"
+                config(invalid)
+                    .unwrap_err()
+                    .to_string()
+                    .starts_with("audit"),
+                "{invalid}"
             );
         }
     }

@@ -128,7 +128,7 @@ mod tests {
                 .kind(),
             "kafka"
         );
-        for wrong in [
+        for invalid in [
             "",
             "subject = \"s3\"",
             "nats = \"nats://h\"",
@@ -138,11 +138,11 @@ mod tests {
             "webhook = \"http://h/\"\ntoken_file = \"/nowhere/token\"",
         ] {
             assert!(
-                target(wrong)
+                target(invalid)
                     .unwrap_err()
                     .to_string()
                     .starts_with("events: "),
-                "{wrong}"
+                "{invalid}"
             );
         }
     }

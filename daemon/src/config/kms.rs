@@ -170,7 +170,7 @@ mod tests {
             (5, 300)
         );
         assert!(matches!(&both[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit"));
-        for (wrong, reason) in [
+        for (invalid, reason) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
             (format!("{vault}region = \"r\"\n"), "either `vault`"),
             (format!("{aws}mount = \"m\"\n"), "either `vault`"),
@@ -194,10 +194,10 @@ mod tests {
                 "/nowhere/ca.pem",
             ),
         ] {
-            let error = parse_services(&wrong).unwrap_err().to_string();
+            let error = parse_services(&invalid).unwrap_err().to_string();
             assert!(
                 error.starts_with("kms: ") && error.contains(reason),
-                "{wrong}: {error}"
+                "{invalid}: {error}"
             );
         }
     }

@@ -29,7 +29,7 @@ fn text(cluster: &str, replicas: &[HostPort]) -> String {
 /// and only the configured addresses are used.
 pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
     let (path, text) = (cache_path(config), text(cluster, replicas));
-    if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
+    if std::fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
         return Ok(());
     }
     replace_private_text(&path, &text)

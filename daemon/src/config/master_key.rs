@@ -74,7 +74,7 @@ impl GatewayKeys {
 }
 
 /// Whether child processes inherit master keys through the environment or a systemd credential.
-pub fn are_in_environment() -> Result<bool> {
+pub fn master_keys_in_environment() -> Result<bool> {
     Ok(env::var_os(VARIABLE).is_some() || credential()?.is_some())
 }
 

@@ -23,7 +23,7 @@ pub use events::{EventsFile, EventsSection};
 pub use identity_providers::{IdentityProviderSection, identity_providers};
 pub use kms::{KmsSection, read_services, services};
 pub use known_replicas::{known_replicas, save_replicas};
-pub use master_key::{GatewayKeys, are_in_environment, gateway_keys, master_keys};
+pub use master_key::{GatewayKeys, gateway_keys, master_keys, master_keys_in_environment};
 pub use plan::Plan;
 pub use process::{GatewayFile, LogOptions, MetaFile, NodeFile, TargetSection};
 pub use proxies::ProxiesSection;
@@ -81,8 +81,8 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-fn service_level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
-    let level = u8::deserialize(from)?;
+fn service_level<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
+    let level = u8::deserialize(deserializer)?;
     let text = format!(
         "invalid rdma_service_level = {level}: must be between 0 and {}",
         SERVICE_LEVELS - 1

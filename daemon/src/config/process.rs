@@ -343,16 +343,16 @@ mod tests {
         let error = toml::from_str::<GatewayFile>(&slow.replace("20.0", "0.0"))
             .expect_err("a timeout scale of 0 is invalid");
         assert!(error.to_string().contains("timeout scale 0"), "{error}");
-        let marked =
+        let with_service_level =
             |level: u8| format!("{text}rdma_traffic_class = 96\nrdma_service_level = {level}\n");
-        let cluster = toml::from_str::<GatewayFile>(&marked(3))
+        let cluster = toml::from_str::<GatewayFile>(&with_service_level(3))
             .expect("valid")
             .cluster;
         assert_eq!(
             (cluster.rdma_traffic_class, cluster.rdma_service_level),
             (Some(96), Some(3))
         );
-        let error = toml::from_str::<GatewayFile>(&marked(16))
+        let error = toml::from_str::<GatewayFile>(&with_service_level(16))
             .expect_err("service level 16 is out of range");
         assert!(error.to_string().contains("between 0 and 15"), "{error}");
         assert_eq!(file.cluster.wire_encryption, WireEncryption::Auto);
@@ -380,9 +380,9 @@ mod tests {
             traced.tracing.map(|section| section.config("g").sample),
             Some(0.01)
         );
-        let without = format!("metadata_backup_every = 0\n{text}");
+        let no_backups = format!("metadata_backup_every = 0\n{text}");
         assert!(
-            toml::from_str::<GatewayFile>(&without)
+            toml::from_str::<GatewayFile>(&no_backups)
                 .expect("valid")
                 .metadata_backup_every
                 .0

@@ -94,10 +94,10 @@ mod tests {
         let error = |section: SignInSection| section.config().unwrap_err().to_string();
         assert!(error(section("id.example", role)).contains("https://id.example"));
         assert!(error(section("https://id.example", "console")).contains("is not a role ARN"));
-        let lost = SignInSection {
+        let missing_secret = SignInSection {
             client_secret_file: Some("/none/secret".into()),
             ..section("https://id.example", role)
         };
-        assert!(error(lost).contains("/none/secret"));
+        assert!(error(missing_secret).contains("/none/secret"));
     }
 }

@@ -139,9 +139,9 @@ mod tests {
         let text = "id = 1\nlisten = '10.0.0.1:9101'\nfolder = '/meta'\nindex_groups = 4\nbootstrap = \
              true\n[peers]\n1 = '10.0.0.1:9101'\n2 = 'meta-2:9101'\n[cluster]\nid = \
              '5f'\nkey_file = '/etc/tenfour/cluster.key'\nmetadata = []\n";
-        let made = shared_config(&toml::from_str(text).unwrap()).unwrap();
+        let generated = shared_config(&toml::from_str(text).unwrap()).unwrap();
         let host = "[[host]]\nname = 'new'\nid = 9\naddress = '10.0.0.9'\nmeta = true\n";
-        let shared = SharedConfig::read(format!("{made}\n{host}").parse().unwrap()).unwrap();
+        let shared = SharedConfig::read(format!("{generated}\n{host}").parse().unwrap()).unwrap();
         let part = shared
             .process_config(shared.host("new").unwrap(), "meta")
             .unwrap();

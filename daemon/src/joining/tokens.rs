@@ -27,13 +27,13 @@ pub struct Token {
 
 /// Returns all unrevoked tokens by id.
 pub fn all(config: &Config) -> BTreeMap<u64, Token> {
-    let read = |(id, text)| {
+    let parse = |(id, text)| {
         Some((
             u64::from_str_radix(id, 16).ok()?,
             serde_json::from_str(text).ok()?,
         ))
     };
-    documents(config, TOKEN_PREFIX).filter_map(read).collect()
+    documents(config, TOKEN_PREFIX).filter_map(parse).collect()
 }
 
 /// Returns the update that stores a token, or deletes it if `token` is `None`.

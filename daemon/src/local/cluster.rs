@@ -50,7 +50,7 @@ impl LocalCluster {
         Level::NEWEST.set_process_max();
         ensure_metadata_not_lost(&layout.root, &layout.metas(), &layout.nodes())?;
         let (http, rdma) = (layout.s3_addresses(), layout.rdma()?);
-        let rdma: Vec<_> = rdma.iter().map(|place| place.address).collect();
+        let rdma: Vec<_> = rdma.iter().map(|endpoints| endpoints.address).collect();
         if let Some(address) = http.iter().find(|address| rdma.contains(address)) {
             bail!("--s3 and --rdma both use {address}: choose another address for one of them");
         }
@@ -120,13 +120,13 @@ impl LocalCluster {
                 continue;
             }
             let planned = self.layout.nodes();
-            while let Some(at) = self
+            while let Some(index) = self
                 .nodes
                 .iter()
                 .position(|process| !planned.contains(&process.name))
             {
-                self.nodes[at].stop().await;
-                self.nodes.remove(at);
+                self.nodes[index].stop().await;
+                self.nodes.remove(index);
             }
             for name in planned {
                 if !self.nodes.iter().any(|process| process.name == name) {
@@ -266,10 +266,10 @@ async fn wait_for_enough_nodes(
 }
 
 /// Detects ports in use before any of the cluster's processes is started.
-fn ensure_ports_free(addresses: &[SocketAddr], what: &str, help: &str) -> Result<()> {
+fn ensure_ports_free(addresses: &[SocketAddr], problem: &str, help: &str) -> Result<()> {
     for address in addresses {
         std::net::TcpListener::bind(address).with_context(|| {
-            format!("{what} on {address}; stop the process that uses it, or {help}")
+            format!("{problem} on {address}; stop the process that uses it, or {help}")
         })?;
     }
     Ok(())

@@ -36,14 +36,14 @@ impl FromStr for ConsoleListen {
 /// checking that the port is free and the gateway binding it.
 #[derive(Debug)]
 pub struct PortClaim {
-    _name: UnixListener,
+    _socket: UnixListener,
 }
 
 impl PortClaim {
     fn try_acquire(port: u16) -> Option<Self> {
         let name = UnixAddress::from_abstract_name(format!("tenfour-console-{port}")).ok()?;
         Some(Self {
-            _name: UnixListener::bind_addr(&name).ok()?,
+            _socket: UnixListener::bind_addr(&name).ok()?,
         })
     }
 }

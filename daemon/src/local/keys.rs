@@ -1,7 +1,8 @@
 //! Generates and validates user credentials, and locates or creates the cluster's master key.
 
 use crate::config::{
-    Credentials, GatewayKeys, are_in_environment, gateway_keys, master_keys, read_cluster_section,
+    Credentials, GatewayKeys, gateway_keys, master_keys, master_keys_in_environment,
+    read_cluster_section,
 };
 use crate::files::{PathContext, parent_dir, write_private_text};
 use crate::log::notice;
@@ -48,7 +49,7 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
     let file = match external {
         Some(file) => file,
         None if default_path.try_exists().with_path(&default_path)? => default_path,
-        None if are_in_environment()? => return master_keys(None).map(|_| None),
+        None if master_keys_in_environment()? => return master_keys(None).map(|_| None),
         None => {
             create_master_key(&default_path)?;
             if last.is_some() {
@@ -124,8 +125,8 @@ pub fn root_credentials(
              or neither"
         ),
     };
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if !(3..=128).contains(&access_key.len()) || !access_key.bytes().all(plain) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    if !(3..=128).contains(&access_key.len()) || !access_key.bytes().all(is_allowed) {
         bail!("the access key must be 3 to 128 letters, digits, '-', '_' or '.'");
     }
     check_secret_key(secret_key)?;
@@ -157,13 +158,13 @@ mod tests {
         let find =
             |explicit: Option<&Path>| master_key_file(root.path(), explicit).map(Option::unwrap);
         assert_eq!(find(None).unwrap(), default_path);
-        let made = fs::read_to_string(&default_path).unwrap();
+        let contents = fs::read_to_string(&default_path).unwrap();
         assert!(
-            made.len() == 65 && made.ends_with('\n'),
+            contents.len() == 65 && contents.ends_with('\n'),
             "another line can be appended"
         );
         assert_eq!(find(None).unwrap(), default_path);
-        assert_eq!(fs::read_to_string(&default_path).unwrap(), made);
+        assert_eq!(fs::read_to_string(&default_path).unwrap(), contents);
 
         let other = external.path().join("key");
         assert!(
@@ -172,7 +173,7 @@ mod tests {
                 .to_string()
                 .contains("failed to read the master key")
         );
-        fs::write(&other, &made).unwrap();
+        fs::write(&other, &contents).unwrap();
         assert_eq!(find(Some(&other)).unwrap(), other);
         // Simulate the configuration left by a previous start.
         fs::create_dir(root.path().join("gateway-1")).unwrap();

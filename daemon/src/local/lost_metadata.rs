@@ -25,13 +25,13 @@ pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String])
     if initialised == 0 || !metas.iter().all(is_missing) {
         return Ok(());
     }
-    let shown = root.display();
+    let dir = root.display();
     bail!(
-        "{shown}: the metadata of this cluster is missing ({} have none), but {initialised} nodes \
+        "{dir}: the metadata of this cluster is missing ({} have none), but {initialised} nodes \
          hold its shards. A new metadata service would not know any of the objects. Put the \
          metadata directories back, or restore them from the newest backup on the nodes: `tenfour \
-         admin restore-metadata --replace --data {shown}`. To start an empty cluster, remove \
-         {shown} or choose another directory with --data",
+         admin restore-metadata --replace --data {dir}`. To start an empty cluster, remove \
+         {dir} or choose another directory with --data",
         metas.join(", ")
     );
 }
@@ -43,13 +43,13 @@ pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Re
     let is_present: Vec<bool> = dirs
         .map(|dir| !is_uninitialised(dir).unwrap_or(true))
         .collect();
-    let (present, all) = (
+    let (present, total) = (
         is_present.iter().filter(|is_present| **is_present).count(),
         is_present.len(),
     );
-    if present > all / 2 {
+    if present > total / 2 {
         bail!(
-            "{present} of {all} metadata replicas still have their data, which is a majority: \
+            "{present} of {total} metadata replicas still have their data, which is a majority: \
              nothing is lost, so just start the cluster. To restore from a single replica anyway, \
              pass --replace"
         );

@@ -91,7 +91,7 @@ impl Process {
             Supervisor {
                 spec,
                 config_file,
-                report,
+                state: report,
             }
             .run(inbox),
         );
@@ -171,7 +171,7 @@ impl Process {
 struct Supervisor {
     spec: ProcessSpec,
     config_file: Option<(PathBuf, String)>,
-    report: watch::Sender<State>,
+    state: watch::Sender<State>,
 }
 
 enum ExitCause {
@@ -181,16 +181,16 @@ enum ExitCause {
 
 impl Supervisor {
     async fn run(self, mut inbox: mpsc::Receiver<Control>) {
-        let mut pause = RESTART_BACKOFF.0;
+        let mut backoff = RESTART_BACKOFF.0;
         loop {
             let started = Instant::now();
-            let ended = match self.launch() {
+            let cause = match self.launch() {
                 Ok((child, log_offset)) => self.watch(child, log_offset, &mut inbox).await,
                 Err(error) => ExitCause::Unexpected(format!("{error:#}")),
             };
-            let should_restart = match ended {
+            let should_restart = match cause {
                 ExitCause::Requested => {
-                    self.report.send_replace(State::Stopped);
+                    self.state.send_replace(State::Stopped);
                     false
                 }
                 ExitCause::Unexpected(reason) => {
@@ -199,20 +199,20 @@ impl Supervisor {
                         reason,
                         "a process exited unexpectedly"
                     );
-                    self.report.send_replace(State::Died { reason });
+                    self.state.send_replace(State::Died { reason });
                     self.spec.restart
                 }
             };
-            pause = if started.elapsed() > Duration::from_secs(60) {
+            backoff = if started.elapsed() > Duration::from_secs(60) {
                 RESTART_BACKOFF.0
             } else {
-                pause
+                backoff
             };
-            if !wait_for_start(&mut inbox, should_restart.then_some(pause)).await {
+            if !wait_for_start(&mut inbox, should_restart.then_some(backoff)).await {
                 return;
             }
-            pause = (pause * 2).min(RESTART_BACKOFF.1);
-            self.report.send_replace(State::Starting);
+            backoff = (backoff * 2).min(RESTART_BACKOFF.1);
+            self.state.send_replace(State::Starting);
         }
     }
 
@@ -263,7 +263,7 @@ impl Supervisor {
                     return ExitCause::Unexpected(format!("{exit_status}; {}", last_line(&self.spec.log, log_offset)));
                 }
                 line = next_line(&mut lines) => match line {
-                    Some(line) if line == READY_LINE => { self.report.send_replace(State::Ready { pid }); }
+                    Some(line) if line == READY_LINE => { self.state.send_replace(State::Ready { pid }); }
                     Some(_) => {}
                     None => lines = None,
                 },
@@ -271,14 +271,14 @@ impl Supervisor {
                     Some(Control::Start) => {}
                     Some(Control::Kill(done)) => {
                         let _ = child.kill().await;
-                        self.report.send_replace(State::Stopped);
+                        self.state.send_replace(State::Stopped);
                         let _ = done.send(());
                         return ExitCause::Requested;
                     }
                     Some(Control::Stop(done)) => {
                         drop(stdin.take());
                         self.wait_or_kill(&mut child).await;
-                        self.report.send_replace(State::Stopped);
+                        self.state.send_replace(State::Stopped);
                         let _ = done.send(());
                         return ExitCause::Requested;
                     }
@@ -327,12 +327,12 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
 
 /// Waits for `Control::Start` or for the restart delay. Returns `false` if the control channel is
 /// closed.
-async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Duration>) -> bool {
-    let mut pause = pause;
+async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, backoff: Option<Duration>) -> bool {
+    let mut backoff = backoff;
     loop {
         let elapsed = async {
-            match pause {
-                Some(pause) => sleep(pause).await,
+            match backoff {
+                Some(backoff) => sleep(backoff).await,
                 None => std::future::pending().await,
             }
         };
@@ -341,7 +341,7 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Durat
             control = inbox.recv() => match control {
                 Some(Control::Start) => return true,
                 Some(Control::Kill(done) | Control::Stop(done)) => {
-                    pause = None;
+                    backoff = None;
                     let _ = done.send(());
                 }
                 None => return false,

@@ -110,10 +110,10 @@ impl MetricsPage {
         });
         let help = "Failed requests by error code, or by HTTP status if the response had no body";
         self.totals("gateway_request_errors", help, errors);
-        self.bucket_requests(gateways);
+        self.add_bucket_requests(gateways);
     }
 
-    fn bucket_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
+    fn add_bucket_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
         let each = || {
             gateways.iter().flat_map(|(gateway, metrics)| {
                 metrics.buckets.iter().map(move |(bucket, metrics)| {
@@ -265,7 +265,7 @@ mod tests {
         let mut page = MetricsPage::default();
         page.requests(&[("g\"1".to_owned(), requests.metrics())]);
         let page = page.into_text();
-        let of = |metric: &str, labels: &str| {
+        let metric_value = |metric: &str, labels: &str| {
             value(
                 &page,
                 &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"),
@@ -273,7 +273,7 @@ mod tests {
         };
         let get = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
         assert_eq!(
-            of("request_duration_seconds_count", get),
+            metric_value("request_duration_seconds_count", get),
             Some(1.0),
             "{page}"
         );
@@ -290,14 +290,20 @@ mod tests {
             "{page}"
         );
         assert_eq!(
-            of(
+            metric_value(
                 "request_sent_bytes_total",
                 "operation=\"GetObject\",transport=\"http\""
             ),
             Some(300.0)
         );
-        assert_eq!(of("request_errors_total", "code=\"NoSuchKey\""), Some(1.0));
-        assert_eq!(of("bucket_request_errors_total", "bucket=\"b\""), Some(1.0));
+        assert_eq!(
+            metric_value("request_errors_total", "code=\"NoSuchKey\""),
+            Some(1.0)
+        );
+        assert_eq!(
+            metric_value("bucket_request_errors_total", "bucket=\"b\""),
+            Some(1.0)
+        );
     }
 
     #[test]

@@ -204,21 +204,21 @@ impl MetricsPage {
             ..
         } = health;
         // Export -1 rather than omit the metric, since a missing metric triggers no alert.
-        let or_none = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
+        let or_minus_one = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
             let help = "Number of further node losses that all objects survive; -1 if some objects are \
                  unreadable now";
             self.gauge(
                 "nodes_that_may_be_lost",
                 help,
-                or_none(tolerance.map(|tolerance| tolerance.nodes)),
+                or_minus_one(tolerance.map(|tolerance| tolerance.nodes)),
             );
             let help = "Number of further disk losses that all objects survive; -1 if some objects are \
                  unreadable now";
             self.gauge(
                 "disks_that_may_be_lost",
                 help,
-                or_none(tolerance.map(|tolerance| tolerance.disks)),
+                or_minus_one(tolerance.map(|tolerance| tolerance.disks)),
             );
         }
         let help = "1 if all stripes that affect the loss tolerance were checked; otherwise the real \
@@ -233,7 +233,7 @@ impl MetricsPage {
         self.gauge(
             "metadata_replicas_that_may_be_lost",
             help,
-            or_none(health.tolerated_replica_failures()),
+            or_minus_one(health.tolerated_replica_failures()),
         );
         self.gauge(
             "placement_groups",
@@ -357,7 +357,7 @@ impl MetricsPage {
         );
         let left = object_bytes_left(status);
         let help = "Bytes of objects that can still be stored before PUTs are rejected";
-        self.gauge("object_bytes_left", help, left.all as f64);
+        self.gauge("object_bytes_left", help, left.total as f64);
         let help = "Bytes that can still be stored with the full node loss tolerance";
         self.gauge(
             "object_bytes_left_at_full_width",

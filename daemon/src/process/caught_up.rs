@@ -36,8 +36,8 @@ fn check(
     previous: &MetadataStatus,
     own: &HostPort,
 ) -> Result<(), NotReady> {
-    let found = status.replicas.iter().find(|(address, _)| address == own);
-    let (_, replica) = found.ok_or_else(|| NotReady::NotResponding(own.clone()))?;
+    let entry = status.replicas.iter().find(|(address, _)| address == own);
+    let (_, replica) = entry.ok_or_else(|| NotReady::NotResponding(own.clone()))?;
     let id = replica.replica;
     let responds = |voter: &u64| {
         status

@@ -125,10 +125,10 @@ mod tests {
             open("cpu").unwrap().codec().name(),
             tenfour_erasure::best().name()
         );
-        let wrong = check("abacus").unwrap_err().to_string();
+        let error = check("abacus").unwrap_err().to_string();
         assert!(
-            wrong.contains("auto, cpu, gpu") && wrong.contains("scalar"),
-            "{wrong}"
+            error.contains("auto, cpu, gpu") && error.contains("scalar"),
+            "{error}"
         );
     }
 

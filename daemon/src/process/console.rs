@@ -90,6 +90,6 @@ pub async fn serve(
 }
 
 /// Returns the console's URL.
-pub fn url(at: SocketAddr, is_tls: bool) -> String {
-    format!("{}://{at}/", if is_tls { "https" } else { "http" })
+pub fn url(address: SocketAddr, is_tls: bool) -> String {
+    format!("{}://{address}/", if is_tls { "https" } else { "http" })
 }

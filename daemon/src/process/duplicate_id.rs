@@ -41,8 +41,10 @@ pub async fn reject_duplicate_id(
         section.replace_lost && !is_local || !map.targets.contains_key(&TargetId(section.id))
     };
     let is_known = |section: &TargetSection| match superblock_of(&section.folder) {
-        Ok(Some(found)) => found.cluster == cluster && map.node_of(found.target) == Some(id),
-        found => found.is_err(),
+        Ok(Some(superblock)) => {
+            superblock.cluster == cluster && map.node_of(superblock.target) == Some(id)
+        }
+        superblock => superblock.is_err(),
     };
     let has_disks = map
         .targets

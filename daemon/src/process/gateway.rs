@@ -67,7 +67,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     };
     let socket = ListenSocket::bind(&http).await?;
     let console = console::config(&file, &http, &admin, socket.local_addr().port())?;
-    let metrics_endpoints = MonitoringEndpoints::open(&file, name(&file)).await?;
+    let monitoring = MonitoringEndpoints::open(&file, name(&file)).await?;
     let gateway = tokio::select! {
         started = start(&file, config, &mut signals) => started?,
         () = socket.serve_not_ready(STARTING_MESSAGE) => None,
@@ -88,7 +88,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
             serve(
                 &file,
                 (listeners, console),
-                &metrics_endpoints,
+                &monitoring,
                 (&gateway, &audit, &tracer),
                 &encoder,
                 &mut signals,
@@ -189,14 +189,14 @@ async fn open_listeners(
 async fn serve(
     file: &GatewayFile,
     (Listeners { http, rdma }, console): (Listeners, Option<(HttpConfig, AdminConfig)>),
-    metrics_endpoints: &MonitoringEndpoints,
+    monitoring: &MonitoringEndpoints,
     (gateway, audit, tracer): (&Gateway, &AuditLog, &Tracer),
     encoder: &Encoder,
     signals: &mut ShutdownSignals,
 ) {
-    let every = file.metadata_backup_every.0;
-    let backups = gateway.schedule_backups(every, file.metadata_backups_kept.0);
-    let repacker = gateway.start_repacking(every);
+    let backup_interval = file.metadata_backup_every.0;
+    let backups = gateway.schedule_backups(backup_interval, file.metadata_backups_kept.0);
+    let repacker = gateway.start_repacking(backup_interval);
     let lifecycle = gateway.start_lifecycle();
     let events = gateway.deliver_events();
     let counters = &|| {
@@ -222,7 +222,7 @@ async fn serve(
     let until_shutdown = async {
         tokio::select! {
             () = wait_for_drain(gateway, file.drain.0, signals) => {}
-            () = metrics_endpoints.run(gateway, counters) => {}
+            () = monitoring.run(gateway, counters) => {}
         }
         let _ = stop.send(true);
     };
@@ -337,7 +337,7 @@ fn encryption(file: &GatewayFile) -> EncryptionRules {
     }
     EncryptionRules {
         by_default: file.encrypt,
-        customer_keys_in_plain: file.sse_c_without_tls,
+        allow_sse_c_over_http: file.sse_c_without_tls,
     }
 }
 

@@ -39,7 +39,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     tokio::select! {
         biased;
         Err(error) = readiness.serve(address.as_ref()) => Err(error),
-        ended = run_replica(arguments, path, file, &readiness) => ended,
+        result = run_replica(arguments, path, file, &readiness) => result,
     }
 }
 
@@ -109,10 +109,10 @@ async fn run_replica(
 /// Returns the marker files that record that the cluster was bootstrapped: one next to the
 /// configuration file, and one next to the data directory.
 pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
-    [config, dir].map(|place| {
-        let mut name = place.file_name().unwrap_or_default().to_owned();
+    [config, dir].map(|path| {
+        let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(".founded");
-        place.with_file_name(name)
+        path.with_file_name(name)
     })
 }
 

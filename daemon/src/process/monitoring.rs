@@ -26,10 +26,10 @@ impl MonitoringEndpoints {
     pub(super) async fn open(file: &GatewayFile, name: String) -> Result<Self> {
         let counters = file.counters.as_deref();
         let metrics = match &file.metrics {
-            Some(at) => Some(
-                listen(at)
+            Some(address) => Some(
+                listen(address)
                     .await
-                    .with_context(|| format!("metrics = {at}"))?,
+                    .with_context(|| format!("metrics = {address}"))?,
             ),
             None => None,
         };
@@ -70,8 +70,8 @@ impl MonitoringEndpoints {
     }
 }
 
-async fn listen(at: &tenfour_types::HostPort) -> Result<TcpListener> {
-    Ok(TcpListener::bind(listen_address(at)?).await?)
+async fn listen(address: &tenfour_types::HostPort) -> Result<TcpListener> {
+    Ok(TcpListener::bind(listen_address(address)?).await?)
 }
 
 async fn serve_socket<T: Serialize>(socket: Option<&CounterSocket>, snapshot: impl Fn() -> T) {

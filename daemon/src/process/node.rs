@@ -50,7 +50,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     tokio::select! {
         biased;
         Err(error) = readiness.serve(address.as_ref()) => Err(error),
-        ended = run_node(arguments, path, file, &readiness) => ended,
+        result = run_node(arguments, path, file, &readiness) => result,
     }
 }
 
@@ -130,17 +130,17 @@ async fn serve(
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
     readiness: &Readiness,
-    mut shutdown_result: Pin<&mut impl Future<Output = Result<()>>>,
+    mut shutdown: Pin<&mut impl Future<Output = Result<()>>>,
 ) -> Result<StopReason> {
     readiness.set(Err(NotReady::OpeningDisks));
     let started = tokio::select! {
-        shutdown_result = shutdown_result.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
+        shutdown = shutdown.as_mut() => return shutdown.map(|()| StopReason::Shutdown),
         started = start(file, metadata, map) => started?,
     };
-    let Some(mut member) = started else {
+    let Some(mut running) = started else {
         return Ok(StopReason::DiskAppeared);
     };
-    let node = &member.node;
+    let node = &running.node;
     let tasks = BackgroundTasks {
         repair: node.repair(metadata.clone()),
         collector: node.collect(metadata.clone()),
@@ -150,12 +150,12 @@ async fn serve(
     let topology = node.record_topology(metadata.clone());
     announce_ready();
     let outcome = tokio::select! {
-        shutdown_result = shutdown_result => shutdown_result.map(|()| StopReason::Shutdown),
-        ended = heartbeat_loop(metadata, file, &mut member, &tasks, readiness) => ended,
+        shutdown = shutdown => shutdown.map(|()| StopReason::Shutdown),
+        result = heartbeat_loop(metadata, file, &mut running, &tasks, readiness) => result,
     };
     readiness.set(Err(NotReady::Stopping));
     drop((tasks, backups, topology));
-    member.node.shutdown().await;
+    running.node.shutdown().await;
     outcome
 }
 
@@ -255,8 +255,8 @@ async fn heartbeat_until<T, B: Future>(
     send: impl Fn() -> B,
     done: impl Future<Output = T>,
 ) -> T {
-    let every = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
-    let (mut done, mut ticks) = (pin!(done), interval_at(Instant::now() + after, every));
+    let period = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
+    let (mut done, mut ticks) = (pin!(done), interval_at(Instant::now() + after, period));
     loop {
         let send = async {
             ticks.tick().await;
@@ -530,15 +530,15 @@ mod tests {
     #[tokio::test]
     async fn opening_heartbeats_start_after_delay_and_repeat() {
         let (started, after) = (Instant::now(), Duration::from_millis(300));
-        let (beats, log_limiter) = (Mutex::new(Vec::new()), Notify::new());
-        let heartbeat_loop = async || {
+        let (beats, done) = (Mutex::new(Vec::new()), Notify::new());
+        let send_heartbeat = async || {
             let mut beats = beats.lock().unwrap();
             beats.push(started.elapsed());
             if beats.len() == 2 {
-                log_limiter.notify_one();
+                done.notify_one();
             }
         };
-        heartbeat_until(after, heartbeat_loop, log_limiter.notified()).await;
+        heartbeat_until(after, send_heartbeat, done.notified()).await;
         assert!(beats.into_inner().unwrap().iter().all(|at| *at >= after));
     }
 }

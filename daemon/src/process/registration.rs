@@ -76,13 +76,13 @@ impl Registration {
 async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>> {
     let mut advertised = Vec::new();
     for endpoint in endpoints {
-        let known = if level < HOST_NAMES {
+        let supported = if level < HOST_NAMES {
             numeric_endpoints(endpoint).await?
         } else {
             vec![endpoint.clone()]
         };
         advertised.extend(
-            known
+            supported
                 .into_iter()
                 .map(|endpoint| Advertised::local(endpoint).to_string()),
         );
@@ -103,7 +103,7 @@ async fn numeric_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
     )?;
     Ok(resolved
         .into_iter()
-        .filter(|place| place.ip().is_some_and(|ip| reachable.contains(&ip)))
+        .filter(|candidate| candidate.ip().is_some_and(|ip| reachable.contains(&ip)))
         .collect())
 }
 
@@ -117,10 +117,10 @@ mod tests {
             ["shm:/run/tenfour/node.sock", "tcp:localhost:9201"].map(|text| text.parse().unwrap());
         let advertised_at = async |level| advertised(&endpoints, level).await.unwrap();
         assert_eq!(advertised_at(HOST_NAMES).await[1], "tcp:localhost:9201");
-        let numbers = advertised_at(Level(HOST_NAMES.0 - 1)).await;
+        let numeric = advertised_at(Level(HOST_NAMES.0 - 1)).await;
         assert!(
-            numbers[0].ends_with(":/run/tenfour/node.sock")
-                && numbers.contains(&"tcp:127.0.0.1:9201".to_owned())
+            numeric[0].ends_with(":/run/tenfour/node.sock")
+                && numeric.contains(&"tcp:127.0.0.1:9201".to_owned())
         );
     }
 }

@@ -105,7 +105,10 @@ fn check_new(section: &TargetSection) -> Result<()> {
 /// disk is not mounted and the directory is on the system disk. A directory that already holds a
 /// target is accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
-    let Some(size) = dir.ancestors().find_map(|above| size_bytes(above).ok()) else {
+    let Some(size) = dir
+        .ancestors()
+        .find_map(|ancestor| size_bytes(ancestor).ok())
+    else {
         return Ok(());
     };
     // Allow for file system overhead, as the capacity may be that of the raw disk. Some file
@@ -136,10 +139,12 @@ async fn resolve<'a>(
     if !section.replace_lost {
         return Ok(target(configured));
     }
-    let shown = section.folder.display();
+    let dir = section.folder.display();
     match superblock_of(&section.folder) {
-        Ok(Some(found)) if found.cluster == file.cluster.cluster_id()? && found.node == node => {
-            return Ok(target(found.target));
+        Ok(Some(superblock))
+            if superblock.cluster == file.cluster.cluster_id()? && superblock.node == node =>
+        {
+            return Ok(target(superblock.target));
         }
         // An unmounted disk is waited for, not replaced.
         Ok(None)
@@ -162,7 +167,7 @@ async fn resolve<'a>(
                 tracing::warn!(
                     %configured,
                     %id,
-                    folder = %shown,
+                    folder = %dir,
                     "the directory's contents were lost; initialising it as a new disk"
                 );
                 Ok(target(id))
@@ -174,7 +179,7 @@ async fn resolve<'a>(
                 ) =>
             {
                 tracing::error!(
-                    %configured, folder = %shown, %error,
+                    %configured, folder = %dir, %error,
                     "the disk is lost, and stays out of service until the leftovers in its \
                      directory, a mount point, are moved away or deleted"
                 );
@@ -184,11 +189,11 @@ async fn resolve<'a>(
                 })
             }
             Err(error) => {
-                Err(error).with_context(|| format!("failed to move the leftovers in {shown} aside"))
+                Err(error).with_context(|| format!("failed to move the leftovers in {dir} aside"))
             }
         },
         Ok(other) => bail!("unexpected response {other:?} to the replacement of {configured}"),
-        Err(rejection) => bail!("failed to replace disk {configured} in {shown}: {rejection}"),
+        Err(rejection) => bail!("failed to replace disk {configured} in {dir}: {rejection}"),
     }
 }
 

@@ -22,21 +22,21 @@ pub fn configured_ids(
     map: &ClusterMap,
 ) -> BTreeSet<TargetId> {
     let lost = node.poisoned().borrow().clone();
-    let is_unread = |target: &ConfiguredTarget<'_>| {
+    let is_unreadable = |target: &ConfiguredTarget<'_>| {
         target.section.replace_lost
             && node.target(target.id).is_none()
             && !lost.contains(&target.id)
     };
-    let any = map
+    let possible_replacements = map
         .targets
         .keys()
-        .filter(|_| targets.iter().any(is_unread))
+        .filter(|_| targets.iter().any(is_unreadable))
         .copied();
     targets
         .iter()
         .map(|target| target.id)
         .chain(node.misplaced())
-        .chain(any)
+        .chain(possible_replacements)
         .collect()
 }
 

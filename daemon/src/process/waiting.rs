@@ -85,8 +85,8 @@ mod tests {
             Err(NotBootstrapped.into()),
             unavailable(),
         ]);
-        let ended = connect_when_ready(async || outcomes.lock().unwrap().pop().unwrap()).await;
-        assert_eq!(ended.err().unwrap().to_string(), "no key");
+        let result = connect_when_ready(async || outcomes.lock().unwrap().pop().unwrap()).await;
+        assert_eq!(result.err().unwrap().to_string(), "no key");
         assert!(outcomes.lock().unwrap().is_empty());
     }
 

@@ -32,7 +32,7 @@ pub(super) async fn serve_backups_until<T>(
             start(file, fabric).await
         };
         let started = tokio::select! {
-            found = metadata.as_mut() => return found,
+            connected = metadata.as_mut() => return connected,
             started = started => started,
         };
         match started {
@@ -42,9 +42,9 @@ pub(super) async fn serve_backups_until<T>(
                     "the metadata service is not available: until it is, this node serves only \
                      its metadata backups, to `tenfour admin restore-metadata`"
                 );
-                let found = metadata.await;
+                let connected = metadata.await;
                 node.shutdown().await;
-                return found;
+                return connected;
             }
             Err(error) => {
                 let reason = format!("{error:#}");
@@ -64,11 +64,12 @@ pub(super) async fn serve_backups_until<T>(
 async fn start(file: &NodeFile, fabric: &[ListenEndpoint]) -> Result<Option<Node>> {
     let (cluster, id) = (file.cluster.cluster_id()?, NodeId(file.id));
     let target = |section: &TargetSection| {
-        let found = superblock_of(&section.folder).ok().flatten();
-        let found = found.filter(|found| (found.cluster, found.node) == (cluster, id))?;
+        let superblock = superblock_of(&section.folder).ok().flatten();
+        let superblock = superblock
+            .filter(|superblock| (superblock.cluster, superblock.node) == (cluster, id))?;
         let (dir, capacity_bytes) = (section.folder.clone(), section.capacity.0);
         Some(TargetConfig {
-            id: found.target,
+            id: superblock.target,
             dir,
             capacity_bytes,
             create: false,

@@ -99,8 +99,8 @@ const STAGES: [&str; 7] = [
 /// Returns the time spent in each stage between two readings, omitting stages that did not run.
 pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     let increase = |name: String| {
-        let of = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
-        of(after).saturating_sub(of(before))
+        let value_in = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
+        value_in(after).saturating_sub(value_in(before))
     };
     let stage = |name: &'static str| StageUsage {
         name,

@@ -25,12 +25,12 @@ pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
 /// key problem.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let ring = Keyring::from_config(config);
-    let (all, pending_deletion) = (
+    let (total, pending_deletion) = (
         ring.keys().count(),
         ring.keys().filter(is_pending_deletion).count(),
     );
     let mut lines = Vec::new();
-    if all > 0 {
+    if total > 0 {
         let masters = ring.masters().into_iter().collect::<Vec<_>>().join(" and ");
         let pending_deletion = if pending_deletion > 0 {
             format!("; {pending_deletion} pending deletion")
@@ -38,7 +38,7 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
             String::new()
         };
         lines.push(format!(
-            "encryption keys: {all}, wrapped by the master key {masters}{pending_deletion}"
+            "encryption keys: {total}, wrapped by the master key {masters}{pending_deletion}"
         ));
     }
     let count = |name: &str| {
@@ -47,14 +47,14 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
             .copied()
             .unwrap_or(0)
     };
-    for (name, what) in [
+    for (name, problem) in [
         ("master_key_missing", "no master key"),
         ("master_key_wrong", "the wrong master key"),
     ] {
         let gateways = count(name);
         if gateways > 0 {
             lines.push(format!(
-                "gateways with {what}: {gateways}; they reject requests that need the cluster's \
+                "gateways with {problem}: {gateways}; they reject requests that need the cluster's \
                  encryption keys"
             ));
         }
@@ -114,8 +114,8 @@ mod tests {
         };
         let counters = |name: &str| Counters::from([(name.to_owned(), 2)]);
         assert!(to_text(&Config::default(), Some(&counters("puts"))).is_empty());
-        let fine = "encryption keys: 1, wrapped by the master key 0a1b; 1 pending deletion";
-        assert_eq!(to_text(&config, None), [fine]);
+        let expected = "encryption keys: 1, wrapped by the master key 0a1b; 1 pending deletion";
+        assert_eq!(to_text(&config, None), [expected]);
         let lines = to_text(&config, Some(&counters("master_key_wrong")));
         assert!(
             lines[1].starts_with("gateways with the wrong master key: 2;"),

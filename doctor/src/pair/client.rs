@@ -1,9 +1,9 @@
 //! Client side of `tenfour doctor --peer`: probes the path and turns the results into findings.
 
-use super::datagrams::{interface_to, mtu_of, probe_path_mtu};
+use super::datagrams::{interface_mtu, interface_to, probe_path_mtu};
 use super::server::now_micros;
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
-use super::{PORT, ROCE_PORT, key_of};
+use super::{PORT, ROCE_PORT, cluster_key};
 use crate::finding::Finding;
 use crate::link::MTU_MIN;
 use crate::roles::HostConfig;
@@ -33,13 +33,13 @@ const SKEW_MAX: Duration = Duration::from_mins(15);
 
 /// Measures the path to a host.
 pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Result<Vec<Finding>> {
-    let (key, at) = (key_of(configured)?, parse_address(peer)?);
+    let (key, address) = (cluster_key(configured)?, parse_address(peer)?);
     let connect_timeout = CONNECT_TIMEOUT.scaled();
-    let connected = timeout(connect_timeout, connect_stream(&at, connect_timeout)).await;
+    let connected = timeout(connect_timeout, connect_stream(&address, connect_timeout)).await;
     let connected = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
     let stream = connected.with_context(|| {
         format!(
-            "failed to connect to {at}: run `tenfour doctor --serve` there, and allow TCP and UDP \
+            "failed to connect to {address}: run `tenfour doctor --serve` there, and allow TCP and UDP \
              to that port"
         )
     })?;
@@ -50,12 +50,12 @@ pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Resu
     let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
     let mut session = DoctorSession::handshake(stream, &key, Side::Client)
         .await
-        .with_context(|| at.to_string())?;
+        .with_context(|| address.to_string())?;
     let peer_info: Option<PeerInfo> = timeout(connect_timeout, session.receive())
         .await
         .context("timed out waiting for the peer")??;
     let peer_info = peer_info
-        .with_context(|| format!("{at} closed the connection: see its log for the reason"))?;
+        .with_context(|| format!("{address} closed the connection: see its log for the reason"))?;
     let mut findings = check_clocks(&mut session, peer.ip()).await?;
     findings.extend(check_mtu(root, local, peer, &peer_info, configured.needs_rdma).await?);
     findings.push(check_roce_port(local, peer.ip(), &peer_info).await?);
@@ -156,7 +156,8 @@ async fn check_mtu(
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
     let interface = interface_to(root, local, peer.ip());
-    let (Some(local_mtu), Some(peer_mtu)) = (mtu_of(root, interface.as_deref()), peer_info.mtu)
+    let (Some(local_mtu), Some(peer_mtu)) =
+        (interface_mtu(root, interface.as_deref()), peer_info.mtu)
     else {
         return Ok(vec![Finding::unchecked(
             TOPIC,
@@ -269,11 +270,11 @@ async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Find
         "the {role} at {address} is unreachable ({reason}), although the port is listening: check \
          the firewall"
     );
-    let open = format!(
+    let fix = format!(
         "ssh {peer} iptables -I INPUT -p tcp --dport {} -j ACCEPT",
         address.port()
     );
-    Finding::fatal(TOPIC, text).with_fix(open)
+    Finding::fatal(TOPIC, text).with_fix(fix)
 }
 
 #[cfg(test)]

@@ -136,7 +136,7 @@ pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<Stri
         .map(|(_, interface)| interface)
 }
 
-pub fn mtu_of(root: &HostRoot, interface: Option<&str>) -> Option<usize> {
+pub fn interface_mtu(root: &HostRoot, interface: Option<&str>) -> Option<usize> {
     root.number(format!("sys/class/net/{}/mtu", interface?))?
         .try_into()
         .ok()
@@ -150,7 +150,7 @@ mod tests {
     /// Simulates a network that drops packets above 1,500 bytes, as when switches have a smaller
     /// MTU than hosts.
     #[tokio::test]
-    async fn the_largest_packet_is_found() {
+    async fn path_mtu_is_detected() {
         let lossy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let at = lossy.local_addr().unwrap();
         tokio::spawn(async move {
@@ -207,6 +207,6 @@ mod tests {
             (Some("eth1"), Some("eth0"))
         );
         assert_eq!(to("10.0.0.4").as_deref(), Some("lo"));
-        assert_eq!(mtu_of(&root, Some("eth1")), Some(9000));
+        assert_eq!(interface_mtu(&root, Some("eth1")), Some(9000));
     }
 }

@@ -20,7 +20,7 @@ const PORT: u16 = 9301;
 const ROCE_PORT: u16 = 4791;
 
 /// Returns the cluster key, with which both hosts authenticate.
-fn key_of(configured: &HostConfig) -> Result<ClusterKey> {
+fn cluster_key(configured: &HostConfig) -> Result<ClusterKey> {
     let cluster = configured.cluster.as_ref();
     let cluster = cluster.context(
         "both hosts need the cluster key to authenticate: pass a configuration file with --config",
@@ -67,10 +67,16 @@ mod tests {
         // One port in use, and one free.
         let occupied = TcpListener::bind("127.0.0.1:0").await?;
         let free = TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port();
-        let theirs = configured(7, &dir, &[occupied.local_addr()?.port(), free]);
-        let served = root.clone();
+        let server_config = configured(7, &dir, &[occupied.local_addr()?.port(), free]);
+        let server_root = root.clone();
         let server = tokio::spawn(async move {
-            accept_loop(&served, &theirs, &key_of(&theirs)?, &listener).await
+            accept_loop(
+                &server_root,
+                &server_config,
+                &cluster_key(&server_config)?,
+                &listener,
+            )
+            .await
         });
         let findings = check(&root, &configured(own_key, &dir, &[]), &peer).await;
         server.abort();
@@ -78,7 +84,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_path_is_measured() {
+    async fn path_is_measured() {
         let findings = run_checks(7).await.unwrap();
         // The severity depends on this machine's load, so it is not checked.
         assert_eq!(

@@ -1,9 +1,9 @@
 //! Server side (`tenfour doctor --serve`): echoes datagrams, reports its time, and listens on the
 //! configured processes' ports, so that a firewall is detected before they run.
 
-use super::datagrams::{bind_no_fragment, echo_datagrams, interface_to, mtu_of};
+use super::datagrams::{bind_no_fragment, echo_datagrams, interface_mtu, interface_to};
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
-use super::{ROCE_PORT, key_of};
+use super::{ROCE_PORT, cluster_key};
 use crate::devices;
 use crate::roles::HostConfig;
 use crate::root::HostRoot;
@@ -23,13 +23,13 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Serves other hosts until a shutdown signal arrives.
-pub async fn serve(root: &HostRoot, configured: &HostConfig, at: SocketAddr) -> Result<()> {
-    let key = key_of(configured)?;
-    let listener = TcpListener::bind(at)
+pub async fn serve(root: &HostRoot, configured: &HostConfig, address: SocketAddr) -> Result<()> {
+    let key = cluster_key(configured)?;
+    let listener = TcpListener::bind(address)
         .await
-        .with_context(|| format!("failed to listen on {at}"))?;
+        .with_context(|| format!("failed to listen on {address}"))?;
     notice(&format!(
-        "listening on {at}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. \
+        "listening on {address}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. \
          Press Ctrl-C to stop"
     ));
     tokio::select! {
@@ -86,7 +86,7 @@ async fn serve_peer(
         false => None,
     };
     let (test_ports, _listeners) = open_test_ports(configured, ip).await;
-    let mtu = mtu_of(root, interface_to(root, ip, peer).as_deref());
+    let mtu = interface_mtu(root, interface_to(root, ip, peer).as_deref());
     session
         .send(&PeerInfo {
             token,

@@ -157,11 +157,11 @@ fn rounds(
 
 /// Merges the memory bandwidth variants, keeping the fastest of each round.
 fn merge_bus_entries(entries: Vec<Entry>) -> Vec<Entry> {
-    let mut kept: Vec<Entry> = Vec::new();
+    let mut merged: Vec<Entry> = Vec::new();
     for entry in entries {
         let is_same =
             |other: &&mut Entry| other.kernel == BOUND && other.operation == entry.operation;
-        match kept
+        match merged
             .iter_mut()
             .find(is_same)
             .filter(|_| entry.kernel == BOUND)
@@ -172,10 +172,10 @@ fn merge_bus_entries(entries: Vec<Entry>) -> Vec<Entry> {
                     .zip(entry.rates)
                     .for_each(|(best, rate)| *best = best.max(rate));
             }
-            None => kept.push(entry),
+            None => merged.push(entry),
         }
     }
-    kept
+    merged
 }
 
 fn measure_rate(

@@ -11,13 +11,13 @@ pub(super) fn encode(
     parity: &[&mut [u8]; PARITY_SHARDS],
     with_sums: bool,
 ) -> Result<usize, CodecError> {
-    let shard_bytes = positive_multiple(data[0].len())?;
+    let shard_bytes = check_shard_bytes(data[0].len())?;
     let lengths = data
         .iter()
         .map(|shard| shard.len())
         .chain(parity.iter().map(|shard| shard.len()));
     for (index, found_bytes) in lengths.enumerate() {
-        equal(index, shard_bytes, found_bytes)?;
+        check_length(index, shard_bytes, found_bytes)?;
     }
     if with_sums && !BlockSums::fits(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
@@ -40,9 +40,9 @@ pub(super) fn reconstruct(
     let (_, first_bytes) = shards()
         .next()
         .ok_or(CodecError::TooFewShards { present: 0 })?;
-    let shard_bytes = positive_multiple(first_bytes)?;
+    let shard_bytes = check_shard_bytes(first_bytes)?;
     for (index, found_bytes) in shards() {
-        equal(index, shard_bytes, found_bytes)?;
+        check_length(index, shard_bytes, found_bytes)?;
     }
     let mut seen = [false; TOTAL_SHARDS];
     for (index, found_bytes) in requested {
@@ -55,7 +55,7 @@ pub(super) fn reconstruct(
         if std::mem::replace(seen, true) {
             return Err(CodecError::AskedTwice { index });
         }
-        equal(index, shard_bytes, found_bytes)?;
+        check_length(index, shard_bytes, found_bytes)?;
     }
     let found = shards().count();
     if found < DATA_SHARDS {
@@ -90,22 +90,22 @@ pub(super) fn update(
     if index >= DATA_SHARDS {
         return Err(CodecError::NotData { index });
     }
-    let shard_bytes = positive_multiple(old.len())?;
-    equal(index, shard_bytes, new.len())?;
+    let shard_bytes = check_shard_bytes(old.len())?;
+    check_length(index, shard_bytes, new.len())?;
     for (row, shard) in parity.iter().enumerate() {
-        equal(DATA_SHARDS + row, shard_bytes, shard.len())?;
+        check_length(DATA_SHARDS + row, shard_bytes, shard.len())?;
     }
     Ok(shard_bytes)
 }
 
-fn positive_multiple(shard_bytes: usize) -> Result<usize, CodecError> {
+fn check_shard_bytes(shard_bytes: usize) -> Result<usize, CodecError> {
     if shard_bytes == 0 || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES) {
         return Err(CodecError::ShardBytes { shard_bytes });
     }
     Ok(shard_bytes)
 }
 
-fn equal(index: usize, expected_bytes: usize, found_bytes: usize) -> Result<(), CodecError> {
+fn check_length(index: usize, expected_bytes: usize, found_bytes: usize) -> Result<(), CodecError> {
     if found_bytes != expected_bytes {
         return Err(CodecError::UnequalShards {
             index,

@@ -56,9 +56,9 @@ impl Codec for KernelCodec {
         if let Some(sums) = sums {
             sums.iter_mut().for_each(BlockSums::clear);
             for block in blocks(shard_bytes) {
-                let found = self.kernel.encode_block(data, parity, block, non_temporal);
+                let block_crcs = self.kernel.encode_block(data, parity, block, non_temporal);
                 sums.iter_mut()
-                    .zip(found)
+                    .zip(block_crcs)
                     .for_each(|(sums, sum)| push(sums, sum));
             }
         } else {
@@ -132,7 +132,7 @@ impl Codec for KernelCodec {
         let sources = plan.sources.map(|index| present[index].unwrap_or_default());
         let bytes = sources.map(|source| source.bytes);
         for (number, block) in blocks(shard_bytes).enumerate() {
-            let found = self.kernel.product_block(
+            let block_crcs = self.kernel.product_block(
                 &bytes,
                 &plan.rows,
                 outputs.buffers(),
@@ -140,7 +140,11 @@ impl Codec for KernelCodec {
                 non_temporal,
             );
             let is_bad = |(source, sum): &(&Source<'_>, &u64)| source.sums.get(number) != Some(sum);
-            if let Some(bad) = sources.iter().zip(&found).position(|pair| is_bad(&pair)) {
+            if let Some(bad) = sources
+                .iter()
+                .zip(&block_crcs)
+                .position(|pair| is_bad(&pair))
+            {
                 self.kernel.fence();
                 return Err(CodecError::BadShard {
                     index: plan.sources[bad],
@@ -149,7 +153,7 @@ impl Codec for KernelCodec {
             }
             sums.iter_mut()
                 .flatten()
-                .zip(&found[DATA_SHARDS..])
+                .zip(&block_crcs[DATA_SHARDS..])
                 .for_each(|(sums, sum)| push(sums, *sum));
         }
         self.kernel.fence();

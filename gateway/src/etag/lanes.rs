@@ -190,7 +190,7 @@ impl<P> Drop for Stream<P> {
         let mut table = self.shared.table.lock();
         let removed = table.remove(self.id);
         // The remaining streams may have been waiting only for this one.
-        self.shared.wake_for(&table);
+        self.shared.wake_if_due(&table);
         drop(table);
         drop(removed);
     }
@@ -236,7 +236,7 @@ impl<P> RunSubmitter<P> {
             );
             table.update_ready(self.stream);
         }
-        self.shared.wake_for(&table);
+        self.shared.wake_if_due(&table);
         PendingHash {
             shared: self.shared.clone(),
             stream: self.stream,
@@ -266,7 +266,7 @@ impl<P> PendingHash<P> {
         {
             let mut table = self.shared.table.lock();
             table.mark_awaited(self.stream, self.number + 1);
-            self.shared.wake_for(&table);
+            self.shared.wake_if_due(&table);
         }
         self.done.await.is_ok()
     }
@@ -352,7 +352,7 @@ impl<P> Table<P> {
 }
 
 impl<P> Shared<P> {
-    fn wake_for(&self, table: &Table<P>) {
+    fn wake_if_due(&self, table: &Table<P>) {
         if table.is_due(self.lanes.lanes()) {
             self.work.notify_one();
         }
@@ -369,7 +369,7 @@ impl<P: AsRef<[u8]>> Shared<P> {
             }
             let mut active = table.take_ready(self.lanes.lanes());
             // Enough streams may be left for another thread.
-            self.wake_for(&table);
+            self.wake_if_due(&table);
             MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active));
             let hashed = table.put_back(active);
             if !hashed.is_empty() {
@@ -523,9 +523,9 @@ mod tests {
         let threads = threads(4, 1);
         let stream = threads.open(true);
         let object = bytes(300_007, 1);
-        let hashing = stream.submitter().submit(0, [object.clone()]);
+        let pending_hash = stream.submitter().submit(0, [object.clone()]);
         wait_until_hashed(&threads, object.len()).await;
-        assert!(hashing.done().await);
+        assert!(pending_hash.done().await);
         assert_eq!(stream.finish(), Some(sums(&object)));
         assert_eq!(threads.open(true).finish(), Some(sums(b"")));
     }
@@ -535,7 +535,7 @@ mod tests {
         let threads = threads(4, 1);
         let streams: Vec<_> = (0..4).map(|_| threads.open(true)).collect();
         let objects: Vec<_> = (0..3).map(|seed| bytes(1 << 20, seed)).collect();
-        let hashings: Vec<_> = streams
+        let pending_hashes: Vec<_> = streams
             .iter()
             .zip(&objects)
             .map(|(stream, object)| stream.submitter().submit(0, [object.clone()]))
@@ -546,8 +546,8 @@ mod tests {
             0,
             "hashing should wait for the fourth stream"
         );
-        let mut hashings = hashings.into_iter();
-        assert!(hashings.next().unwrap().done().await);
+        let mut pending_hashes = pending_hashes.into_iter();
+        assert!(pending_hashes.next().unwrap().done().await);
         wait_until_hashed(&threads, 3 << 20).await;
         let steps = threads
             .shared
@@ -559,8 +559,8 @@ mod tests {
             1 << 20,
             "the three streams should be hashed in one batch"
         );
-        for hashing in hashings {
-            assert!(hashing.done().await);
+        for pending_hash in pending_hashes {
+            assert!(pending_hash.done().await);
         }
         for (stream, object) in streams.into_iter().zip(&objects) {
             assert_eq!(stream.finish(), Some(sums(object)));
@@ -572,7 +572,7 @@ mod tests {
         let threads = threads(4, 1);
         let mut streams: Vec<_> = (0..6).map(|_| threads.open(true)).collect();
         let object = bytes(200_000, 3);
-        let _hashings: Vec<_> = streams
+        let _pending_hashes: Vec<_> = streams
             .iter()
             .take(4)
             .map(|stream| stream.submitter().submit(0, [object.clone()]))
@@ -591,10 +591,10 @@ mod tests {
     async fn dropped_stream_releases_buffers() {
         let threads = threads(4, 1);
         let (other, stream) = (threads.open(true), threads.open(true));
-        let hashing = stream.submitter().submit(0, [bytes(1000, 1)]);
+        let pending_hash = stream.submitter().submit(0, [bytes(1000, 1)]);
         let submitter = stream.submitter();
         assert!(stream.finish().is_none(), "nothing was hashed");
-        assert!(!hashing.done().await);
+        assert!(!pending_hash.done().await);
         assert!(!submitter.submit(1, [bytes(10, 1)]).done().await);
         assert!(threads.shared.table.lock().ready.is_empty());
         drop(other);
@@ -628,13 +628,13 @@ mod tests {
                             if seed % 2 == 1 {
                                 runs.reverse();
                             }
-                            let mut hashings = Vec::new();
+                            let mut pending_hashes = Vec::new();
                             for (number, chunks) in runs {
-                                hashings.push(stream.submitter().submit(number, chunks));
+                                pending_hashes.push(stream.submitter().submit(number, chunks));
                                 tokio::task::yield_now().await;
                             }
-                            for hashing in hashings {
-                                assert!(hashing.done().await);
+                            for pending_hash in pending_hashes {
+                                assert!(pending_hash.done().await);
                             }
                             assert_eq!(stream.finish(), Some(sums(&whole)), "{seed}");
                         })

@@ -333,17 +333,17 @@ mod tests {
                 let held = etag.plain.pending_packages();
                 assert!(held <= 136, "{held} packages");
             }
-            let digested = etag.finish().await.unwrap();
-            assert_eq!(digested.crc64, expected.crc64.filter(|_| crc64));
+            let digests = etag.finish().await.unwrap();
+            assert_eq!(digests.crc64, expected.crc64.filter(|_| crc64));
             assert_eq!(
-                digested.md5,
+                digests.md5,
                 (md5 || !is_random).then_some(expected.etag.md5)
             );
-            assert_eq!(digested.etag == expected.etag, !is_random);
-            assert!(!seen.contains(&digested.etag) && digested.etag.parts.is_none());
-            seen.push(digested.etag);
+            assert_eq!(digests.etag == expected.etag, !is_random);
+            assert!(!seen.contains(&digests.etag) && digests.etag.parts.is_none());
+            seen.push(digests.etag);
         }
-        let hidden = etags.digest_bytes(
+        let random = etags.digest_bytes(
             &bytes,
             EtagOptions {
                 md5: false,
@@ -353,7 +353,7 @@ mod tests {
             &counters,
         );
         assert!(
-            hidden.md5.is_none() && !seen.contains(&hidden.etag) && hidden.crc64 == expected.crc64
+            random.md5.is_none() && !seen.contains(&random.etag) && random.crc64 == expected.crc64
         );
     }
 

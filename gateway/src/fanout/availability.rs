@@ -127,10 +127,10 @@ impl<'a> UnavailableTargets<'a> {
 
     /// Counts matching disks that are in service. Stops early, since further nodes make no
     /// difference and a cluster may have a thousand.
-    fn disks_per_node(&self, counts: impl Fn(TargetId) -> bool) -> BTreeMap<NodeId, usize> {
+    fn disks_per_node(&self, predicate: impl Fn(TargetId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disks: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (id, target) in &self.map.targets {
-            if self.map.accepts_shards(*id) && !self.is_out(*id) && counts(*id) {
+            if self.map.accepts_shards(*id) && !self.is_out(*id) && predicate(*id) {
                 *disks.entry(target.node).or_default() += 1;
             }
             if disks.len() == Tolerance::NODES_FOR_ANY_FLOOR {

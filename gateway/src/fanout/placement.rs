@@ -46,7 +46,7 @@ pub(super) async fn reserve(
     loop {
         let map = shared.metadata.map();
         let (placement, min_tolerance) = Placement::choose(shared, stripe, &map).await?;
-        if let Some(credits) = placement.credits(shared, &map, deadline).await {
+        if let Some(credits) = placement.acquire_credits(shared, &map, deadline).await {
             return Ok(Reservation {
                 map,
                 placement,
@@ -83,24 +83,24 @@ impl Placement {
         let deadline = Instant::now() + PLACEMENT_TIMEOUT.scaled();
         loop {
             for strict in [true, false] {
-                let absent = UnavailableTargets::current(stripe, map, &shared.nodes, strict);
-                let (fill, per_disk) = (shared.nodes.fill(), absent.shards_per_disk());
+                let unavailable = UnavailableTargets::current(stripe, map, &shared.nodes, strict);
+                let (fill, per_disk) = (shared.nodes.fill(), unavailable.shards_per_disk());
                 let placement = Self::best_candidate(
                     map,
-                    |target| absent.contains(target),
+                    |target| unavailable.contains(target),
                     &fill,
                     per_disk,
                     seed,
                 );
                 if let Some(placement) =
-                    placement.filter(|placement| absent.allows(&placement.initial.map(Some)))
+                    placement.filter(|placement| unavailable.allows(&placement.initial.map(Some)))
                 {
-                    return Ok((placement, absent.min_tolerance()));
+                    return Ok((placement, unavailable.min_tolerance()));
                 }
             }
-            let absent = UnavailableTargets::current(stripe, map, &shared.nodes, false);
-            if !absent.has_enough_space() {
-                return Err(absent.full_error());
+            let unavailable = UnavailableTargets::current(stripe, map, &shared.nodes, false);
+            if !unavailable.has_enough_space() {
+                return Err(unavailable.full_error());
             }
             if Instant::now() >= deadline {
                 return Err(FanoutError::Unavailable(
@@ -115,7 +115,7 @@ impl Placement {
     /// breaking ties in favour of less full disks. No disk gets more than `per_disk` shards.
     fn best_candidate(
         map: &ClusterMap,
-        is_absent: impl Fn(TargetId) -> bool,
+        is_unavailable: impl Fn(TargetId) -> bool,
         fill: &DiskFill,
         per_disk: usize,
         seed: u64,
@@ -125,49 +125,49 @@ impl Placement {
             if attempt >= GROUPS_TRIED_MAX
                 && best
                     .as_ref()
-                    .is_none_or(|(_, absent, _)| !absent.is_empty())
+                    .is_none_or(|(_, unavailable, _)| !unavailable.is_empty())
             {
                 break;
             }
             let group = map.choose_group(seed.wrapping_add(attempt))?;
             let row = map.row(group)?;
-            let absent: Vec<_> = ShardIndex::all()
-                .filter(|index| is_absent(row.slot(*index).target))
+            let unavailable: Vec<_> = ShardIndex::all()
+                .filter(|index| is_unavailable(row.slot(*index).target))
                 .collect();
             let excess = row.slots.iter().map(|slot| fill.excess(slot.target)).sum();
-            let is_best = absent.is_empty() && excess == 0;
+            let is_best = unavailable.is_empty() && excess == 0;
             if best.as_ref().is_none_or(|(_, fewest, best_excess)| {
-                (absent.len(), excess) < (fewest.len(), *best_excess)
+                (unavailable.len(), excess) < (fewest.len(), *best_excess)
             }) {
-                best = Some((group, absent, excess));
+                best = Some((group, unavailable, excess));
             }
             if is_best {
                 break;
             }
         }
-        let (group, mut absent, _) = best?;
+        let (group, mut unavailable, _) = best?;
         let home = map.row(group)?.slots.each_ref().map(|slot| slot.target);
         let mut initial = home;
-        let crowded = map.overcrowded_shards(&home, |target| !is_absent(target));
-        absent.extend(
+        let crowded = map.overcrowded_shards(&home, |target| !is_unavailable(target));
+        unavailable.extend(
             crowded
                 .into_iter()
-                .filter(|index| !is_absent(home[index.get()])),
+                .filter(|index| !is_unavailable(home[index.get()])),
         );
         let mut placed: Vec<TargetId> = Vec::with_capacity(TOTAL_SHARDS);
         let is_at_limit = |placed: &[TargetId], target| {
             placed.iter().filter(|other| **other == target).count() >= per_disk
         };
         for (index, target) in ShardIndex::all().zip(home) {
-            match absent.contains(&index) {
+            match unavailable.contains(&index) {
                 true => {}
-                false if is_at_limit(&placed, target) => absent.push(index),
+                false if is_at_limit(&placed, target) => unavailable.push(index),
                 false => placed.push(target),
             }
         }
-        for index in absent {
+        for index in unavailable {
             let free_space = |target| {
-                if is_absent(target) || is_at_limit(&placed, target) {
+                if is_unavailable(target) || is_at_limit(&placed, target) {
                     0
                 } else {
                     fill.free(target)
@@ -189,7 +189,7 @@ impl Placement {
 
     /// Acquires a staging slot for each shard, up to each node's slot count. Returns `None` if a
     /// node has disconnected or now has fewer slots, a target is slow, or the deadline has passed.
-    async fn credits(
+    async fn acquire_credits(
         &self,
         shared: &Shared,
         map: &ClusterMap,
@@ -200,9 +200,9 @@ impl Placement {
         let mut has_slot = [false; TOTAL_SHARDS];
         for (target, has_slot) in self.initial.iter().zip(&mut has_slot) {
             let node = map.node_of(*target)?;
-            let before = requested.iter().filter(|other| **other == node).count();
+            let earlier_shards = requested.iter().filter(|other| **other == node).count();
             // Usually this is the node's first shard, which needs no look-up of the slot count.
-            *has_slot = before == 0 || before < credits.slots_of(node);
+            *has_slot = earlier_shards == 0 || earlier_shards < credits.slots_of(node);
             if *has_slot {
                 requested.push(node);
             }

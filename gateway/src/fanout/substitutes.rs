@@ -62,9 +62,9 @@ impl Fanout<'_> {
         levels
             .into_iter()
             .filter(|_| unavailable.has_enough_space())
-            .find_map(|(absent, tried)| {
+            .find_map(|(excluded, tried)| {
                 let is_rejected = |target| {
-                    absent.contains(target)
+                    excluded.contains(target)
                         || tried.contains(&target)
                         || self.failed.contains(&target)
                 };
@@ -89,10 +89,10 @@ impl Fanout<'_> {
     /// of those is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let rejecting = self.shared.nodes.rejecting_targets();
-        let counts = |target| rejecting.get(&target) != Some(&RejectReason::Full);
+        let is_counted = |target| rejecting.get(&target) != Some(&RejectReason::Full);
         self.attempts
             .iter()
-            .filter(|attempt| attempt.index == index && counts(attempt.target))
+            .filter(|attempt| attempt.index == index && is_counted(attempt.target))
             .count()
     }
 
@@ -103,13 +103,14 @@ impl Fanout<'_> {
         index: ShardIndex,
         unavailable: &UnavailableTargets<'_>,
     ) -> Vec<TargetId> {
-        let is_open = |other: &ShardIndex| *other != index && self.durable[other.get()].is_none();
+        let is_pending =
+            |other: &ShardIndex| *other != index && self.durable[other.get()].is_none();
         let durable = self.durable.iter().flatten().map(|(target, _)| *target);
         let standby = self.standby.iter().flatten().map(|(target, _)| *target);
         let pending = self
             .attempts
             .iter()
-            .filter(|attempt| !attempt.finished && is_open(&attempt.index));
+            .filter(|attempt| !attempt.finished && is_pending(&attempt.index));
         let failed = self
             .failed
             .iter()
@@ -148,12 +149,12 @@ impl Fanout<'_> {
         if self.shared.nodes.rejecting_targets().is_empty() {
             return Ok(());
         }
-        let absent = self.unavailable_targets(false);
-        if absent.allows(&self.expected_targets()) {
+        let unavailable = self.unavailable_targets(false);
+        if unavailable.allows(&self.expected_targets()) {
             return Ok(());
         }
-        if !absent.has_enough_space() {
-            return Err(absent.full_error());
+        if !unavailable.has_enough_space() {
+            return Err(unavailable.full_error());
         }
         Err(FanoutError::Unavailable(
             "failed to spread the shards over enough nodes: some nodes were too slow".to_owned(),
@@ -161,11 +162,11 @@ impl Fanout<'_> {
     }
 
     pub(super) fn out_of_targets(&self) -> FanoutError {
-        let absent = self.unavailable_targets(false);
-        if absent.has_enough_space() {
+        let unavailable = self.unavailable_targets(false);
+        if unavailable.has_enough_space() {
             self.timeout_error()
         } else {
-            absent.full_error()
+            unavailable.full_error()
         }
     }
 

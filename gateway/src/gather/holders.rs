@@ -42,7 +42,7 @@ impl FailedHolder {
 /// backoff until a deadline.
 #[derive(Default)]
 pub(super) struct RetryState {
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     backoff: Duration,
 }
 
@@ -114,7 +114,7 @@ impl Gather {
 
     /// Returns whether an unavailable shard may soon be available, because the map shows one of its
     /// holders as up.
-    fn may_come_back(&self, index: ShardIndex) -> bool {
+    fn may_recover(&self, index: ShardIndex) -> bool {
         if self.excluded_parity.contains(&index) {
             return false;
         }
@@ -137,7 +137,7 @@ impl Gather {
     /// passed, or too few shards can become available.
     pub(super) async fn retry_holders(&mut self) -> bool {
         let until = (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.deadline());
-        let until = *self.retry.until.get_or_insert(until);
+        let until = *self.retry.deadline.get_or_insert(until);
         let backoff = self.retry.backoff;
         if backoff.is_zero() {
             if let Ok(map) = self.shared.metadata.refresh_map().await {
@@ -145,7 +145,7 @@ impl Gather {
             }
         } else {
             let reachable_shards = ShardIndex::all()
-                .filter(|index| !self.shards[index.get()].failed || self.may_come_back(*index))
+                .filter(|index| !self.shards[index.get()].failed || self.may_recover(*index))
                 .count();
             if reachable_shards < DATA_SHARDS || Instant::now() >= until {
                 return false;

@@ -87,7 +87,7 @@ impl Gather {
     fn exclude_next_parity(
         &mut self,
         range: &Range<usize>,
-        wrong: ShardIndex,
+        mismatched: ShardIndex,
     ) -> Result<(), GatherError> {
         let last = self.excluded_parity.last().copied();
         let mut parity = ShardIndex::all()
@@ -97,7 +97,7 @@ impl Gather {
         let stripe = self.row.id;
         tracing::error!(
             %stripe,
-            index = %wrong,
+            index = %mismatched,
             ?suspect,
             "reconstructed shard does not match its digest; retrying with other shards"
         );

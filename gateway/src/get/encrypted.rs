@@ -12,7 +12,7 @@ use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, PLAIN_BYTES, cove
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// Limits `requested`, a range within an extent, to about `max_bytes`. Returns the limited range
+/// Limits `remaining_bytes`, a range within an extent, to about `max_bytes`. Returns the limited range
 /// and the packages that cover it.
 pub(super) fn whole_packages(
     requested: Range<usize>,
@@ -46,7 +46,7 @@ pub(super) struct EncryptedPackages {
     next: u32,
     /// Plaintext bytes to skip at the start of the next package.
     skipped: usize,
-    requested: usize,
+    remaining_bytes: usize,
     stored: VecDeque<Bytes>,
     /// Created when the first package is decrypted.
     opener: Option<Opener>,
@@ -64,7 +64,7 @@ impl EncryptedPackages {
             extent,
             next: first,
             skipped,
-            requested,
+            remaining_bytes: requested,
             stored: stored.into(),
             opener: None,
         }
@@ -76,7 +76,7 @@ impl EncryptedPackages {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.requested == 0
+        self.remaining_bytes == 0
     }
 
     /// Decrypts up to `packages` packages, and returns their requested bytes.
@@ -101,7 +101,7 @@ impl EncryptedPackages {
         packages: usize,
         memory: &BufferPool,
     ) -> Result<Bytes, DecryptError> {
-        let end = self.skipped + self.requested;
+        let end = self.skipped + self.remaining_bytes;
         let packages = packages.min(end.div_ceil(PLAIN_BYTES));
         let mut plain = memory.take(self.bytes().min(packages * PLAIN_BYTES));
         for _ in 0..packages {
@@ -116,7 +116,7 @@ impl EncryptedPackages {
         if requested.is_empty() {
             return Err(DecryptError);
         }
-        self.requested -= requested.len();
+        self.remaining_bytes -= requested.len();
         self.skipped = 0;
         // Copy small results, so that a slow client does not pin whole packages.
         let is_small = requested.len() < plain.len() / 2;

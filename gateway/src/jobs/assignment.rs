@@ -22,7 +22,7 @@ impl Gateway {
         let position = metadata
             .index_groups()
             .iter()
-            .position(|known| *known == group)
+            .position(|candidate| *candidate == group)
             .unwrap_or(0);
         Ok(owner(&live_gateways(&status), position) == Some(self.lease().id()))
     }

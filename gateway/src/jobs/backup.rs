@@ -112,18 +112,18 @@ impl Gateway {
         };
         let number = self
             .begin_backup(ClusterCommand::BeginBackup {
-                after: series.known.backups.last_started,
+                after: series.state.backups.last_started,
             })
             .await?;
         hold::acquire(self).await?;
         let Some(exports) = self.metadata().export_since(&since).await? else {
             return Ok(None);
         };
-        let (id, retention) = (series.known.full.series, series.retention);
+        let (id, retention) = (series.state.full.series, series.retention);
         let backup = PendingBackup {
             number,
             series: id,
-            after: newest.number,
+            base: newest.number,
             lost: None,
             retention,
         };
@@ -143,7 +143,7 @@ impl Gateway {
         rate_limit: Option<u64>,
         started_number: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
-        let (after, retention) = (series.known.backups.last_started, series.retention);
+        let (after, retention) = (series.state.backups.last_started, series.retention);
         if !series.is_incremental {
             let number = self
                 .begin_backup(ClusterCommand::BeginBackup { after })
@@ -153,7 +153,7 @@ impl Gateway {
             let backup = PendingBackup {
                 number,
                 series: 0,
-                after: 0,
+                base: 0,
                 lost: None,
                 retention,
             };
@@ -169,14 +169,14 @@ impl Gateway {
             .await?;
         started_number.store(number, Ordering::Relaxed);
         hold::acquire(self).await?;
-        let series = match series.known.full.series {
+        let series = match series.state.full.series {
             0 => rand::random_range(1..=u128::MAX),
             series => series,
         };
         let backup = PendingBackup {
             number,
             series,
-            after: 0,
+            base: 0,
             lost: Some(lost),
             retention,
         };
@@ -195,7 +195,7 @@ impl Gateway {
         let PendingBackup {
             number,
             series,
-            after,
+            base: after,
             lost,
             retention,
         } = backup;
@@ -215,7 +215,7 @@ impl Gateway {
             .collect();
         let mut parts = Vec::with_capacity(exports.len());
         for export in exports {
-            parts.push(writer.write_part(export).await?);
+            parts.push(writer.write_snapshot(export).await?);
         }
         let catalogue = Catalogue {
             cluster: self.shared.cluster,
@@ -280,7 +280,7 @@ struct PendingBackup {
     /// Id of the backup series; 0 below level 3.
     series: u128,
     /// For an incremental backup: the number of its base.
-    after: u64,
+    base: u64,
     /// For a full backup from level 3 on: the targets that are permanently out of service.
     lost: Option<Vec<TargetId>>,
     /// Older backups may be removed once this one completes.
@@ -310,7 +310,7 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     /// Writes one group's snapshot.
-    async fn write_part(&mut self, mut export: Export) -> Result<GroupSnapshot, BackupError> {
+    async fn write_snapshot(&mut self, mut export: Export) -> Result<GroupSnapshot, BackupError> {
         let mut part = GroupSnapshot {
             group: export.group,
             applied: export.applied,
@@ -328,10 +328,10 @@ impl Writer<'_> {
             while pending.len() >= CHUNK_BYTES_MAX || (is_end && !pending.is_empty()) {
                 let rest = pending.split_off(pending.len().min(CHUNK_BYTES_MAX));
                 let content = std::mem::replace(&mut pending, rest);
-                let time = self.rate_limit.map(|rate_limit| {
+                let duration = self.rate_limit.map(|rate_limit| {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
                 });
-                let next = Instant::now() + time.unwrap_or_default();
+                let next = Instant::now() + duration.unwrap_or_default();
                 self.write(chunk_stripe_id(self.number, self.next), content)
                     .await?;
                 // Pace each chunk separately, so that delays are not made up for in a burst.

@@ -71,14 +71,14 @@ impl Gateway {
             .unwrap_or_default()
             .to_request();
         let (started, mut progress) = (Instant::now(), Progress::default());
-        let page = PageRequest {
+        let request = PageRequest {
             prefix: scope.prefix.clone(),
             limit: LIST_KEYS_MAX as u32,
             ..PageRequest::default()
         };
         let mut marker = scope.after.clone().map(|key| (key, None));
         loop {
-            let listed = listing::versions(self, access, &page, marker.clone()).await?;
+            let listed = listing::versions(self, access, &request, marker.clone()).await?;
             let is_last = !listed.is_truncated || listed.entries.is_empty();
             for entry in listed.entries {
                 let VersionListEntry::Version(entry) = entry else {
@@ -200,11 +200,11 @@ impl Gateway {
         }
         drop(head);
 
-        let encrypting = WriteEncryption::new(self, access, Some(mode.clone())).await?;
-        let encryption = encrypting
+        let write_encryption = WriteEncryption::new(self, access, Some(mode.clone())).await?;
+        let encryption = write_encryption
             .encryption()
             .ok_or_else(|| OpError::unexpected("a data key request"))?;
-        let authorizer = encrypting.guard(access);
+        let authorizer = write_encryption.guard(access);
         let authorized = self.authorize(&authorizer).await.map_err(ReadError::from)?;
         let bucket = authorized.bucket.id;
         let group = self.metadata().group_of(bucket, &key);
@@ -222,7 +222,7 @@ impl Gateway {
                 checksums.iter().map(|sum| sum.kind).collect(),
             );
             let outcome = self
-                .write_stripes(group, &mut encrypting.seal(&mut relay))
+                .write_stripes(group, &mut write_encryption.seal(&mut relay))
                 .await;
             let (summary, durable) = outcome.map_err(|error| relay.root_cause(error))?;
             // The plaintext is about to be released, and it is the only other copy.

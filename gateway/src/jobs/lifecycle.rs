@@ -85,11 +85,11 @@ struct LifecycleScanner {
 
 impl LifecycleScanner {
     async fn run(&self) {
-        let (mut known, mut group_tasks) = (Vec::new(), FuturesUnordered::new());
+        let (mut started_groups, mut group_tasks) = (Vec::new(), FuturesUnordered::new());
         loop {
             for group in self.gateway.metadata().index_groups() {
-                if !known.contains(&group) {
-                    known.push(group);
+                if !started_groups.contains(&group) {
+                    started_groups.push(group);
                     group_tasks.push(self.run_group(group));
                 }
             }
@@ -136,7 +136,7 @@ impl LifecycleScanner {
         let Ok(_permit) = self.permits.acquire().await else {
             return Ok(());
         };
-        let now_ms = self.time(group).await?;
+        let now_ms = self.cluster_time(group).await?;
         // The local clock only prompts an update, which the next poll sees.
         if now_ms < midnight_before(tenfour_ops::now_ms(), self.day) {
             self.gateway.metadata().refresh_time().await;
@@ -182,8 +182,8 @@ impl LifecycleScanner {
         buckets.range(from..).find_map(|(bucket, ())| {
             let settings = config.settings.get(bucket)?;
             let rules = self.rules_cache.get(*bucket, settings)?;
-            let is_in_force = rules.rules.iter().any(|rule| rule.is_enabled);
-            let bucket = is_in_force.then(|| config.bucket_by_id(*bucket))??;
+            let has_enabled_rule = rules.rules.iter().any(|rule| rule.is_enabled);
+            let bucket = has_enabled_rule.then(|| config.bucket_by_id(*bucket))??;
             Some(BucketWithRules {
                 bucket: bucket.clone(),
                 settings: settings.clone(),
@@ -192,7 +192,7 @@ impl LifecycleScanner {
         })
     }
 
-    async fn time(&self, group: MetaGroupId) -> Result<u64, MetadataError> {
+    async fn cluster_time(&self, group: MetaGroupId) -> Result<u64, MetadataError> {
         match self
             .gateway
             .metadata()

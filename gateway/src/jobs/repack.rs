@@ -117,10 +117,10 @@ impl Gateway {
     async fn repack_if_assigned(
         &self,
         group: MetaGroupId,
-        is_backed_up: bool,
+        has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
         let is_allowed = self.metadata().level() >= REPACKING && self.is_assigned(group).await?;
-        if is_allowed && (is_backed_up || self.backups().await?.newest().is_none()) {
+        if is_allowed && (has_automatic_backups || self.backups().await?.newest().is_none()) {
             let moved = self.repack(group).await?;
             tracing::debug!(%group, moved, "repacked small objects");
         }
@@ -200,7 +200,7 @@ impl Gateway {
             return 0;
         }
         let handles = self.packer.write_together(group, small);
-        let moving = objects
+        let rebinds = objects
             .into_iter()
             .zip(handles)
             .map(|(object, handles)| async move {
@@ -209,7 +209,7 @@ impl Gateway {
                     .inspect_err(|error| log_skipped(&object, error))
                     .is_ok()
             });
-        join_all(moving)
+        join_all(rebinds)
             .await
             .into_iter()
             .filter(|moved| *moved)
@@ -246,10 +246,10 @@ impl Gateway {
             .ok_or(WriteError::Overloaded)?;
         let mut rest = small.bytes.as_mut_slice();
         while let Some(bytes) = reading.body.next().await.transpose()? {
-            let (place, after) = std::mem::take(&mut rest)
+            let (destination, after) = std::mem::take(&mut rest)
                 .split_at_mut_checked(bytes.len())
                 .ok_or(RepackError::Changed)?;
-            place.copy_from_slice(&bytes);
+            destination.copy_from_slice(&bytes);
             rest = after;
         }
         if !rest.is_empty() {
@@ -306,8 +306,9 @@ impl Gateway {
 
 fn is_nearly_full(status: &ClusterStatus) -> bool {
     let statuses = status.targets.values().flatten();
-    let open = statuses.filter(|target| target.healthy && status.map.accepts_shards(target.target));
-    let (used, capacity) = open.fold((0_u64, 0_u64), |(used, capacity), target| {
+    let writable =
+        statuses.filter(|target| target.healthy && status.map.accepts_shards(target.target));
+    let (used, capacity) = writable.fold((0_u64, 0_u64), |(used, capacity), target| {
         (
             used.saturating_add(target.used_bytes),
             capacity.saturating_add(target.capacity_bytes),
@@ -363,7 +364,7 @@ mod tests {
                 },
             );
             let (target, capacity_bytes) = (id, 1600);
-            let statuses = TargetStatus {
+            let status = TargetStatus {
                 target,
                 healthy,
                 shards: 0,
@@ -371,7 +372,7 @@ mod tests {
                 capacity_bytes,
                 flushes: 0,
             };
-            let (map, targets) = (Arc::new(map), [(node, vec![statuses])].into());
+            let (map, targets) = (Arc::new(map), [(node, vec![status])].into());
             is_nearly_full(&ClusterStatus {
                 map,
                 targets,

@@ -74,7 +74,7 @@ impl Credits {
         nodes: &[NodeId],
     ) -> Result<Vec<Credit>, NodeUnavailable> {
         let (grant, granted) = oneshot::channel();
-        let (number, served) = {
+        let (ticket, served) = {
             let mut table = self.table.lock();
             if nodes.iter().any(|node| !table.nodes.contains_key(node)) {
                 return Err(NodeUnavailable);
@@ -96,7 +96,7 @@ impl Credits {
         deliver(served);
         let _guard = QueueGuard {
             credits: self,
-            number,
+            ticket,
         };
         granted.await.map_err(|_| NodeUnavailable)
     }
@@ -155,12 +155,12 @@ impl Credits {
 
     /// Handles a closed connection: fails the node's waiters, which may unblock those behind them.
     pub(super) fn close(self: &Arc<Self>, link: &Link) {
-        self.remove_node(link.node(), |at| at.is(link));
+        self.remove_node(link.node(), |state| state.is(link));
     }
 
     /// Handles a failure to reconnect a dormant node, like a closed connection.
     pub(super) fn wake_failed(self: &Arc<Self>, node: NodeId) {
-        self.remove_node(node, |at| matches!(at, LinkState::Dormant(_)));
+        self.remove_node(node, |state| matches!(state, LinkState::Dormant(_)));
     }
 
     fn remove_node(self: &Arc<Self>, node: NodeId, matches: impl Fn(&LinkState) -> bool) {
@@ -218,14 +218,14 @@ impl Credits {
 /// A position in the wait queue. Dropping it may unblock later waiters.
 struct QueueGuard<'a> {
     credits: &'a Arc<Credits>,
-    number: u64,
+    ticket: u64,
 }
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         let served = {
             let mut table = self.credits.table.lock();
-            let Some(cancelled) = table.queue.leave(self.number) else {
+            let Some(cancelled) = table.queue.leave(self.ticket) else {
                 return;
             };
             table.serve(self.credits, cancelled.nodes)
@@ -279,7 +279,7 @@ impl Table {
 
 /// Takes one credit per entry of `nodes`, or none at all.
 fn take(
-    free: &mut HashMap<NodeId, NodeCredits>,
+    credits_by_node: &mut HashMap<NodeId, NodeCredits>,
     nodes: &[NodeId],
     owner: &Arc<Credits>,
 ) -> Option<Vec<Credit>> {
@@ -290,7 +290,8 @@ fn take(
             .iter()
             .filter(|other| *other == node)
             .count();
-        free.get(node)
+        credits_by_node
+            .get(node)
             .is_some_and(|known| known.free.len() > before)
     });
     if !enough {
@@ -299,7 +300,7 @@ fn take(
     nodes
         .iter()
         .map(|node| {
-            let known = free.get_mut(node)?;
+            let known = credits_by_node.get_mut(node)?;
             let LinkState::Connected(link) = &known.link_state else {
                 return None;
             };

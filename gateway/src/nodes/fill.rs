@@ -30,16 +30,20 @@ const TOLERATED_EXCESS_UNITS: u64 = 2;
 pub(crate) struct DiskFill {
     free: HashMap<TargetId, u64>,
     /// Targets that are clearly fuller than average, with their excess in units.
-    fuller: HashMap<TargetId, u64>,
+    excess_units: HashMap<TargetId, u64>,
 }
 
 impl DiskFill {
     pub(crate) fn from_statuses<'a>(
         targets: impl Iterator<Item = &'a TargetStatus> + Clone,
     ) -> Self {
-        let known = targets.filter(|target| target.healthy && target.capacity_bytes > 0);
-        let sum =
-            |bytes: fn(&TargetStatus) -> u64| known.clone().map(bytes).fold(0, u64::saturating_add);
+        let healthy_targets = targets.filter(|target| target.healthy && target.capacity_bytes > 0);
+        let sum = |bytes: fn(&TargetStatus) -> u64| {
+            healthy_targets
+                .clone()
+                .map(bytes)
+                .fold(0, u64::saturating_add)
+        };
         let units = |used: u64, capacity: u64| {
             (u128::from(used) * u128::from(FILL_UNITS) / u128::from(capacity.max(1)))
                 .min(FILL_UNITS.into()) as u64
@@ -48,20 +52,20 @@ impl DiskFill {
             sum(|target| target.used_bytes),
             sum(|target| target.capacity_bytes),
         );
-        let used = known.map(|target| {
+        let used = healthy_targets.map(|target| {
             (
                 target.target,
                 units(target.used_bytes, target.capacity_bytes),
             )
         });
-        let fuller = used
+        let excess_units = used
             .clone()
             .map(|(id, used)| (id, used.saturating_sub(average + TOLERATED_EXCESS_UNITS)));
         Self {
             free: used
                 .map(|(id, used)| (id, (FILL_UNITS - used).max(1)))
                 .collect(),
-            fuller: fuller.filter(|(_, more)| *more > 0).collect(),
+            excess_units: excess_units.filter(|(_, more)| *more > 0).collect(),
         }
     }
 
@@ -72,7 +76,7 @@ impl DiskFill {
 
     /// Returns how many units a target is above the tolerated fill; 0 if it is within it.
     pub(crate) fn excess(&self, target: TargetId) -> u64 {
-        self.fuller.get(&target).copied().unwrap_or(0)
+        self.excess_units.get(&target).copied().unwrap_or(0)
     }
 }
 

@@ -153,11 +153,11 @@ impl Link {
 
     /// Reports whether the node or its targets have left requests without a response for `after`.
     /// Stores count only if `stores` is set.
-    pub(super) fn late(&self, after: Duration, stores: bool) -> Late {
+    pub(super) fn late(&self, after: Duration, include_stores: bool) -> Late {
         self.state
             .lock()
             .outstanding
-            .late(after, stores, Instant::now())
+            .late(after, include_stores, Instant::now())
     }
 
     /// Whether nothing has been received for `after` despite outstanding requests.
@@ -181,7 +181,7 @@ impl Link {
         let now = Instant::now();
         {
             let mut state = self.state.lock();
-            state.check()?;
+            state.check_alive()?;
             state
                 .outstanding
                 .record_request(RequestKind::Store(target), now);
@@ -247,16 +247,16 @@ impl Link {
             }
         })?;
         let into = grant.remote();
-        let request = Waiter::Fetch {
+        let waiter = Waiter::Fetch {
             grant,
             inbox: inbox.clone(),
             tag,
         };
-        self.send_request(RequestKind::Fetch(shard.target), request, |request| {
+        self.send_request(RequestKind::Fetch(shard.target), waiter, |waiter| {
             if level >= VERIFY_AT_READER {
                 ToNode::FetchUnverified {
                     epoch,
-                    request,
+                    request: waiter,
                     shard,
                     offset,
                     bytes,
@@ -265,7 +265,7 @@ impl Link {
             } else if level > Level::FIRST {
                 ToNode::FetchAtEpoch {
                     epoch,
-                    request,
+                    request: waiter,
                     shard,
                     offset,
                     bytes,
@@ -273,7 +273,7 @@ impl Link {
                 }
             } else {
                 ToNode::Fetch {
-                    request,
+                    request: waiter,
                     shard,
                     offset,
                     bytes,
@@ -288,8 +288,8 @@ impl Link {
         &self,
         message: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, NodeError> {
-        let (response, receiver) = oneshot::channel();
-        self.send_request(RequestKind::Node, Waiter::Call(response), message)?;
+        let (sender, receiver) = oneshot::channel();
+        self.send_request(RequestKind::Node, Waiter::Call(sender), message)?;
         receiver.await.map_err(|_| NodeError::Disconnected)
     }
 
@@ -316,7 +316,7 @@ impl Link {
             if state.requests.len() >= REQUESTS_MAX {
                 return Err(NodeError::Busy);
             }
-            state.check()?;
+            state.check_alive()?;
             state.outstanding.record_request(kind, now);
             if !matches!(waiter, Waiter::Probe) {
                 state.last_used = now;
@@ -398,15 +398,10 @@ impl Link {
             }
             pending
         };
-        let Some(PendingRequest {
-            since,
-            waiter: request,
-            ..
-        }) = pending
-        else {
+        let Some(PendingRequest { since, waiter, .. }) = pending else {
             return ResponseLatency::Other;
         };
-        match (request, message) {
+        match (waiter, message) {
             (Waiter::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
                 let result = result
                     .map(|table| (grant, table))
@@ -488,7 +483,7 @@ impl Link {
 }
 
 impl State {
-    fn check(&self) -> Result<(), NodeError> {
+    fn check_alive(&self) -> Result<(), NodeError> {
         if self.dead {
             Err(NodeError::Disconnected)
         } else {

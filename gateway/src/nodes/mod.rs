@@ -51,7 +51,7 @@ const VIEW_CACHE_TTL: Duration = Duration::from_millis(5);
 const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
 const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Time limit for establishing a connection, and for receiving its slots.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct NodesConfig {
     pub(crate) cluster: ClusterId,
@@ -197,8 +197,8 @@ impl Nodes {
     /// to connect.
     pub(crate) async fn wake_holders(&self, map: &ClusterMap, row: &StripeRow) {
         let dormant = self.start_waking(map, row);
-        let until = Instant::now() + WAKE_TIMEOUT.scaled();
-        while dormant.iter().any(|peer| peer.dormancy().is_dormant()) && Instant::now() < until {
+        let deadline = Instant::now() + WAKE_TIMEOUT.scaled();
+        while dormant.iter().any(|peer| peer.dormancy().is_dormant()) && Instant::now() < deadline {
             tokio::time::sleep(WAKE_POLL_INTERVAL).await;
         }
     }
@@ -260,16 +260,16 @@ impl Nodes {
             return compute();
         }
         // Hold the lock while computing, so that concurrent callers share the result.
-        let mut snapshot = self.shared.cached_views[slot].lock();
-        match &*snapshot {
+        let mut cached = self.shared.cached_views[slot].lock();
+        match &*cached {
             Some((since, view)) if since.elapsed() < VIEW_CACHE_TTL => view.clone(),
-            _ => snapshot.insert((Instant::now(), compute())).1.clone(),
+            _ => cached.insert((Instant::now(), compute())).1.clone(),
         }
     }
 
     /// `late_after` is capped at `down_after`, so a node that is considered down is always late
     /// until it responds.
-    fn compute_view(&self, late_after: Duration, stores: bool) -> HealthView {
+    fn compute_view(&self, late_after: Duration, include_stores: bool) -> HealthView {
         let late_after = late_after.min(self.shared.config.down_after);
         let mut view = HealthSnapshot::default();
         for (node, peer) in self.shared.peers.read().iter() {
@@ -282,7 +282,7 @@ impl Nodes {
                 }
                 continue;
             };
-            let late = link.late(late_after, stores);
+            let late = link.late(late_after, include_stores);
             view.connected.push(*node);
             view.slow_nodes += usize::from(late.node || !late.targets.is_empty());
             view.late.extend(late.node.then_some(*node));
@@ -377,14 +377,14 @@ impl Nodes {
 /// Follows the map and probes late nodes. A node that responds is ready again, except for its
 /// unresponsive targets.
 async fn monitor(nodes: Nodes, metadata: Metadata) {
-    let mut known: Option<Epoch> = None;
+    let mut applied_epoch: Option<Epoch> = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let map = metadata.map();
-        if known != Some(map.epoch) {
-            known = Some(map.epoch);
+        if applied_epoch != Some(map.epoch) {
+            applied_epoch = Some(map.epoch);
             nodes.apply_map(&map);
         }
         for link in nodes

@@ -85,12 +85,12 @@ impl Outstanding {
     /// Reports what has been silent for `after`. Stores count only if `stores` is set. The node
     /// itself is late if it has sent nothing since an overdue request, or if overdue stores hold
     /// all its slots.
-    pub(super) fn late(&self, after: Duration, stores: bool, now: Instant) -> Late {
+    pub(super) fn late(&self, after: Duration, include_stores: bool, now: Instant) -> Late {
         let mut late = Late::default();
         let mut used_slots = 0;
         for (kind, pending) in &self.pending {
             let is_store = matches!(kind, RequestKind::Store(_));
-            if now.duration_since(pending.since) < after || (is_store && !stores) {
+            if now.duration_since(pending.since) < after || (is_store && !include_stores) {
                 continue;
             }
             late.node |= Some(pending.since) >= self.last_response;

@@ -11,7 +11,7 @@
 //! have alternatives get a short first timeout, and after a node restarts, the link that worked
 //! before is tried ahead of those that failed.
 
-use super::CONNECT_DEADLINE;
+use super::CONNECT_TIMEOUT;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{ConnectError, ConnectOptions, Connection, Domain, Endpoint, Received, Remote};
 use tenfour_types::shard_service::{FromNode, Hello};
@@ -162,7 +162,7 @@ impl Paths {
             true if is_expected_elsewhere => RETRY_ATTEMPT_TIMEOUT,
             false if next.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
             // One deadline for connecting, and one for the slot grant.
-            _ => CONNECT_DEADLINE * 2,
+            _ => CONNECT_TIMEOUT * 2,
         }
     }
 
@@ -248,7 +248,7 @@ impl Paths {
         domain: &Domain,
         hello: &Hello,
     ) -> Option<Connected> {
-        let connection = domain.connect(current, options(hello)).await.ok()?;
+        let connection = domain.connect(current, connect_options(hello)).await.ok()?;
         let other = finish_handshake(connection, current, hello).await.ok()?;
         if other.slots.len() > slots {
             return Some(other);
@@ -264,7 +264,7 @@ impl Paths {
         domain: &Domain,
         hello: &Hello,
     ) -> Result<Connected, AttemptError> {
-        let connected = domain.connect(endpoint, options(hello)).await;
+        let connected = domain.connect(endpoint, connect_options(hello)).await;
         match &connected {
             Ok(_) => self.logged_rejection = false,
             Err(ConnectError::Rejected) if !std::mem::replace(&mut self.logged_rejection, true) => {
@@ -366,10 +366,10 @@ impl Paths {
     }
 }
 
-fn options(hello: &Hello) -> ConnectOptions {
+fn connect_options(hello: &Hello) -> ConnectOptions {
     ConnectOptions {
         private_data: hello.to_bytes(),
-        deadline: CONNECT_DEADLINE,
+        deadline: CONNECT_TIMEOUT,
     }
 }
 
@@ -382,7 +382,7 @@ async fn finish_handshake(
     if connection.peer_private_data() != hello.to_bytes() {
         return Err(AttemptError::WrongNode);
     }
-    match timeout(CONNECT_DEADLINE.scaled(), connection.recv()).await {
+    match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
         Ok(Ok(Received::Message(message))) => match FromNode::from_bytes(&message) {
             // Older nodes accept connections even when they have no staging memory free.
             Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err(AttemptError::NoSlots),
@@ -416,9 +416,9 @@ mod tests {
     fn reconnect_does_not_wait_on_unreachable_address() {
         let usable: [Endpoint; 3] =
             ["tcp:10.0.1.7:1", "tcp:10.0.2.7:1", "shm:/a"].map(|text| text.parse().unwrap());
-        let [unreachable, works, other] = &usable;
+        let [unreachable, reachable, other] = &usable;
         let mut paths = Paths::new(NodeId(1), 0, Duration::from_secs(3600));
-        let all = CONNECT_DEADLINE * 2;
+        let full_timeout = CONNECT_TIMEOUT * 2;
         let tried = |paths: &Paths| {
             let order = paths.by_preference(&usable);
             let next = order.iter().copied().skip(1).map(Some).chain([None]);
@@ -431,33 +431,33 @@ mod tests {
         assert_eq!(
             tried(&paths),
             (
-                vec![FIRST_ATTEMPT_TIMEOUT, all, all],
-                vec![unreachable, works, other]
+                vec![FIRST_ATTEMPT_TIMEOUT, full_timeout, full_timeout],
+                vec![unreachable, reachable, other]
             )
         );
-        paths.deprioritize(works, "broke".to_owned());
+        paths.deprioritize(reachable, "broke".to_owned());
         assert_eq!(
             tried(&paths),
             (
-                vec![FIRST_ATTEMPT_TIMEOUT, all, all],
-                vec![unreachable, works, other]
+                vec![FIRST_ATTEMPT_TIMEOUT, full_timeout, full_timeout],
+                vec![unreachable, reachable, other]
             )
         );
         paths.avoid(unreachable, "no answer".to_owned());
         assert_eq!(
             tried(&paths),
             (
-                vec![all, all, RETRY_ATTEMPT_TIMEOUT],
-                vec![works, other, unreachable]
+                vec![full_timeout, full_timeout, RETRY_ATTEMPT_TIMEOUT],
+                vec![reachable, other, unreachable]
             )
         );
-        paths.avoid(works, "refused".to_owned());
+        paths.avoid(reachable, "refused".to_owned());
         paths.avoid(other, "refused".to_owned());
         assert_eq!(
             tried(&paths),
             (
-                vec![all, RETRY_ATTEMPT_TIMEOUT, all],
-                vec![works, unreachable, other]
+                vec![full_timeout, RETRY_ATTEMPT_TIMEOUT, full_timeout],
+                vec![reachable, unreachable, other]
             )
         );
     }

@@ -389,8 +389,8 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
             return "the gateway is shutting down".to_owned();
         };
         match latency {
-            ResponseLatency::Store(took) => shared.config.stores.record(took),
-            ResponseLatency::Fetch(took) => shared.config.fetches.record(took),
+            ResponseLatency::Store(elapsed) => shared.config.stores.record(elapsed),
+            ResponseLatency::Fetch(elapsed) => shared.config.fetches.record(elapsed),
             ResponseLatency::Other => {}
         }
     }

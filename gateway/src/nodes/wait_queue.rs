@@ -47,11 +47,11 @@ impl<T> WaitQueue<T> {
 
     /// Removes a waiter. Returns `None` if it has already left.
     pub(super) fn leave(&mut self, ticket: u64) -> Option<QueueEntry<T>> {
-        let left = self.waiting.remove(&ticket)?;
-        for node in &left.nodes {
+        let entry = self.waiting.remove(&ticket)?;
+        for node in &entry.nodes {
             self.by_node.remove(&(*node, ticket));
         }
-        Some(left)
+        Some(entry)
     }
 
     /// Returns the ticket and nodes of the first waiter at `node`, if it is also first at all its

@@ -32,7 +32,7 @@ impl StripePlanner {
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| internal_error(StripeError::Memory))?;
         let planned = self.object_bytes(geometry.data_bytes);
-        let mut split = Vec::new(); // For packages that span two shards.
+        let mut scratch = Vec::new(); // For packages that span two shards.
         let (started, mut filled, mut ends_early) = (Instant::now(), 0, false);
         while filled < planned && !ends_early {
             let (needed, mut received) = (PLAIN_BYTES.min(planned - filled), 0);
@@ -49,14 +49,15 @@ impl StripePlanner {
                         || self.ends_early(memory, geometry, started, source).await?);
             }
             filled += received;
-            let (is_last, sealed) = (ends_early || filled == planned, received + TRAILER_BYTES);
-            if let Some(target) = builder.space().get_mut(..sealed) {
+            let (is_last, sealed_bytes) =
+                (ends_early || filled == planned, received + TRAILER_BYTES);
+            if let Some(target) = builder.space().get_mut(..sealed_bytes) {
                 sealer.seal_into(package.filled(), is_last, target);
-                builder.advance(sealed);
+                builder.advance(sealed_bytes);
             } else {
-                split.clear();
-                sealer.seal(package.filled(), is_last, &mut split);
-                builder.put(&split);
+                scratch.clear();
+                sealer.seal(package.filled(), is_last, &mut scratch);
+                builder.put(&scratch);
             }
             etag.add_plaintext(package).await.map_err(internal_error)?;
         }

@@ -33,12 +33,12 @@ impl Gateway {
 
         // Verify the client's checksums and signature before the data joins other objects. A crash
         // leaves nothing.
-        let digested = shared.etags.digest_bytes(
+        let digests = shared.etags.digest_bytes(
             &small.bytes,
             EtagOptions::for_source(source),
             &shared.counters,
         );
-        let summary = source.finish(digested).await?;
+        let summary = source.finish(digests).await?;
         failpoints::reached(failpoints::VERIFIED);
 
         // 1, 3 to 6. Pack the data, with objects that arrived meanwhile, into a stripe of the

@@ -40,7 +40,7 @@ struct KeyState<K: Hash + Eq, A> {
 
 /// The next query, shared by all callers that arrived since the last one was sent.
 struct Round<K: Hash + Eq, A> {
-    send: oneshot::Sender<Permit<K, A>>,
+    permit_sender: oneshot::Sender<Permit<K, A>>,
     response: SharedResponse<A>,
 }
 
@@ -78,8 +78,8 @@ where
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
     {
-        let query: Admission<K, A> = self.enter(key, &send_query);
-        match query {
+        let admission: Admission<K, A> = self.enter(key, &send_query);
+        match admission {
             Admission::Immediate(permit) => {
                 let response: Result<A, E> = send_query().await;
                 drop(permit);
@@ -138,7 +138,7 @@ where
             query.await.ok()
         };
         Self {
-            send,
+            permit_sender: send,
             response: response.boxed().shared(),
         }
     }
@@ -159,7 +159,11 @@ impl<K: Hash + Eq, A> Drop for Permit<K, A> {
             next
         };
         // Send outside the lock: if all waiters are gone, the permit is dropped immediately.
-        if let Some(Round { send, response }) = next {
+        if let Some(Round {
+            permit_sender: send,
+            response,
+        }) = next
+        {
             drop(send.send(Self {
                 coalescer: Arc::clone(&self.coalescer),
                 key: Arc::clone(&self.key),

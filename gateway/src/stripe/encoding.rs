@@ -49,7 +49,7 @@ struct IncrementalEncoder {
     sums: AllSums,
     /// Checksums of the current chunk.
     chunk_sums: AllSums,
-    done: usize,
+    encoded_bytes: usize,
 }
 
 impl IncrementalEncoder {
@@ -65,7 +65,7 @@ impl IncrementalEncoder {
             builder,
             sums: sums(),
             chunk_sums: sums(),
-            done: 0,
+            encoded_bytes: 0,
         }
     }
 
@@ -77,7 +77,7 @@ impl IncrementalEncoder {
         } else {
             CHUNK_BYTES
         };
-        let chunk = self.done..geometry.shard_bytes.min(self.done + max_bytes);
+        let chunk = self.encoded_bytes..geometry.shard_bytes.min(self.encoded_bytes + max_bytes);
         let shards = self.builder.shards.iter_mut().enumerate();
         let mut chunks = shards.map(|(shard, buffer)| {
             payload(geometry, shard, buffer)
@@ -85,19 +85,19 @@ impl IncrementalEncoder {
                 .unwrap_or_default()
         });
         let mut data: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
-        for (place, chunk) in data.iter_mut().zip(chunks.by_ref()) {
-            *place = chunk;
+        for (slot, chunk) in data.iter_mut().zip(chunks.by_ref()) {
+            *slot = chunk;
         }
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
             array::from_fn(|_| chunks.next().unwrap_or_default());
         codec.encode(&data, &mut parity, Some(&mut self.chunk_sums))?;
-        for (all, found) in self.sums.iter_mut().zip(self.chunk_sums.iter()) {
-            if !found.iter().all(|sum| all.push(*sum)) {
+        for (all, chunk_sums) in self.sums.iter_mut().zip(self.chunk_sums.iter()) {
+            if !chunk_sums.iter().all(|sum| all.push(*sum)) {
                 return Err(StripeError::Memory);
             }
         }
-        self.done = chunk.end;
-        Ok(self.done < geometry.shard_bytes)
+        self.encoded_bytes = chunk.end;
+        Ok(self.encoded_bytes < geometry.shard_bytes)
     }
 
     fn finish(self, id: StripeId) -> EncodedStripe {

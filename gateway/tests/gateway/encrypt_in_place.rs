@@ -98,7 +98,7 @@ impl Setup {
             .send(Call::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
             .await;
         let is_encrypted = response.headers.remove(SSE).is_some();
-        let varies = [
+        let volatile_headers = [
             "date",
             "x-amz-request-id",
             "x-amz-id-2",
@@ -107,7 +107,7 @@ impl Setup {
         let headers = response
             .headers
             .iter()
-            .filter(|(name, _)| !varies.contains(&name.as_str()));
+            .filter(|(name, _)| !volatile_headers.contains(&name.as_str()));
         let mut seen: Vec<_> = headers
             .map(|(name, value)| format!("{name}: {value:?}"))
             .collect();
@@ -184,16 +184,19 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
         .await;
     setup.set_versioning("Suspended").await;
 
-    let done = setup
+    let progress = setup
         .encrypt_and_compare("bucket", &objects, &["/bucket?versions"])
         .await;
-    assert_eq!((done.encrypted, done.bytes, done.skipped), (5, 300_018, 0));
+    assert_eq!(
+        (progress.encrypted, progress.bytes, progress.skipped),
+        (5, 300_018, 0)
+    );
     let second_run = setup.encrypt("bucket", &Scope::default()).await;
     assert_eq!((second_run.encrypted, second_run.skipped), (0, 5));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acls_and_locks_stay_and_default_retention_is_not_added() {
+async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
     let setup = Setup::start().await;
     let create =
         Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
@@ -305,7 +308,7 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tags_set_during_encryption_stay() {
+async fn tags_set_during_encryption_are_preserved() {
     let setup = Setup::start().await;
     setup.put("/bucket/k", pattern(1, 1 << 20)).await;
     // Shard writes are slow, and tagging needs none.
@@ -325,8 +328,8 @@ async fn tags_set_during_encryption_stay() {
         setup.put("/bucket/k?tagging", tags).await;
     };
     let scope = Scope::default();
-    let ((), done) = tokio::join!(tagging, setup.encrypt("bucket", &scope));
-    assert_eq!(done.encrypted, 1);
+    let ((), progress) = tokio::join!(tagging, setup.encrypt("bucket", &scope));
+    assert_eq!(progress.encrypted, 1);
     assert!(
         setup
             .get("/bucket/k?tagging")

@@ -336,7 +336,7 @@ async fn added_kafka_partitions_are_used() {
     let (cluster, [_, second], producer) = kafka().await;
     producer.send("a").await.unwrap();
     cluster.lock().leaders.push(second);
-    let noticed = async {
+    let partition_used = async {
         for number in 0_u32.. {
             producer.send(&number.to_string()).await.unwrap();
             if cluster
@@ -350,7 +350,7 @@ async fn added_kafka_partitions_are_used() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), noticed)
+    timeout(Duration::from_secs(60), partition_used)
         .await
         .expect("an event goes to the new partition");
 }

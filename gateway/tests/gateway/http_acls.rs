@@ -68,12 +68,12 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     assert_eq!(create_bucket("/old-clients").await, (200, String::new()));
     set_defaults(Ownership::BucketOwnerEnforced, true, 2).await;
 
-    boto3(&format!("http://{address}")).await;
+    run_boto3_script(&format!("http://{address}")).await;
     serving.abort();
     gateway.shutdown().await;
 }
 
-async fn boto3(endpoint: &str) {
+async fn run_boto3_script(endpoint: &str) {
     if !scripts::python_has("awscli, boto3") {
         return;
     }

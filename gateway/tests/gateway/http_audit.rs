@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn log(path: &Path, on_failure: OnFailure) -> AuditLog {
+fn open_audit_log(path: &Path, on_failure: OnFailure) -> AuditLog {
     let target = AuditTarget::File(FileTarget {
         path: path.to_owned(),
         rotate_bytes: 0,
@@ -78,28 +78,28 @@ fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
 async fn each_request_logs_one_line_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
-    let audit = log(&path, OnFailure::Drop);
+    let audit = open_audit_log(&path, OnFailure::Drop);
     let config = HttpConfig {
         audit: audit.clone(),
         ..HttpConfig::default()
     };
-    let world = ModelServer::with_model(model(), config).await;
-    ok(put("/photos", ""), world.address).await;
+    let server = ModelServer::with_model(model(), config).await;
+    ok(put("/photos", ""), server.address).await;
     ok(
         put("/photos/a%20b", "hello").header("user-agent", "test \"1\""),
-        world.address,
+        server.address,
     )
     .await;
-    let read = ok(Call::new("GET", "/photos/a%20b", ALICE), world.address).await;
+    let read = ok(Call::new("GET", "/photos/a%20b", ALICE), server.address).await;
     for rejected in [
-        Call::new("GET", "/photos/a%20b", BOB).send(world.address).await,
+        Call::new("GET", "/photos/a%20b", BOB).send(server.address).await,
         // A common mistake: the secret key is passed as the access key.
-        Call::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(world.address).await,
-        send(world.address, unsigned("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
+        Call::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(server.address).await,
+        send(server.address, unsigned("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
     ] {
         assert!(rejected.status.is_client_error(), "{}", rejected.status);
     }
-    world.stop().await;
+    server.stop().await;
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
     let lines: Vec<&str> = text.lines().collect();
@@ -167,8 +167,8 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     let logs = dir.path().join("logs");
     std::fs::create_dir(&logs).unwrap();
     let path = logs.join("audit.log");
-    let audit = log(&path, OnFailure::Refuse);
-    let world = ModelServer::with_model(
+    let audit = open_audit_log(&path, OnFailure::Refuse);
+    let server = ModelServer::with_model(
         model(),
         HttpConfig {
             audit: audit.clone(),
@@ -176,27 +176,29 @@ async fn http_is_rejected_while_required_audit_log_fails() {
         },
     )
     .await;
-    ok(put("/photos", ""), world.address).await;
+    ok(put("/photos", ""), server.address).await;
     std::fs::remove_dir_all(&logs).unwrap();
-    let until = async |requested: StatusCode| {
+    let wait_for_status = async |expected: StatusCode| {
         let started = Instant::now();
         loop {
-            let response = Call::new("GET", "/photos", ALICE).send(world.address).await;
-            if response.status == requested {
+            let response = Call::new("GET", "/photos", ALICE)
+                .send(server.address)
+                .await;
+            if response.status == expected {
                 return response;
             }
             assert!(started.elapsed() < TIMEOUT, "{}", response.status);
             sleep(Duration::from_millis(20)).await;
         }
     };
-    let rejected = until(StatusCode::SERVICE_UNAVAILABLE).await;
+    let rejected = wait_for_status(StatusCode::SERVICE_UNAVAILABLE).await;
     assert!(rejected.text().contains("audit log"), "{}", rejected.text());
-    let ready = async || send(world.address, unsigned("/-/ready")).await.status;
+    let ready = async || send(server.address, unsigned("/-/ready")).await.status;
     assert_eq!(ready().await, StatusCode::SERVICE_UNAVAILABLE);
     std::fs::create_dir(&logs).unwrap();
-    until(StatusCode::OK).await;
+    wait_for_status(StatusCode::OK).await;
     assert_eq!(ready().await, StatusCode::OK);
-    world.stop().await;
+    server.stop().await;
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
     assert!(
@@ -209,7 +211,7 @@ async fn http_is_rejected_while_required_audit_log_fails() {
 async fn requests_over_rdma_are_logged_too() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
-    let audit = log(&path, OnFailure::Drop);
+    let audit = open_audit_log(&path, OnFailure::Drop);
     let model = native_front::model().await;
     let foreign_bucket = BucketName::new("theirs").unwrap();
     let foreign_bucket = ClusterCommand::CreateBucket {
@@ -238,10 +240,10 @@ async fn requests_over_rdma_are_logged_too() {
         ["rdma", "ALICE", "DELETE", "/theirs/k", "null"],
     ];
     assert_eq!(lines, expected, "{text}");
-    let decided = |line| {
+    let decision_fields = |line| {
         ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name))
     };
-    let lines: Vec<_> = text.lines().map(decided).collect();
+    let lines: Vec<_> = text.lines().map(decision_fields).collect();
     let alice = "arn:aws:iam::000000000000:user/ALICE";
     let owner = "the bucket owner has full access";
     let expected = [
@@ -268,7 +270,7 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     let dir = tempfile::tempdir().unwrap();
     let logs = dir.path().join("logs");
     std::fs::create_dir(&logs).unwrap();
-    let audit = log(&logs.join("audit.log"), OnFailure::Refuse);
+    let audit = open_audit_log(&logs.join("audit.log"), OnFailure::Refuse);
     let listener = RdmaFront::open(native_front::model().await, |config| {
         config.audit = audit.clone();
     })
@@ -329,50 +331,50 @@ fn logging(target: &str, extra_xml: &str) -> Call {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_log_is_delivered_to_configured_target() {
     let model = model();
-    let world = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
+    let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
     for bucket in ["/photos", "/logs"] {
-        ok(put(bucket, ""), world.address).await;
+        ok(put(bucket, ""), server.address).await;
     }
     ok(
         Call::new("PUT", "/theirs", BOB).header("content-length", "0"),
-        world.address,
+        server.address,
     )
     .await;
     for (target, reason) in [
         ("theirs", "must be the same"),
         ("nowhere", "does not exist"),
     ] {
-        let rejected = logging(target, "").send(world.address).await;
+        let rejected = logging(target, "").send(server.address).await;
         assert_eq!(rejected.code(), "InvalidTargetBucketForLogging");
         assert!(rejected.text().contains(reason), "{}", rejected.text());
     }
     let keys = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
-    ok(logging("logs", keys), world.address).await;
-    let stored = ok(Call::new("GET", "/photos?logging", ALICE), world.address)
+    ok(logging("logs", keys), server.address).await;
+    let stored = ok(Call::new("GET", "/photos?logging", ALICE), server.address)
         .await
         .text();
     assert!(
         stored.contains("<TargetBucket>logs</TargetBucket>") && stored.contains(keys),
         "{stored}"
     );
-    ok(put("/photos/a%20b", "hello"), world.address).await;
+    ok(put("/photos/a%20b", "hello"), server.address).await;
     ok(
         Call::new("GET", "/photos/a%20b", ALICE)
             .header("range", "bytes=1-2")
             .header("referer", "http://page/?Signature=c0ffee"),
-        world.address,
+        server.address,
     )
     .await;
     send(
-        world.address,
+        server.address,
         unsigned("/photos/none?X-Amz-Signature=c0ffee"),
     )
     .await;
-    ok(Call::new("GET", "/logs", ALICE), world.address).await;
-    world.stop().await;
+    ok(Call::new("GET", "/logs", ALICE), server.address).await;
+    server.stop().await;
 
-    let world = ModelServer::with_model(model, HttpConfig::default()).await;
-    let listed = ok(Call::new("GET", "/logs", ALICE), world.address)
+    let server = ModelServer::with_model(model, HttpConfig::default()).await;
+    let listed = ok(Call::new("GET", "/logs", ALICE), server.address)
         .await
         .text();
     let key = listed
@@ -387,11 +389,11 @@ async fn bucket_log_is_delivered_to_configured_target() {
     );
     let text = ok(
         Call::new("GET", &format!("/logs/{key}"), ALICE),
-        world.address,
+        server.address,
     )
     .await
     .text();
-    world.stop().await;
+    server.stop().await;
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 4, "{text}");
     assert!(

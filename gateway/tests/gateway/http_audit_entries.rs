@@ -12,7 +12,7 @@ use tenfour_ops::audit::AuditLog;
 use tenfour_s3::HttpConfig;
 
 struct AuditedServer {
-    world: ModelServer,
+    server: ModelServer,
     audit: AuditLog,
 }
 
@@ -22,7 +22,7 @@ impl AuditedServer {
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
         let audit = AuditLog::default().with_recent();
-        let world = ModelServer::with_model(
+        let server = ModelServer::with_model(
             model,
             HttpConfig {
                 audit: audit.clone(),
@@ -30,14 +30,14 @@ impl AuditedServer {
             },
         )
         .await;
-        let audited = Self { world, audit };
+        let audited = Self { server, audit };
         audited.lines(with_body("PUT", "/photos", ""), 1).await;
         audited
     }
 
     /// Sends a request and waits for its `count` lines.
     async fn lines(&self, call: Call, count: usize) -> Vec<Value> {
-        let response = call.send(self.world.address).await;
+        let response = call.send(self.server.address).await;
         let id = response.headers["x-amz-request-id"].to_str().unwrap();
         let started = Instant::now();
         loop {
@@ -94,7 +94,7 @@ async fn additional_permissions_do_not_replace_the_action() {
         summary(&audited.lines(bypassing, 1).await),
         ["s3:DeleteObject photos/a allow"]
     );
-    audited.world.stop().await;
+    audited.server.stop().await;
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn bucket_with_settings_is_logged_as_created() {
         summary(&audited.lines(tagged, 1).await),
         ["s3:CreateBucket tagged allow"]
     );
-    audited.world.stop().await;
+    audited.server.stop().await;
 }
 
 #[tokio::test]
@@ -144,7 +144,7 @@ async fn copy_logs_its_source() {
         summary(&lines)[1],
         "s3:GetObject bobs/secret deny AccessDenied"
     );
-    audited.world.stop().await;
+    audited.server.stop().await;
 }
 
 #[tokio::test]
@@ -169,5 +169,5 @@ async fn multi_object_delete_logs_each_key_with_its_outcome() {
         "s3:DeleteObjectVersion photos/b allow null",
     ];
     assert_eq!(summary(&lines), expected);
-    audited.world.stop().await;
+    audited.server.stop().await;
 }

@@ -26,7 +26,7 @@ async fn ok(call: Call, address: SocketAddr) -> TestResponse {
 }
 
 /// Also runs the Python clients, but only if `S3_CLIENTS` is set, because they are slow.
-async fn python(address: SocketAddr) {
+async fn run_python_clients(address: SocketAddr) {
     let Ok(filter) = std::env::var("S3_CLIENTS") else {
         return;
     };
@@ -67,7 +67,7 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
             .body(bytes);
         ok(call, address).await;
     }
-    python(address).await;
+    run_python_clients(address).await;
     let listed = ok(Call::new("GET", "/photos?list-type=2", ROOT), address)
         .await
         .text();
@@ -124,7 +124,7 @@ async fn paused_downloads_release_memory_and_complete() {
     // Larger than the kernel's socket buffers.
     let body = pattern(1, 40 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let mut pausing = Vec::new();
+    let mut paused = Vec::new();
     for _ in 0..5 {
         let call = Call::new("GET", "/bucket/object", ROOT).unsigned("connection", "close");
         let mut client = TcpStream::connect(address).await.unwrap();
@@ -135,10 +135,10 @@ async fn paused_downloads_release_memory_and_complete() {
         let mut response = vec![0; 12];
         client.read_exact(&mut response).await.unwrap();
         assert_eq!(response, b"HTTP/1.1 200");
-        pausing.push((client, response));
+        paused.push((client, response));
     }
     round_trip(&gateway, "other", 2, 12 << 20).await;
-    for (mut client, mut response) in pausing {
+    for (mut client, mut response) in paused {
         client.read_to_end(&mut response).await.unwrap();
         assert!(response.ends_with(&body));
     }
@@ -157,7 +157,7 @@ async fn stalled_uploads_release_memory_and_complete() {
     let (address, serving) = serve(&gateway).await;
     let body = pattern(1, 11 << 20);
     for sent in [0, 1 << 20] {
-        let mut silent = Vec::new();
+        let mut stalled = Vec::new();
         for key in ["first", "second"] {
             let call = Call::new("PUT", &format!("/bucket/{key}"), ROOT);
             let call = call
@@ -169,12 +169,12 @@ async fn stalled_uploads_release_memory_and_complete() {
                 .await
                 .unwrap();
             client.write_all(&body[..sent]).await.unwrap();
-            silent.push((key, client));
+            stalled.push((key, client));
         }
         // Let the stalled uploads take all the memory that they can.
         tokio::time::sleep(Duration::from_secs(1)).await;
         round_trip(&gateway, "other", 2, 12 << 20).await;
-        for (key, mut client) in silent {
+        for (key, mut client) in stalled {
             client.write_all(&body[sent..]).await.unwrap();
             let mut response = Vec::new();
             client.read_to_end(&mut response).await.unwrap();

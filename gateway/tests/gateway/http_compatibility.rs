@@ -30,7 +30,7 @@ async fn run(script: &str, filters: &[&str]) {
             ..KeysConfig::default()
         },
         encryption: EncryptionRules {
-            customer_keys_in_plain: true,
+            allow_sse_c_over_http: true,
             ..EncryptionRules::default()
         },
         ..cluster.gateway_config()

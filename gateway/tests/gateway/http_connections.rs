@@ -19,7 +19,7 @@ use tokio::time::timeout;
 async fn with_upload(connections_max: usize, steps: usize) -> (ModelServer, TcpStream) {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = ModelServer::with_model(
+    let server = ModelServer::with_model(
         model,
         HttpConfig {
             connections_max,
@@ -27,15 +27,17 @@ async fn with_upload(connections_max: usize, steps: usize) -> (ModelServer, TcpS
         },
     )
     .await;
-    Call::new("PUT", "/photos", ALICE).send(world.address).await;
+    Call::new("PUT", "/photos", ALICE)
+        .send(server.address)
+        .await;
     let call =
         Call::new("PUT", "/photos/slow", ALICE).header("content-length", &(10 + steps).to_string());
-    let mut upload = TcpStream::connect(world.address).await.unwrap();
+    let mut upload = TcpStream::connect(server.address).await.unwrap();
     upload
-        .write_all(format!("{}hello", call.head(world.address)).as_bytes())
+        .write_all(format!("{}hello", call.head(server.address)).as_bytes())
         .await
         .unwrap();
-    (world, upload)
+    (server, upload)
 }
 
 async fn finish(upload: &mut TcpStream) {
@@ -57,9 +59,9 @@ async fn assert_served(connection: &mut TcpStream) {
 
 #[tokio::test]
 async fn port_in_use_gives_clear_error() {
-    let world = ModelServer::start().await;
+    let server = ModelServer::start().await;
     let config = HttpConfig {
-        listen: world.address,
+        listen: server.address,
         ..HttpConfig::default()
     };
     let error = Server::bind(Arc::new(Model::default()), config, &AdminConfig::default())
@@ -71,16 +73,16 @@ async fn port_in_use_gives_clear_error() {
         error.contains("Another process is using the port"),
         "{error}"
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn shutdown_drains_requests_before_closing_the_port() {
-    let (world, mut upload) = with_upload(CONNECTIONS_DEFAULT, 0).await;
-    let (model, address) = (world.model.clone(), world.address);
+    let (server, mut upload) = with_upload(CONNECTIONS_DEFAULT, 0).await;
+    let (model, address) = (server.model.clone(), server.address);
     let mut idle = TcpStream::connect(address).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let stopping = tokio::spawn(world.stop());
+    let stopping = tokio::spawn(server.stop());
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(idle.read(&mut [0; 15]).await.unwrap_or(0), 0);
     let health = Request::get(HEALTH_PATH)
@@ -105,11 +107,11 @@ async fn shutdown_drains_requests_before_closing_the_port() {
 
 #[tokio::test]
 async fn idle_connections_are_evicted_for_new_clients() {
-    let (world, mut upload) = with_upload(3, 8).await;
+    let (server, mut upload) = with_upload(3, 8).await;
     let mut idle = Vec::new();
     for _ in 0..8 {
         upload.write_all(b",").await.unwrap();
-        let mut connection = TcpStream::connect(world.address).await.unwrap();
+        let mut connection = TcpStream::connect(server.address).await.unwrap();
         let health = format!("GET {HEALTH_PATH} HTTP/1.1\r\nhost: x\r\n\r\n");
         connection.write_all(health.as_bytes()).await.unwrap();
         assert_served(&mut connection).await;
@@ -119,32 +121,32 @@ async fn idle_connections_are_evicted_for_new_clients() {
     idle[0].read_to_end(&mut Vec::new()).await.unwrap();
     finish(&mut upload).await;
     drop((idle, upload));
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn burst_of_clients_is_served_while_others_are_busy() {
-    let (world, upload) = with_upload(2, 0).await;
+    let (server, upload) = with_upload(2, 0).await;
     let health = || {
         Request::get(HEALTH_PATH)
             .header("host", "x")
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let all = futures::future::join_all((0..50).map(|_| send(world.address, health())));
+    let all = futures::future::join_all((0..50).map(|_| send(server.address, health())));
     for response in timeout(Duration::from_secs(60), all).await.expect("served") {
         assert_eq!(response.text(), "ok\n");
     }
     drop(upload);
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn waiting_connection_signals_shortage() {
-    let (world, upload) = with_upload(1, 0).await;
-    let waiting = TcpStream::connect(world.address).await.unwrap();
+    let (server, upload) = with_upload(1, 0).await;
+    let waiting = TcpStream::connect(server.address).await.unwrap();
     let shortage_signalled = async {
-        while !world.shortage.is_active() {
+        while !server.shortage.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -152,7 +154,7 @@ async fn waiting_connection_signals_shortage() {
         .await
         .expect("a shortage should be signalled");
     drop((upload, waiting));
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
@@ -161,25 +163,25 @@ async fn stalled_forms_do_not_block_other_clients() {
         connections_max: 8,
         ..HttpConfig::default()
     };
-    let world = ModelServer::with_model(Model::default(), config).await;
+    let server = ModelServer::with_model(Model::default(), config).await;
     let head = "POST /abc HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=x\r\n\
                 content-length: 900\r\n\r\n";
-    let mut silent: Vec<TcpStream> = Vec::new();
+    let mut stalled: Vec<TcpStream> = Vec::new();
     for _ in 0..16 {
-        let mut connection = TcpStream::connect(world.address).await.unwrap();
+        let mut connection = TcpStream::connect(server.address).await.unwrap();
         connection.write_all(head.as_bytes()).await.unwrap();
-        if let Some(before) = silent.last_mut() {
+        if let Some(before) = stalled.last_mut() {
             let mut response = [0; 12];
             before.read_exact(&mut response).await.unwrap();
             assert_eq!(&response, b"HTTP/1.1 503", "the stalled form is evicted");
         }
-        silent.push(connection);
+        stalled.push(connection);
     }
     let health = Request::get(HEALTH_PATH)
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert_eq!(send(world.address, health).await.text(), "ok\n");
-    drop(silent);
-    world.stop().await;
+    assert_eq!(send(server.address, health).await.text(), "ok\n");
+    drop(stalled);
+    server.stop().await;
 }

@@ -74,15 +74,15 @@ fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
 
 #[tokio::test]
 async fn pages_have_strict_content_security_policy() {
-    let world = console(Vec::new()).await;
+    let server = console(Vec::new()).await;
     for start in ["/", "/-/console"] {
-        let response = browse(world.address, start, &[]).await;
+        let response = browse(server.address, start, &[]).await;
         assert_eq!(
             (response.status, header(&response, "location")),
             (StatusCode::SEE_OTHER, "/-/console/")
         );
     }
-    let page = browse(world.address, "/-/console/", &[]).await;
+    let page = browse(server.address, "/-/console/", &[]).await;
     assert_eq!(
         (page.status, header(&page, "content-type")),
         (StatusCode::OK, "text/html; charset=utf-8")
@@ -91,24 +91,24 @@ async fn pages_have_strict_content_security_policy() {
     assert_eq!(header(&page, "x-content-type-options"), "nosniff");
     assert_eq!(header(&page, "referrer-policy"), "no-referrer");
     assert_eq!(header(&page, "cache-control"), "no-store");
-    let script = browse(world.address, "/-/console/console.js", &[]).await;
+    let script = browse(server.address, "/-/console/console.js", &[]).await;
     assert_eq!(
         (script.status, header(&script, "cache-control")),
         (StatusCode::OK, "no-cache")
     );
-    let known = browse(
-        world.address,
+    let revalidated = browse(
+        server.address,
         "/-/console/console.js",
         &[("if-none-match", header(&script, "etag"))],
     )
     .await;
-    assert_eq!(known.status, StatusCode::NOT_MODIFIED);
+    assert_eq!(revalidated.status, StatusCode::NOT_MODIFIED);
     assert_eq!(
-        browse(world.address, "/-/console/gone", &[]).await.status,
+        browse(server.address, "/-/console/gone", &[]).await.status,
         StatusCode::NOT_FOUND
     );
     let bootstrap_json: Value = serde_json::from_str(
-        &browse(world.address, "/-/console/sign-in", &[])
+        &browse(server.address, "/-/console/sign-in", &[])
             .await
             .text(),
     )
@@ -117,7 +117,7 @@ async fn pages_have_strict_content_security_policy() {
         bootstrap_json,
         json!({ "region": "us-east-1", "s3": { "port": 9000, "tls": false }, "providers": [] })
     );
-    world.stop().await;
+    server.stop().await;
 
     // An S3-only listener serves no console pages.
     let plain = ModelServer::start().await;
@@ -138,9 +138,9 @@ async fn pages_have_strict_content_security_policy() {
 
 #[tokio::test]
 async fn stored_html_is_sandboxed() {
-    let world = console(Vec::new()).await;
+    let server = console(Vec::new()).await;
     let ok = async |call: Call| {
-        let response = call.send(world.address).await;
+        let response = call.send(server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
@@ -155,7 +155,7 @@ async fn stored_html_is_sandboxed() {
         ("text/html", html)
     );
     // Errors and API responses are sandboxed too, since they may echo stored content.
-    let rejected = browse(world.address, "/photos/a.html", &[]).await;
+    let rejected = browse(server.address, "/photos/a.html", &[]).await;
     assert_eq!(rejected.status, StatusCode::FORBIDDEN);
     let whoami = Call::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
     for response in [
@@ -173,21 +173,21 @@ async fn stored_html_is_sandboxed() {
     // An object cannot be loaded as a script, whoever signed the URL.
     let script = Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
     assert_eq!(
-        script.send(world.address).await.status,
+        script.send(server.address).await.status,
         StatusCode::FORBIDDEN
     );
     ok(Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image")).await;
     // The console works even if its host name starts with a bucket's name.
     ok(Call::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001")).await;
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn recent_requests_require_permission() {
-    let world = console(Vec::new()).await;
+    let server = console(Vec::new()).await;
     assert_eq!(
         Call::new("PUT", "/photos", ALICE)
-            .send(world.address)
+            .send(server.address)
             .await
             .status,
         StatusCode::OK
@@ -195,7 +195,7 @@ async fn recent_requests_require_permission() {
     let recent = async |user, path| {
         let response = Call::new("GET", path, user)
             .service("tenfour")
-            .send(world.address)
+            .send(server.address)
             .await;
         (
             response.status,
@@ -219,7 +219,7 @@ async fn recent_requests_require_permission() {
         (&rejected["action"], &rejected["decision"]),
         (&json!("tenfour:GetAuditLog"), &json!("deny"))
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 /// An identity provider that records token requests, and accepts all of them.
@@ -244,13 +244,13 @@ impl MockProvider {
             url,
             ..Self::default()
         });
-        let known = provider.clone();
+        let shared_provider = provider.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let known = known.clone();
-                let answering = service_fn(move |request| respond(known.clone(), request));
+                let shared_provider = shared_provider.clone();
+                let service = service_fn(move |request| respond(shared_provider.clone(), request));
                 let connection = hyper::server::conn::http1::Builder::new();
-                tokio::spawn(connection.serve_connection(TokioIo::new(stream), answering));
+                tokio::spawn(connection.serve_connection(TokioIo::new(stream), service));
             }
         });
         provider
@@ -262,7 +262,7 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let url = &provider.url;
-    let whoami = if request.method() == Method::POST {
+    let body = if request.method() == Method::POST {
         let authorization = request.headers()["authorization"]
             .to_str()
             .unwrap()
@@ -283,13 +283,13 @@ async fn respond(
             "token_endpoint": format!("{url}/token"),
         })
     };
-    Ok(Response::new(Full::new(whoami.to_string().into())))
+    Ok(Response::new(Full::new(body.to_string().into())))
 }
 
 #[tokio::test]
 async fn sign_in_works_with_identity_provider() {
     let provider = MockProvider::start().await;
-    let world = console(vec![SignInConfig {
+    let server = console(vec![SignInConfig {
         name: "Our company".to_owned(),
         url: provider.url.clone(),
         client: Client {
@@ -299,7 +299,7 @@ async fn sign_in_works_with_identity_provider() {
         role_arn: "arn:aws:iam::000000000000:role/console".to_owned(),
     }])
     .await;
-    let address = world.address;
+    let address = server.address;
     let started = browse(
         address,
         "/-/console/sign-in/begin?provider=Our%20company",
@@ -337,18 +337,21 @@ async fn sign_in_works_with_identity_provider() {
         "/-/console/sign-in/done?code=c0de&state={}",
         params["state"]
     );
-    let (foreign, known) = (
+    let (foreign, cookie_header) = (
         format!("{callback}&iss=https%3A%2F%2Fid.example"),
         [("cookie", cookie)],
     );
     for (path, headers) in [
         (callback.as_str(), &[][..]),
-        ("/-/console/sign-in/done?code=c0de&state=x", &known[..]),
+        (
+            "/-/console/sign-in/done?code=c0de&state=x",
+            &cookie_header[..],
+        ),
         (
             "/-/console/sign-in/done?error=x&error_description=y",
-            &known[..],
+            &cookie_header[..],
         ),
-        (foreign.as_str(), &known[..]),
+        (foreign.as_str(), &cookie_header[..]),
     ] {
         let rejected = browse(address, path, headers).await;
         let redirect = header(&rejected, "location");
@@ -397,5 +400,5 @@ async fn sign_in_works_with_identity_provider() {
         "{}",
         header(&replayed, "location")
     );
-    world.stop().await;
+    server.stop().await;
 }

@@ -21,25 +21,25 @@ async fn cors_responses_match_s3() {
         domain: Some("s3.example".into()),
         ..HttpConfig::default()
     };
-    let world = ModelServer::with_model(model, config).await;
+    let server = ModelServer::with_model(model, config).await;
     scripts::run(
         "s3_cors.py",
-        &[&format!("http://{}", world.address), ALICE.0, ALICE.1],
+        &[&format!("http://{}", server.address), ALICE.0, ALICE.1],
     )
     .await;
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cors_uses_cached_rules_when_refresh_fails() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
+    let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
     let rules = "<CORSConfiguration><CORSRule><AllowedOrigin>http://page</AllowedOrigin><AllowedMethod>GET</AllowedMethod>\
                  </CORSRule></CORSConfiguration>";
     for (path, body) in [("/photos", ""), ("/photos?cors", rules)] {
         let put = Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string());
-        let response = put.body(body.to_owned()).send(world.address).await;
+        let response = put.body(body.to_owned()).send(server.address).await;
         assert!(response.status.is_success(), "{}", response.text());
     }
     let preflight = async |origin: &str| {
@@ -50,7 +50,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
             .header("access-control-request-method", "GET")
             .body(Full::default())
             .unwrap();
-        send(world.address, request).await.status
+        send(server.address, request).await.status
     };
     assert_eq!(preflight("http://page").await, StatusCode::OK);
     model.metadata_down.store(true, Ordering::Relaxed);
@@ -61,5 +61,5 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
         preflight("http://other").await.is_server_error(),
         "a newer rule may allow it"
     );
-    world.stop().await;
+    server.stop().await;
 }

@@ -36,7 +36,7 @@ const DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
 const RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
-async fn world(encryption: EncryptionRules, proxies: Proxies) -> ModelServer {
+async fn server(encryption: EncryptionRules, proxies: Proxies) -> ModelServer {
     let model = Model::with_keys(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
     let world = ModelServer::with_model(
@@ -73,7 +73,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
             ..KeysConfig::default()
         },
         encryption: EncryptionRules {
-            customer_keys_in_plain: true,
+            allow_sse_c_over_http: true,
             ..EncryptionRules::default()
         },
         ..cluster.gateway_config()
@@ -279,37 +279,37 @@ fn set_key(model: &Model, document: &str) {
 #[tokio::test]
 async fn reading_checksums_requires_the_key() {
     const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
-    let world = world(EncryptionRules::default(), Proxies::default()).await;
+    let world = server(EncryptionRules::default(), Proxies::default()).await;
     let put = Call::new("PUT", "/photos/k", ALICE)
         .header(SSE, "aws:kms")
         .body("hello");
     assert_eq!(put.send(world.address).await.status, StatusCode::OK);
     let parts = upload(world.address).await.path;
-    let send_with_key = async |method, path: &str, header: (&str, &str)| {
+    let status_with_header = async |method, path: &str, header: (&str, &str)| {
         let call = Call::new(method, path, ALICE).header(header.0, header.1);
         call.send(world.address).await.status.as_u16()
     };
     let responses = async || {
         let needing_key = [
-            send_with_key("GET", "/photos/k", CHECKSUM_MODE).await,
-            send_with_key("HEAD", "/photos/k", CHECKSUM_MODE).await,
-            send_with_key(
+            status_with_header("GET", "/photos/k", CHECKSUM_MODE).await,
+            status_with_header("HEAD", "/photos/k", CHECKSUM_MODE).await,
+            status_with_header(
                 "GET",
                 "/photos/k?attributes",
                 (ATTRIBUTES_HEADER, "Checksum"),
             )
             .await,
-            send_with_key(
+            status_with_header(
                 "GET",
                 "/photos/k?attributes",
                 (ATTRIBUTES_HEADER, "ObjectParts"),
             )
             .await,
-            send_with_key("GET", &parts, ("accept", "*/*")).await,
+            status_with_header("GET", &parts, ("accept", "*/*")).await,
         ];
         let others = [
-            send_with_key("HEAD", "/photos/k", ("accept", "*/*")).await,
-            send_with_key(
+            status_with_header("HEAD", "/photos/k", ("accept", "*/*")).await,
+            status_with_header(
                 "GET",
                 "/photos/k?attributes",
                 (ATTRIBUTES_HEADER, "ObjectSize"),
@@ -334,7 +334,7 @@ async fn reading_checksums_requires_the_key() {
 
 #[tokio::test]
 async fn upload_cannot_complete_while_its_key_is_unusable() {
-    let world = world(EncryptionRules::default(), Proxies::default()).await;
+    let world = server(EncryptionRules::default(), Proxies::default()).await;
     let complete = upload(world.address).await;
     let response = async || {
         let response = complete.send(world.address).await;
@@ -451,7 +451,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
 
 #[tokio::test]
 async fn customer_key_is_rejected_without_tls() {
-    let world = world(EncryptionRules::default(), Proxies::default()).await;
+    let world = server(EncryptionRules::default(), Proxies::default()).await;
     let put = Call::new("PUT", "/photos/k", ALICE)
         .header(&format!("{SSE}-customer-key"), "k")
         .body("hello");
@@ -474,7 +474,7 @@ async fn customer_key_is_rejected_without_tls() {
 #[tokio::test]
 async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
     let proxies = Proxies::new(&["127.0.0.0/8"], true).unwrap();
-    let world = world(EncryptionRules::default(), proxies).await;
+    let world = server(EncryptionRules::default(), proxies).await;
     for (scheme, status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)] {
         let put = Call::new("PUT", "/photos/k", ALICE)
             .header("x-forwarded-proto", scheme)
@@ -500,7 +500,7 @@ async fn a_gateway_can_encrypt_everything() {
         by_default: true,
         ..EncryptionRules::default()
     };
-    let world = world(rules, Proxies::default()).await;
+    let world = server(rules, Proxies::default()).await;
     let configuration = Call::new("GET", "/photos?encryption", ALICE)
         .send(world.address)
         .await;

@@ -45,10 +45,11 @@ impl MockWebhook {
                 let service = service_fn(move |request: Request<Incoming>| {
                     let (sender, rejects) = (sender.clone(), rejects.clone());
                     async move {
-                        let is_known = request.headers()["authorization"] == "Bearer open sesame";
+                        let is_authorized =
+                            request.headers()["authorization"] == "Bearer open sesame";
                         let body = request.into_body().collect().await.unwrap().to_bytes();
                         let mut response = Response::new(Full::<Bytes>::default());
-                        if rejects.load(Ordering::Relaxed) || !is_known {
+                        if rejects.load(Ordering::Relaxed) || !is_authorized {
                             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
                         } else {
                             let _ = sender.send(String::from_utf8(body.to_vec()).unwrap());

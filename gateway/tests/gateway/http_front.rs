@@ -17,28 +17,30 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 async fn with_bucket() -> ModelServer {
-    let world = ModelServer::start().await;
-    let made = Call::new("PUT", "/photos", ALICE).send(world.address).await;
-    assert_eq!(made.status, StatusCode::OK, "{}", made.text());
-    world
+    let server = ModelServer::start().await;
+    let created = Call::new("PUT", "/photos", ALICE)
+        .send(server.address)
+        .await;
+    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    server
 }
 
 #[tokio::test]
 async fn only_health_is_served_anonymously() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let plain = |uri: &str| {
         Request::get(uri)
             .header("host", "x")
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let health = send(world.address, plain(HEALTH_PATH)).await;
+    let health = send(server.address, plain(HEALTH_PATH)).await;
     assert_eq!(
         (health.status, health.text().as_str()),
         (StatusCode::OK, "ok\n")
     );
     for path in ["/", "/photos", "/photos/k", "/-/other"] {
-        let rejected = send(world.address, plain(path)).await;
+        let rejected = send(server.address, plain(path)).await;
         assert_eq!(
             (rejected.status, rejected.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied"),
@@ -46,16 +48,16 @@ async fn only_health_is_served_anonymously() {
         );
         assert_eq!(rejected.headers["x-amz-request-id"].len(), 16);
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn objects_round_trip_with_their_headers() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let put = Call::new("PUT", "/photos/a/b", ALICE)
         .header("x-amz-meta-of", "me")
         .body("hello world");
-    let stored = put.send(world.address).await;
+    let stored = put.send(server.address).await;
     assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
     assert_eq!(
         stored.headers["etag"],
@@ -63,7 +65,7 @@ async fn objects_round_trip_with_their_headers() {
     );
     assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
     let fetched = Call::new("GET", "/photos/a/b", ALICE)
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(
         (fetched.text().as_str(), &fetched.headers["x-amz-meta-of"]),
@@ -71,33 +73,33 @@ async fn objects_round_trip_with_their_headers() {
     );
     let part = Call::new("GET", "/photos/a/b", ALICE)
         .header("range", "bytes=6-")
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(
         (part.status, part.text().as_str()),
         (StatusCode::PARTIAL_CONTENT, "world")
     );
     assert_eq!(part.headers["content-range"], "bytes 6-10/11");
-    let known = Call::new("GET", "/photos/a/b", ALICE)
+    let conditional = Call::new("GET", "/photos/a/b", ALICE)
         .header("if-none-match", "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"");
-    let known = known.send(world.address).await;
+    let conditional = conditional.send(server.address).await;
     assert_eq!(
-        (known.status, known.text().as_str()),
+        (conditional.status, conditional.text().as_str()),
         (StatusCode::NOT_MODIFIED, "")
     );
     assert_eq!(
-        known.headers["etag"],
+        conditional.headers["etag"],
         "\"5eb63bbbe01eeed093cb22bb8f5acdc3\""
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn invalid_range_is_ignored() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE)
         .body("hello world")
-        .send(world.address)
+        .send(server.address)
         .await;
     for range in [
         "bytes=5-2",
@@ -111,9 +113,9 @@ async fn invalid_range_is_ignored() {
             let signed = call
                 .clone()
                 .header("range", range)
-                .send(world.address)
+                .send(server.address)
                 .await;
-            let unsigned = call.unsigned("range", range).send(world.address).await;
+            let unsigned = call.unsigned("range", range).send(server.address).await;
             for fetched in [signed, unsigned] {
                 assert_eq!(
                     fetched.status,
@@ -131,7 +133,7 @@ async fn invalid_range_is_ignored() {
         }
         // An invalid range bypasses neither the signature check nor authorization.
         let wrong = Call::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
-        let rejected = wrong.send(world.address).await;
+        let rejected = wrong.send(server.address).await;
         assert_eq!(rejected.code(), "SignatureDoesNotMatch");
         assert!(
             rejected.text().contains("<Message>The signature"),
@@ -140,7 +142,7 @@ async fn invalid_range_is_ignored() {
         );
         let other = Call::new("GET", "/photos/k", BOB)
             .header("range", range)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(
             (other.status, other.code().as_str()),
@@ -148,23 +150,23 @@ async fn invalid_range_is_ignored() {
         );
         let none = Call::new("GET", "/photos/none", ALICE)
             .header("range", range)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(
             (none.status, none.code().as_str()),
             (StatusCode::NOT_FOUND, "NoSuchKey")
         );
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn conditions_are_evaluated_before_range() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let tag = "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"";
     let put = Call::new("PUT", "/photos/k", ALICE)
         .body("hello world")
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(put.headers["etag"], tag);
     let list = format!("\"{}\", {tag}", "0".repeat(32));
@@ -174,7 +176,7 @@ async fn conditions_are_evaluated_before_range() {
             let call = headers
                 .iter()
                 .fold(base, |call, (name, value)| call.header(name, value));
-            let address = world.address;
+            let address = server.address;
             async move { call.send(address).await.status.as_u16() }
         };
         assert_eq!(status(&[("range", "bytes=99-")]).await, 416);
@@ -220,46 +222,46 @@ async fn conditions_are_evaluated_before_range() {
             );
         }
     }
-    let modified = put_date(&world).await;
+    let modified = last_modified(&server).await;
     let call = Call::new("GET", "/photos/k", ALICE)
         .header("range", "bytes=6-")
         .header("if-range", &modified);
-    assert_eq!(call.send(world.address).await.text(), "world");
+    assert_eq!(call.send(server.address).await.text(), "world");
     let part = Call::new("GET", "/photos/k?partNumber=1", ALICE)
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(
         (part.status, part.text().as_str()),
         (StatusCode::PARTIAL_CONTENT, "hello world")
     );
     assert_eq!(part.headers["content-range"], "bytes 0-10/11");
-    world.stop().await;
+    server.stop().await;
 }
 
-async fn put_date(world: &ModelServer) -> String {
+async fn last_modified(server: &ModelServer) -> String {
     let head = Call::new("HEAD", "/photos/k", ALICE)
-        .send(world.address)
+        .send(server.address)
         .await;
     head.headers["last-modified"].to_str().unwrap().to_owned()
 }
 
 #[tokio::test]
 async fn copy_honours_destination_conditions() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     Call::new("PUT", "/photos/a", ALICE)
         .body("a")
-        .send(world.address)
+        .send(server.address)
         .await;
     let existing = Call::new("PUT", "/photos/b", ALICE)
         .body("b")
-        .send(world.address)
+        .send(server.address)
         .await;
     let tag = existing.headers["etag"].to_str().unwrap().to_owned();
     let copy = |to: &str, name: &str, value: &str| {
         let call = Call::new("PUT", to, ALICE)
             .header("x-amz-copy-source", "/photos/a")
             .header(name, value);
-        let address = world.address;
+        let address = server.address;
         async move { call.send(address).await.status.as_u16() }
     };
     assert_eq!(copy("/photos/b", "if-none-match", "*").await, 412);
@@ -268,7 +270,7 @@ async fn copy_honours_destination_conditions() {
     assert_eq!(copy("/photos/b", "if-none-match", "\"").await, 400);
     assert_eq!(
         Call::new("GET", "/photos/b", ALICE)
-            .send(world.address)
+            .send(server.address)
             .await
             .text(),
         "b"
@@ -277,51 +279,51 @@ async fn copy_honours_destination_conditions() {
     assert_eq!(copy("/photos/c", "if-none-match", "*").await, 200);
     assert_eq!(
         Call::new("GET", "/photos/b", ALICE)
-            .send(world.address)
+            .send(server.address)
             .await
             .text(),
         "a"
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn failed_bucket_delete_keeps_remaining_uploads() {
     const UPLOADS: usize = 200;
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let others = (1..UPLOADS).map(|number| format!("k{number}"));
     for key in others.chain([format!("a{COMPLETES_SUFFIX}")]) {
         Call::new("POST", &format!("/photos/{key}?uploads"), ALICE)
-            .send(world.address)
+            .send(server.address)
             .await;
     }
-    assert_eq!(world.model.counts(), (0, UPLOADS));
+    assert_eq!(server.model.counts(), (0, UPLOADS));
     let rejected = Call::new("DELETE", "/photos", ALICE)
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(rejected.code(), "BucketNotEmpty");
-    let (objects, uploads) = world.model.counts();
+    let (objects, uploads) = server.model.counts();
     assert!(objects == 1 && uploads > UPLOADS / 2, "{uploads} are left");
     Call::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE)
-        .send(world.address)
+        .send(server.address)
         .await;
     let removed = Call::new("DELETE", "/photos", ALICE)
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(removed.status, StatusCode::NO_CONTENT, "{}", removed.text());
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     // The third key sorts after the marker that is used to skip a common prefix.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
-        let made = Call::new("POST", &format!("/photos/{key}?uploads"), ALICE)
-            .send(world.address)
+        let created = Call::new("POST", &format!("/photos/{key}?uploads"), ALICE)
+            .send(server.address)
             .await;
-        assert_eq!(made.status, StatusCode::OK, "{}", made.text());
+        assert_eq!(created.status, StatusCode::OK, "{}", created.text());
     }
     let list = async |more: &str| {
         let call = Call::new(
@@ -329,7 +331,7 @@ async fn upload_listing_terminates_for_any_key() {
             &format!("/photos?uploads&delimiter=%2F{more}"),
             ALICE,
         );
-        timeout(Duration::from_secs(5), call.send(world.address))
+        timeout(Duration::from_secs(5), call.send(server.address))
             .await
             .expect("the operation should finish in time")
             .text()
@@ -352,15 +354,15 @@ async fn upload_listing_terminates_for_any_key() {
         let rest = list(&format!("&key-marker={marker}")).await;
         assert_eq!(counts(&rest), (1, 1), "{rest}");
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn delete_supports_size_and_time_conditions() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE)
         .body("x")
-        .send(world.address)
+        .send(server.address)
         .await;
     for condition in [
         "<Size>7</Size>",
@@ -369,7 +371,7 @@ async fn delete_supports_size_and_time_conditions() {
         let body = format!("<Delete><Object><Key>k</Key>{condition}</Object></Delete>");
         let response = Call::new("POST", "/photos?delete", ALICE)
             .body(body)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert!(
             response.text().contains("PreconditionFailed"),
@@ -380,26 +382,26 @@ async fn delete_supports_size_and_time_conditions() {
     let single =
         |size: &str| Call::new("DELETE", "/photos/k", ALICE).header("x-amz-if-match-size", size);
     assert_eq!(
-        single("7").send(world.address).await.code(),
+        single("7").send(server.address).await.code(),
         "PreconditionFailed"
     );
-    assert_eq!(world.model.counts(), (1, 0));
+    assert_eq!(server.model.counts(), (1, 0));
     assert_eq!(
-        single("1").send(world.address).await.status,
+        single("1").send(server.address).await.status,
         StatusCode::NO_CONTENT
     );
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn unknown_subresource_is_rejected() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE)
         .body("x")
-        .send(world.address)
+        .send(server.address)
         .await;
-    Call::new("PUT", "/empty", ALICE).send(world.address).await;
+    Call::new("PUT", "/empty", ALICE).send(server.address).await;
     for (method, path) in [
         ("DELETE", "/photos/k?annotation&annotationName=n"),
         ("PUT", "/photos/k?annotation&annotationName=n"),
@@ -412,7 +414,7 @@ async fn unknown_subresource_is_rejected() {
         let body = if method == "PUT" { "y" } else { "" };
         let rejected = Call::new(method, path, ALICE)
             .body(body)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(
             (rejected.status, rejected.code().as_str()),
@@ -422,12 +424,12 @@ async fn unknown_subresource_is_rejected() {
     }
     let status = |method, path: &str| {
         let call = Call::new(method, path, ALICE);
-        let address = world.address;
+        let address = server.address;
         async move { call.send(address).await.status.as_u16() }
     };
     assert_eq!(
         Call::new("GET", "/photos/k", ALICE)
-            .send(world.address)
+            .send(server.address)
             .await
             .text(),
         "x"
@@ -440,35 +442,35 @@ async fn unknown_subresource_is_rejected() {
         status("DELETE", "/photos/k?versionId=null&x-id=DeleteObject").await,
         204
     );
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn oversized_part_list_is_rejected() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let list = format!(
         "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
         "<Part/>".repeat(500_000)
     );
     let rejected = Call::new("POST", "/photos/k?uploadId=u", ALICE)
         .body(list)
-        .send(world.address)
+        .send(server.address)
         .await;
     assert!(
         rejected.text().contains("too many elements"),
         "{}",
         rejected.text()
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn completion_checksum_may_have_part_count_suffix() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let begin =
         Call::new("POST", "/photos/k?uploads", ALICE).header("x-amz-checksum-algorithm", "SHA256");
-    let started = begin.send(world.address).await.text();
+    let started = begin.send(server.address).await.text();
     let id = started
         .split_once("<UploadId>")
         .unwrap()
@@ -482,7 +484,7 @@ async fn completion_checksum_may_have_part_count_suffix() {
         ALICE,
     )
     .body("hello");
-    let tag = part.send(world.address).await.headers["etag"]
+    let tag = part.send(server.address).await.headers["etag"]
         .to_str()
         .unwrap()
         .to_owned();
@@ -494,7 +496,7 @@ async fn completion_checksum_may_have_part_count_suffix() {
             .encode(digest(&SHA256, digest(&SHA256, data).as_ref()));
         let call = Call::new("POST", &format!("/photos/k?uploadId={id}"), ALICE).body(list.clone());
         let call = call.header("x-amz-checksum-sha256", &format!("{sum}-1"));
-        let address = world.address;
+        let address = server.address;
         async move { call.send(address).await }
     };
     assert_eq!(complete(b"other").await.code(), "BadDigest");
@@ -505,17 +507,17 @@ async fn completion_checksum_may_have_part_count_suffix() {
         "{}",
         done.text()
     );
-    let location = format!("<Location>http://{}/photos/k</Location>", world.address);
+    let location = format!("<Location>http://{}/photos/k</Location>", server.address);
     assert!(done.text().contains(&location), "{}", done.text());
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
-async fn only_names_below_the_domain_are_buckets() {
+async fn only_subdomains_of_the_domain_are_buckets() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let domain = Some("s3.example.com:9000".to_owned());
-    let world = ModelServer::with_model(
+    let server = ModelServer::with_model(
         model,
         HttpConfig {
             domain,
@@ -528,16 +530,16 @@ async fn only_names_below_the_domain_are_buckets() {
         let call = Call::new(method, path, ALICE)
             .header("host", host)
             .body(body);
-        let address = world.address;
+        let address = server.address;
         async move { call.send(address).await }
     };
-    let made = Call::new("PUT", "/photos", ALICE)
+    let created = Call::new("PUT", "/photos", ALICE)
         .header("host", "localhost:9000")
-        .send(world.address)
+        .send(server.address)
         .await;
-    assert_eq!(made.status, StatusCode::OK, "{}", made.text());
-    let below = "photos.s3.example.com:9000";
-    assert_eq!(call("PUT", below, "/k").await.status, StatusCode::OK);
+    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    let bucket_host = "photos.s3.example.com:9000";
+    assert_eq!(call("PUT", bucket_host, "/k").await.status, StatusCode::OK);
     for host in [
         "localhost:9000",
         "gw1:9000",
@@ -553,46 +555,52 @@ async fn only_names_below_the_domain_are_buckets() {
         );
     }
     // On a bucket's host, a signed request for this path addresses an object.
-    assert_eq!(call("GET", below, HEALTH_PATH).await.code(), "NoSuchKey");
+    assert_eq!(
+        call("GET", bucket_host, HEALTH_PATH).await.code(),
+        "NoSuchKey"
+    );
     let unsigned = Request::get(HEALTH_PATH)
-        .header("host", below)
+        .header("host", bucket_host)
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert_eq!(send(world.address, unsigned).await.text(), "ok\n");
-    world.stop().await;
+    assert_eq!(send(server.address, unsigned).await.text(), "ok\n");
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn form_is_valid_until_policy_expires() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let now = time::OffsetDateTime::now_utc();
     let hour = time::Duration::HOUR;
-    let sent = async |signed, until| {
-        let response = send(world.address, form("/photos", ALICE, signed, until)).await;
+    let post_form = async |signed, until| {
+        let response = send(server.address, form("/photos", ALICE, signed, until)).await;
         (response.status.as_u16(), response.code())
     };
     assert_eq!(
-        sent(now - 2 * hour, now - hour).await,
+        post_form(now - 2 * hour, now - hour).await,
         (403, "AccessDenied".to_owned())
     );
-    assert_eq!(world.model.counts(), (0, 0));
-    assert_eq!(sent(now - 2 * hour, now + hour).await, (204, String::new()));
-    assert_eq!(world.model.counts(), (1, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(
+        post_form(now - 2 * hour, now + hour).await,
+        (204, String::new())
+    );
+    assert_eq!(server.model.counts(), (1, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn every_object_is_the_only_version_of_its_key() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     for key in ["a/1", "a/2", "b", "c%20d"] {
         Call::new("PUT", &format!("/photos/{key}"), ALICE)
             .body("x")
-            .send(world.address)
+            .send(server.address)
             .await;
     }
     let list = async |more: &str| {
         let response = Call::new("GET", &format!("/photos?versions{more}"), ALICE)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response.text()
@@ -625,15 +633,15 @@ async fn every_object_is_the_only_version_of_its_key() {
         rest.contains("<Key>c%20d</Key>") && rest.matches("<Version>").count() == 1,
         "{rest}"
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn header_added_after_signing_is_rejected() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     Call::new("PUT", "/photos/secret", ALICE)
         .body("secret")
-        .send(world.address)
+        .send(server.address)
         .await;
     for (name, value) in [
         ("x-amz-acl", "private"),
@@ -643,22 +651,22 @@ async fn header_added_after_signing_is_rejected() {
         let call = Call::new("PUT", "/photos/new", ALICE)
             .unsigned(name, value)
             .body("x");
-        let rejected = call.send(world.address).await;
+        let rejected = call.send(server.address).await;
         assert_eq!(
             (rejected.status, rejected.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied"),
             "{name}"
         );
     }
-    assert_eq!(world.model.counts(), (1, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (1, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn non_numeric_date_is_rejected_cleanly() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     for header in ["authorization", "x-amz-date"] {
-        let mut request = Call::new("GET", "/photos", ALICE).request(world.address);
+        let mut request = Call::new("GET", "/photos", ALICE).request(server.address);
         let value = request.headers_mut().get_mut(header).unwrap();
         *value = value
             .to_str()
@@ -666,7 +674,7 @@ async fn non_numeric_date_is_rejected_cleanly() {
             .replacen("20", "-*", 1)
             .parse()
             .unwrap();
-        let rejected = send(world.address, request).await;
+        let rejected = send(server.address, request).await;
         assert!(
             rejected.status.is_client_error(),
             "{header}: {}",
@@ -679,21 +687,21 @@ async fn non_numeric_date_is_rejected_cleanly() {
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert!(send(world.address, request).await.status.is_client_error());
-    world.stop().await;
+    assert!(send(server.address, request).await.status.is_client_error());
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn new_users_get_immediate_access_to_own_buckets_only() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE)
         .body("x")
-        .send(world.address)
+        .send(server.address)
         .await;
     let code = |method, path: &str, user: (&str, &str)| {
         // An empty body would be sent without a length.
         let call = Call::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
-        let address = world.address;
+        let address = server.address;
         async move { call.send(address).await.code() }
     };
     assert_eq!(code("GET", "/photos/k", BOB).await, "AccessDenied");
@@ -708,59 +716,59 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
         code("GET", "/photos/k", ("CAROL", "carol")).await,
         "InvalidAccessKeyId"
     );
-    world.model.add_user("CAROL", "carol", true);
+    server.model.add_user("CAROL", "carol", true);
     assert_eq!(
         code("GET", "/photos/k", ("CAROL", "carol")).await,
         "",
         "a newly created administrator"
     );
-    world.model.add_user("CAROL", "other", true);
+    server.model.add_user("CAROL", "other", true);
     // The front end still has the old secret cached, but the newer configuration rejects requests
     // signed with it.
     assert_eq!(
         code("GET", "/photos/k", ("CAROL", "carol")).await,
         "AccessDenied"
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn read_failure_mid_body_aborts_the_response() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
     let put = Call::new("PUT", &path, ALICE)
         .body(vec![7; 1_000_000])
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(put.status, StatusCode::OK);
-    let fetched = Call::new("GET", &path, ALICE).send(world.address).await;
+    let fetched = Call::new("GET", &path, ALICE).send(server.address).await;
     assert_eq!(fetched.status, StatusCode::OK);
     assert!(fetched.body.is_err(), "the connection broke");
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn unreadable_object_gets_error_status() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
     Call::new("PUT", &path, ALICE)
         .body(vec![7; 1000])
-        .send(world.address)
+        .send(server.address)
         .await;
-    let fetched = Call::new("GET", &path, ALICE).send(world.address).await;
+    let fetched = Call::new("GET", &path, ALICE).send(server.address).await;
     assert_eq!(fetched.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(fetched.headers.contains_key("retry-after"));
     assert_eq!(fetched.code(), "ServiceUnavailable");
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn invalid_bucket_name_error_explains_the_rules() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     for path in ["/b", "/Bad_Name", "/b/key"] {
         let put = Call::new("PUT", path, ALICE)
             .header("content-length", "0")
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(
             (put.status, put.code()),
@@ -769,16 +777,16 @@ async fn invalid_bucket_name_error_explains_the_rules() {
         );
         assert!(put.text().contains("3 to 63"), "{}", put.text());
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn truncated_body_stores_nothing() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let call = Call::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
-    let mut stream = TcpStream::connect(world.address).await.unwrap();
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream
-        .write_all(call.head(world.address).as_bytes())
+        .write_all(call.head(server.address).as_bytes())
         .await
         .unwrap();
     stream.write_all(&[7; 50_000]).await.unwrap();
@@ -786,13 +794,13 @@ async fn truncated_body_stores_nothing() {
     let mut response = String::new();
     let _ = stream.read_to_string(&mut response).await;
     assert!(!response.starts_with("HTTP/1.1 200"), "{response}");
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn one_chunk_of_any_size_is_streamed() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let data = vec![3; 40 << 20];
     let mut body = format!("{:x}\r\n", data.len()).into_bytes();
     body.extend_from_slice(&data);
@@ -801,19 +809,19 @@ async fn one_chunk_of_any_size_is_streamed() {
         .header("x-amz-decoded-content-length", &data.len().to_string())
         .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
     // The library requires `x-amz-trailer`, and a trailer that is announced must be sent.
-    let rejected = call.clone().body(body.clone()).send(world.address).await;
+    let rejected = call.clone().body(body.clone()).send(server.address).await;
     assert_eq!(rejected.status, StatusCode::BAD_REQUEST);
     let call = call.header("x-amz-trailer", "x-amz-checksum-crc32");
-    let rejected = call.clone().body(body.clone()).send(world.address).await;
+    let rejected = call.clone().body(body.clone()).send(server.address).await;
     assert_eq!(
         (rejected.status, rejected.code().as_str()),
         (StatusCode::BAD_REQUEST, "InvalidRequest")
     );
     body.truncate(body.len() - 2);
     body.extend_from_slice(format!("x-amz-checksum-crc32:{}\r\n\r\n", crc32(&data)).as_bytes());
-    let stored = call.body(body).send(world.address).await;
+    let stored = call.body(body).send(server.address).await;
     assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
-    world.stop().await;
+    server.stop().await;
 }
 
 fn crc32(bytes: &[u8]) -> String {
@@ -843,11 +851,11 @@ async fn all_operations_match_s3_for_boto3() {
         eprintln!("python3 has no boto3: not run (pip install boto3)");
         return;
     }
-    let world = ModelServer::start().await;
+    let server = ModelServer::start().await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py"));
     command.args([
-        &format!("http://{}", world.address),
+        &format!("http://{}", server.address),
         ALICE.0,
         ALICE.1,
         "--big",
@@ -865,6 +873,6 @@ async fn all_operations_match_s3_for_boto3() {
     let output = output.expect("the boto3 script timed out").unwrap();
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
-    assert_eq!(world.model.counts(), (0, 0), "everything was removed");
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0), "everything was removed");
+    server.stop().await;
 }

@@ -18,7 +18,7 @@ use time::{Duration, OffsetDateTime};
 
 /// Sends a request with the given `Host` header.
 async fn send_to_host(
-    world: &ModelServer,
+    server: &ModelServer,
     host: &str,
     method: &'static str,
     path: &str,
@@ -30,12 +30,12 @@ async fn send_to_host(
     if method == "PUT" && body.is_empty() {
         call = call.header("content-length", "0");
     }
-    call.send(world.address).await
+    call.send(server.address).await
 }
 
-async fn buckets(world: &ModelServer) -> Vec<String> {
+async fn buckets(server: &ModelServer) -> Vec<String> {
     let listed = Call::new("GET", "/", ALICE)
-        .send(world.address)
+        .send(server.address)
         .await
         .text();
     let names = listed
@@ -50,23 +50,23 @@ fn is_rejected(response: &TestResponse) -> bool {
 }
 
 async fn with_buckets() -> ModelServer {
-    let world = ModelServer::start().await;
+    let server = ModelServer::start().await;
     for name in ["photos", "report"] {
-        let made = Call::new("PUT", &format!("/{name}"), ALICE)
-            .send(world.address)
+        let created = Call::new("PUT", &format!("/{name}"), ALICE)
+            .send(server.address)
             .await;
-        assert_eq!(made.status, StatusCode::OK, "{}", made.text());
+        assert_eq!(created.status, StatusCode::OK, "{}", created.text());
     }
     Call::new("PUT", "/photos/k", ALICE)
         .body("x")
-        .send(world.address)
+        .send(server.address)
         .await;
-    world
+    server
 }
 
 #[tokio::test]
 async fn bucket_in_host_is_never_misread() {
-    let world = with_buckets().await;
+    let server = with_buckets().await;
     let large = vec![7; 5 << 20];
     for host in [
         "photos.store.lan",
@@ -91,7 +91,7 @@ async fn bucket_in_host_is_never_misread() {
             ("POST", "/k?uploads", b""),
             ("DELETE", "/report", b""),
         ] {
-            let response = send_to_host(&world, host, method, path, body).await;
+            let response = send_to_host(&server, host, method, path, body).await;
             assert!(
                 is_rejected(&response),
                 "{host} {method} {path}: {}",
@@ -99,7 +99,7 @@ async fn bucket_in_host_is_never_misread() {
             );
         }
         assert_eq!(
-            send_to_host(&world, host, "HEAD", "/k", b"").await.status,
+            send_to_host(&server, host, "HEAD", "/k", b"").await.status,
             StatusCode::BAD_REQUEST
         );
         // Unauthenticated requests get only the authentication error.
@@ -107,37 +107,37 @@ async fn bucket_in_host_is_never_misread() {
             .header("host", host)
             .body(Full::new(Bytes::new()));
         assert_eq!(
-            send(world.address, unsigned.unwrap()).await.code(),
+            send(server.address, unsigned.unwrap()).await.code(),
             "AccessDenied"
         );
         let wrong = Call::new("GET", "/", (ALICE.0, "wrong")).header("host", host);
         assert_eq!(
-            wrong.send(world.address).await.code(),
+            wrong.send(server.address).await.code(),
             "SignatureDoesNotMatch"
         );
     }
-    assert_eq!(buckets(&world).await, ["photos", "report"]);
-    assert_eq!(world.model.counts(), (1, 0));
-    world.stop().await;
+    assert_eq!(buckets(&server).await, ["photos", "report"]);
+    assert_eq!(server.model.counts(), (1, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn uncached_bucket_is_recognized_in_host() {
-    let world = with_buckets().await;
+    let server = with_buckets().await;
     // Simulate a bucket created by another gateway.
-    world.model.change(|config| {
+    server.model.change(|config| {
         let mut other = config.buckets.values().next().unwrap().clone();
         other.name = tenfour_types::BucketName::new("fresh").unwrap();
         config.buckets.insert(other.name.clone(), other);
     });
-    let listed = send_to_host(&world, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
+    let listed = send_to_host(&server, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
     assert!(is_rejected(&listed), "{}", listed.text());
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn other_hosts_use_path_style() {
-    let world = with_buckets().await;
+    let server = with_buckets().await;
     for host in [
         "gw1.store.lan:9000",
         "localhost:9000",
@@ -147,47 +147,47 @@ async fn other_hosts_use_path_style() {
         "[::1]:9000",
     ] {
         assert_eq!(
-            send_to_host(&world, host, "GET", "/photos/k", b"")
+            send_to_host(&server, host, "GET", "/photos/k", b"")
                 .await
                 .text(),
             "x",
             "{host}"
         );
-        let listed = send_to_host(&world, host, "GET", "/photos?list-type=2", b"")
+        let listed = send_to_host(&server, host, "GET", "/photos?list-type=2", b"")
             .await
             .text();
         assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
         assert!(
-            send_to_host(&world, host, "GET", "/", b"")
+            send_to_host(&server, host, "GET", "/", b"")
                 .await
                 .text()
                 .contains("<Name>report</Name>"),
             "{host}"
         );
         assert_eq!(
-            send_to_host(&world, host, "PUT", "/made-here", b"")
+            send_to_host(&server, host, "PUT", "/made-here", b"")
                 .await
                 .status,
             StatusCode::OK,
             "{host}"
         );
         assert_eq!(
-            send_to_host(&world, host, "DELETE", "/made-here", b"")
+            send_to_host(&server, host, "DELETE", "/made-here", b"")
                 .await
                 .status,
             StatusCode::NO_CONTENT
         );
     }
     // A missing bucket must not be listed as empty.
-    let listed = send_to_host(&world, "typo.store.lan", "GET", "/?list-type=2", b"").await;
+    let listed = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
     assert_eq!(listed.code(), "InvalidRequest", "{}", listed.text());
     assert!(listed.text().contains("`domain`"), "{}", listed.text());
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn sigv2_covers_bucket_in_host() {
-    let world = with_buckets().await;
+    let server = with_buckets().await;
     let until = OffsetDateTime::now_utc().unix_timestamp() + 60;
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
     let mac = hmac::sign(&secret, format!("GET\n\n\n{until}\n/photos/k").as_bytes());
@@ -206,10 +206,10 @@ async fn sigv2_covers_bucket_in_host() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let rejected = send(world.address, presigned(&signature)).await;
+    let rejected = send(server.address, presigned(&signature)).await;
     assert!(is_rejected(&rejected), "{}", rejected.text());
     assert_eq!(
-        send(world.address, presigned("AAAA")).await.code(),
+        send(server.address, presigned("AAAA")).await.code(),
         "SignatureDoesNotMatch"
     );
     let now = OffsetDateTime::now_utc();
@@ -217,9 +217,9 @@ async fn sigv2_covers_bucket_in_host() {
     posted
         .headers_mut()
         .insert("host", "photos.store.lan".parse().unwrap());
-    let rejected = send(world.address, posted).await;
+    let rejected = send(server.address, posted).await;
     assert!(is_rejected(&rejected), "{}", rejected.text());
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
@@ -228,7 +228,7 @@ async fn subdomain_names_the_bucket() {
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let domain = Some(" S3.Example.com. ".to_owned());
-    let world = ModelServer::with_model(
+    let server = ModelServer::with_model(
         model,
         HttpConfig {
             domain,
@@ -236,39 +236,43 @@ async fn subdomain_names_the_bucket() {
         },
     )
     .await;
-    let below = "photos.s3.example.com";
+    let bucket_host = "photos.s3.example.com";
     assert_eq!(
-        send_to_host(&world, below, "PUT", "/", b"").await.status,
+        send_to_host(&server, bucket_host, "PUT", "/", b"")
+            .await
+            .status,
         StatusCode::OK
     );
     for host in [
-        below,
+        bucket_host,
         "photos.s3.example.com:9000",
         "PHOTOS.S3.EXAMPLE.COM.",
         "photos.s3.example.com.:80",
     ] {
         assert_eq!(
-            send_to_host(&world, host, "PUT", "/k", b"x").await.status,
+            send_to_host(&server, host, "PUT", "/k", b"x").await.status,
             StatusCode::OK,
             "{host}"
         );
-        let listed = send_to_host(&world, host, "GET", "/?list-type=2", b"")
+        let listed = send_to_host(&server, host, "GET", "/?list-type=2", b"")
             .await
             .text();
         assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
         assert_eq!(
-            send_to_host(&world, host, "DELETE", "/k", b"").await.status,
+            send_to_host(&server, host, "DELETE", "/k", b"")
+                .await
+                .status,
             StatusCode::NO_CONTENT,
             "{host}"
         );
     }
     // curl's default content type must not be mistaken for an IAM call.
-    send_to_host(&world, below, "PUT", "/k", b"x").await;
-    let delete = Call::new("POST", "/?delete", ALICE).header("host", below);
+    send_to_host(&server, bucket_host, "PUT", "/k", b"x").await;
+    let delete = Call::new("POST", "/?delete", ALICE).header("host", bucket_host);
     let delete = delete.header("content-type", "application/x-www-form-urlencoded");
     let deleted = delete
         .body("<Delete><Object><Key>k</Key></Object></Delete>")
-        .send(world.address)
+        .send(server.address)
         .await;
     assert!(
         deleted.text().contains("<Deleted><Key>k</Key>"),
@@ -276,91 +280,91 @@ async fn subdomain_names_the_bucket() {
         deleted.text()
     );
     // Hosts outside the domain behave as if none were configured.
-    let other_domain = send_to_host(&world, "photos.store.lan", "GET", "/?list-type=2", b"").await;
+    let other_domain = send_to_host(&server, "photos.store.lan", "GET", "/?list-type=2", b"").await;
     assert!(is_rejected(&other_domain), "{}", other_domain.text());
-    let missing = send_to_host(&world, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
+    let missing = send_to_host(&server, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
     assert_eq!(missing.code(), "NoSuchBucket");
     // Object requests do not wait for a configuration refresh.
-    world.model.metadata_down.store(true, Ordering::Relaxed);
+    server.model.metadata_down.store(true, Ordering::Relaxed);
     assert_eq!(
-        send_to_host(&world, below, "PUT", "/photo.jpg", b"x")
+        send_to_host(&server, bucket_host, "PUT", "/photo.jpg", b"x")
             .await
             .status,
         StatusCode::OK
     );
     assert_eq!(
-        send_to_host(&world, below, "DELETE", "/photo.jpg", b"")
+        send_to_host(&server, bucket_host, "DELETE", "/photo.jpg", b"")
             .await
             .status,
         StatusCode::NO_CONTENT
     );
-    world.model.metadata_down.store(false, Ordering::Relaxed);
+    server.model.metadata_down.store(false, Ordering::Relaxed);
     // No bucket name can shadow the gateway's own host name.
-    Call::new("PUT", "/s3", BOB).send(world.address).await;
-    Call::new("PUT", "/s3x", BOB).send(world.address).await;
+    Call::new("PUT", "/s3", BOB).send(server.address).await;
+    Call::new("PUT", "/s3x", BOB).send(server.address).await;
     assert_eq!(
-        send_to_host(&world, "s3.example.com", "GET", "/", b"")
+        send_to_host(&server, "s3.example.com", "GET", "/", b"")
             .await
             .status,
         StatusCode::OK
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
-    let world = with_buckets().await;
+    let server = with_buckets().await;
     let gateway_host = "gw1.store.lan";
     for (host, path) in [
         (gateway_host, "/gw1"),
         ("GW1.Store.lan:9000", "/gw1"),
         ("s3.store.lan", "/s3.store"),
     ] {
-        let made = send_to_host(&world, host, "PUT", path, b"").await;
+        let created = send_to_host(&server, host, "PUT", path, b"").await;
         assert!(
-            made.text().contains("`domain = ") && made.code() == "InvalidRequest",
+            created.text().contains("`domain = ") && created.code() == "InvalidRequest",
             "{}",
-            made.text()
+            created.text()
         );
     }
     assert_eq!(
-        send_to_host(&world, gateway_host, "PUT", "/store", b"")
+        send_to_host(&server, gateway_host, "PUT", "/store", b"")
             .await
             .status,
         StatusCode::OK
     );
     // The bucket can be created through another host name of the gateway.
     assert_eq!(
-        send_to_host(&world, "localhost:9000", "PUT", "/gw1", b"")
+        send_to_host(&server, "localhost:9000", "PUT", "/gw1", b"")
             .await
             .status,
         StatusCode::OK
     );
     for (method, path) in [("GET", "/"), ("DELETE", "/store"), ("DELETE", "/gw1/k")] {
         assert!(
-            is_rejected(&send_to_host(&world, gateway_host, method, path, b"").await),
+            is_rejected(&send_to_host(&server, gateway_host, method, path, b"").await),
             "{method} {path}"
         );
     }
     assert_eq!(
-        send_to_host(&world, gateway_host, "DELETE", "/gw1?uploadId=a", b"")
+        send_to_host(&server, gateway_host, "DELETE", "/gw1?uploadId=a", b"")
             .await
             .code(),
         "NotImplemented"
     );
     assert_eq!(
-        send_to_host(&world, gateway_host, "DELETE", "/gw1", b"")
+        send_to_host(&server, gateway_host, "DELETE", "/gw1", b"")
             .await
             .status,
         StatusCode::NO_CONTENT
     );
     assert_eq!(
-        send_to_host(&world, gateway_host, "GET", "/", b"")
+        send_to_host(&server, gateway_host, "GET", "/", b"")
             .await
             .status,
         StatusCode::OK
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]

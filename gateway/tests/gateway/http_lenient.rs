@@ -15,15 +15,15 @@ const DATES: [&str; 2] = [
 ];
 
 async fn with_bucket() -> ModelServer {
-    let world = ModelServer::start().await;
-    send_ok(&world, Call::new("PUT", "/photos", ALICE)).await;
-    world
+    let server = ModelServer::start().await;
+    send_ok(&server, Call::new("PUT", "/photos", ALICE)).await;
+    server
 }
 
 /// Sends a request that must succeed.
-async fn send_ok(world: &ModelServer, call: Call) -> TestResponse {
+async fn send_ok(server: &ModelServer, call: Call) -> TestResponse {
     let description = format!("{} {} {:?}", call.method, call.path, call.headers);
-    let response = call.send(world.address).await;
+    let response = call.send(server.address).await;
     assert!(
         response.status.is_success(),
         "{description}: {}",
@@ -34,13 +34,13 @@ async fn send_ok(world: &ModelServer, call: Call) -> TestResponse {
 
 #[tokio::test]
 async fn any_expires_value_is_stored() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     for expires in DATES
         .into_iter()
         .chain(["0", "Tue, 09 Aug 2022 01:01:01 GMT"])
     {
         send_ok(
-            &world,
+            &server,
             Call::new("PUT", "/photos/put", ALICE)
                 .header("expires", expires)
                 .body("hello"),
@@ -50,9 +50,10 @@ async fn any_expires_value_is_stored() {
         let copy = copy
             .header("x-amz-copy-source", "/photos/put")
             .header("x-amz-metadata-directive", "REPLACE");
-        send_ok(&world, copy).await;
+        send_ok(&server, copy).await;
         for key in ["put", "copy"] {
-            let fetched = send_ok(&world, Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
+            let fetched =
+                send_ok(&server, Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
             assert_eq!(
                 (
                     fetched.text().as_str(),
@@ -62,21 +63,21 @@ async fn any_expires_value_is_stored() {
             );
         }
         send_ok(
-            &world,
+            &server,
             Call::new("POST", "/photos/parts?uploads", ALICE).header("expires", expires),
         )
         .await;
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn conditions_accept_all_date_formats() {
-    let world = with_bucket().await;
-    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
+    let server = with_bucket().await;
+    send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
     let status = async |call: Call, name: &str, value: &str| {
         call.header(name, value)
-            .send(world.address)
+            .send(server.address)
             .await
             .status
             .as_u16()
@@ -118,13 +119,13 @@ async fn conditions_accept_all_date_formats() {
         status(copy(), "x-amz-copy-source-if-unmodified-since", "no date").await,
         400
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn response_expires_accepts_all_date_formats() {
-    let world = with_bucket().await;
-    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
+    let server = with_bucket().await;
+    send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
     for date in DATES {
         let date = date
             .replace(' ', "%20")
@@ -133,19 +134,19 @@ async fn response_expires_accepts_all_date_formats() {
         for method in ["GET", "HEAD"] {
             let call = Call::new(method, &format!("/photos/k?response-expires={date}"), ALICE);
             assert_eq!(
-                send_ok(&world, call).await.headers["expires"],
+                send_ok(&server, call).await.headers["expires"],
                 "Tue, 09 Aug 2022 01:01:01 GMT"
             );
         }
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn normalized_copy_respects_concurrency_limit() {
-    let world = with_bucket().await;
-    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
-    let (model, address) = (world.model.clone(), world.address);
+    let server = with_bucket().await;
+    send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
+    let (model, address) = (server.model.clone(), server.address);
     let copy = |to: &str| Call::new("PUT", to, ALICE).header("x-amz-copy-source", "/photos/k");
     let mut copies = JoinSet::new();
     // These copies take all the permits.
@@ -159,51 +160,51 @@ async fn normalized_copy_respects_concurrency_limit() {
     copies.spawn(async move { odd.send(address).await });
     // A copy that bypassed the limit would finish before these requests do.
     for _ in 0..30 {
-        send_ok(&world, Call::new("HEAD", "/photos/k", ALICE)).await;
+        send_ok(&server, Call::new("HEAD", "/photos/k", ALICE)).await;
     }
     assert_eq!(model.counts(), (5, 0), "the copy bypassed the limit");
     copies.shutdown().await;
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn date_normalization_does_not_bypass_signature() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let put = |user| {
         Call::new("PUT", "/photos/k", user)
             .header("expires", DATES[0])
             .body("hello")
     };
-    let code = async |call: Call| call.send(world.address).await.code();
+    let code = async |call: Call| call.send(server.address).await.code();
     assert_eq!(code(put((ALICE.0, "wrong"))).await, "SignatureDoesNotMatch");
     assert_eq!(code(put(BOB)).await, "AccessDenied");
     assert_eq!(
         code(put(ALICE).unsigned("x-amz-meta-a", "b")).await,
         "AccessDenied"
     );
-    let mut changed = put(ALICE).request(world.address);
+    let mut changed = put(ALICE).request(server.address);
     changed
         .headers_mut()
         .insert("expires", DATES[1].parse().unwrap());
     assert_eq!(
-        send(world.address, changed).await.code(),
+        send(server.address, changed).await.code(),
         "SignatureDoesNotMatch"
     );
-    let mut unsigned = put(ALICE).request(world.address);
+    let mut unsigned = put(ALICE).request(server.address);
     unsigned.headers_mut().remove("authorization");
-    assert_eq!(send(world.address, unsigned).await.code(), "AccessDenied");
+    assert_eq!(send(server.address, unsigned).await.code(), "AccessDenied");
     let digest = hex::encode(digest::digest(&SHA256, b"other"));
     assert_eq!(
         code(put(ALICE).payload(&digest)).await,
         "XAmzContentSHA256Mismatch"
     );
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn keys_to_delete_may_use_character_references() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let list = "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
     let delete = |signed: &str| {
         let call = Call::new("POST", "/photos?delete", ALICE).body(list.to_owned());
@@ -211,31 +212,31 @@ async fn keys_to_delete_may_use_character_references() {
     };
     for key in ["a%F0%9F%98%80%26.png", "b"] {
         send_ok(
-            &world,
+            &server,
             Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x"),
         )
         .await;
     }
-    let rejected = delete("other").send(world.address).await;
+    let rejected = delete("other").send(server.address).await;
     assert_eq!(
         (rejected.status, rejected.code()),
         (StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch".into())
     );
-    assert_eq!(world.model.counts(), (2, 0));
-    let done = send_ok(&world, delete(list)).await.text();
+    assert_eq!(server.model.counts(), (2, 0));
+    let done = send_ok(&server, delete(list)).await.text();
     assert!(
         done.contains("<Key>a😀&amp;.png</Key>") && !done.contains("<Error>"),
         "{done}"
     );
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn a_copy_onto_itself_may_name_a_storage_class() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     send_ok(
-        &world,
+        &server,
         Call::new("PUT", "/photos/k", ALICE)
             .header("x-amz-meta-a", "b")
             .body("hello"),
@@ -243,11 +244,11 @@ async fn a_copy_onto_itself_may_name_a_storage_class() {
     .await;
     let copy = Call::new("PUT", "/photos/k", ALICE).header("x-amz-copy-source", "/photos/k");
     assert_eq!(
-        copy.clone().send(world.address).await.code(),
+        copy.clone().send(server.address).await.code(),
         "InvalidRequest"
     );
-    send_ok(&world, copy.header("x-amz-storage-class", "STANDARD")).await;
-    let fetched = send_ok(&world, Call::new("GET", "/photos/k", ALICE)).await;
+    send_ok(&server, copy.header("x-amz-storage-class", "STANDARD")).await;
+    let fetched = send_ok(&server, Call::new("GET", "/photos/k", ALICE)).await;
     assert_eq!(
         (
             fetched.text().as_str(),
@@ -255,25 +256,25 @@ async fn a_copy_onto_itself_may_name_a_storage_class() {
         ),
         ("hello", "b")
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn multipart_upload_accepts_multipart_content_type() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let begin =
         |kind: &str| Call::new("POST", "/photos/k?uploads", ALICE).header("content-type", kind);
-    send_ok(&world, begin("multipart/related; boundary=x")).await;
+    send_ok(&server, begin("multipart/related; boundary=x")).await;
     for form in [
         "multipart/form-data; boundary=x",
         "multipart/form-data+xml; boundary=x",
     ] {
         let rejected = begin(form)
             .header("content-length", "0")
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{form}");
     }
-    assert_eq!(world.model.counts(), (0, 1));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 1));
+    server.stop().await;
 }

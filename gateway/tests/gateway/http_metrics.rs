@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn world(config: HttpConfig) -> ModelServer {
+async fn server(config: HttpConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
@@ -39,15 +39,15 @@ fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64
     let all = metrics
         .requests
         .iter()
-        .filter(|ended| (&*ended.operation, &*ended.status) == (operation, status));
-    all.map(|ended| ended.times.count()).sum()
+        .filter(|latency| (&*latency.operation, &*latency.status) == (operation, status));
+    all.map(|latency| latency.times.count()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_request_is_counted_once_by_operation_and_status() {
     let requests = Arc::<RequestCounters>::default();
     requests.set_bucket_limit(10);
-    let world = world(HttpConfig {
+    let world = server(HttpConfig {
         requests: requests.clone(),
         ..HttpConfig::default()
     })
@@ -103,7 +103,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         metrics
             .requests
             .iter()
-            .map(|ended| ended.times.count())
+            .map(|latency| latency.times.count())
             .sum::<u64>(),
         9,
         "health checks are not counted"
@@ -180,7 +180,7 @@ async fn only_requests_with_sampled_traceparent_are_traced() {
         gateway: "gateway-1".into(),
     })
     .unwrap();
-    let world = world(HttpConfig {
+    let world = server(HttpConfig {
         tracer: tracer.clone(),
         ..HttpConfig::default()
     })

@@ -194,13 +194,13 @@ async fn a_deny_in_the_target_bucket_stops_log_delivery() {
         (json!({"Bool": {"aws:PrincipalIsAWSService": "false"}}), 1),
     ] {
         let model = native_front::model().await;
-        let world = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
+        let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
         for call in [
             put("/logs", ""),
             put("/photos?logging", status),
             Call::new("GET", "/photos", ALICE),
         ] {
-            assert!(call.send(world.address).await.status.is_success());
+            assert!(call.send(server.address).await.status.is_success());
         }
         deny(
             &model,
@@ -211,7 +211,7 @@ async fn a_deny_in_the_target_bucket_stops_log_delivery() {
         )
         .await;
         // A gateway delivers its logs when it stops.
-        world.stop().await;
+        server.stop().await;
         assert_eq!(model.counts().0, objects, "{condition}");
     }
 }
@@ -261,18 +261,18 @@ async fn a_user_is_not_renamed_while_an_unbound_deny_names_it() {
         json!({}),
     )
     .await;
-    let world = ModelServer::with_model(model, HttpConfig::default()).await;
+    let server = ModelServer::with_model(model, HttpConfig::default()).await;
     let form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
     let call = Call::new("POST", "/", ("ROOT", "root-secret-key"))
         .body(form)
         .service("iam");
     let response = call
         .header("content-type", "application/x-www-form-urlencoded")
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(response.code(), "InvalidInput", "{}", response.text());
     assert!(response.text().contains("photos"));
-    world.stop().await;
+    server.stop().await;
 }
 
 #[test]

@@ -37,15 +37,15 @@ async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCod
         audit: audit.clone(),
         ..HttpConfig::default()
     };
-    let world = ModelServer::with_model(model, config).await;
+    let server = ModelServer::with_model(model, config).await;
     for path in ["/photos", "/photos/a"] {
         let response = Call::new("PUT", path, ALICE)
             .header("content-length", "0")
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     }
-    world.model.change(|config| {
+    server.model.change(|config| {
         let documents = [(POLICY.to_owned(), RESTRICTIVE_POLICY.to_owned())].into();
         let settings = Arc::new(BucketSettings {
             documents,
@@ -63,9 +63,9 @@ async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCod
         let call = headers
             .iter()
             .fold(call, |call, (name, value)| call.header(name, value));
-        responses.push(call.send(world.address).await.status);
+        responses.push(call.send(server.address).await.status);
     }
-    world.stop().await;
+    server.stop().await;
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
     let source = |line: &str| {

@@ -38,10 +38,10 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         ),
     ];
     for (name, quota) in limits {
-        let made = Call::new("PUT", &format!("/{name}"), ROOT)
+        let created = Call::new("PUT", &format!("/{name}"), ROOT)
             .send(address)
             .await;
-        assert!(made.status.is_success(), "{}", made.text());
+        assert!(created.status.is_success(), "{}", created.text());
         let config = gateway.metadata().refresh_config().await.unwrap();
         let bucket: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
         let counted = async || {

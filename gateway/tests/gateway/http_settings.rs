@@ -38,7 +38,7 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     cluster
         .command(ClusterCommand::SetTime { now_ms: now_ms() })
         .await;
-    boto3(address).await;
+    run_boto3_script(address).await;
 
     let until_ms = now_ms() + HOUR_MS;
     let put = Call::new("PUT", "/locked/k", ROOT)
@@ -72,7 +72,7 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     gateway.shutdown().await;
 }
 
-async fn boto3(address: SocketAddr) {
+async fn run_boto3_script(address: SocketAddr) {
     if !scripts::python_has("awscli, boto3") {
         return;
     }

@@ -41,17 +41,17 @@ async fn date_header_is_accepted() {
     let get = Call::new("GET", "/photos/k", ALICE).date_header("date");
     assert_eq!(get.send(server.address).await.text(), "x");
     // A changed date invalidates the signature, and a missing date is rejected.
-    let mut moved = get.request(server.address);
+    let mut tampered = get.request(server.address);
     let later = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
     let later = OffsetDateTime::from_unix_timestamp(later)
         .unwrap()
         .format(&Rfc3339)
         .unwrap();
-    moved
+    tampered
         .headers_mut()
         .insert("date", later.replace(['-', ':'], "").parse().unwrap());
     assert_eq!(
-        send(server.address, moved).await.code(),
+        send(server.address, tampered).await.code(),
         "SignatureDoesNotMatch"
     );
     let mut undated = get.request(server.address);
@@ -241,15 +241,15 @@ async fn form_violating_its_policy_is_denied() {
         text.contains("Invalid according to Policy: Policy Condition failed: "),
         "{text}"
     );
-    let ended = send(
+    let expired = send(
         server.address,
         form_v2(ALICE, later - Duration::HOUR * 2, &[]),
     )
     .await
     .text();
     assert!(
-        ended.contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
-        "{ended}"
+        expired.contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
+        "{expired}"
     );
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;

@@ -121,7 +121,7 @@ async fn wait_for_termination(client: &Client) -> (Duration, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
-    rdma_front::scale_times();
+    rdma_front::scale_timeouts();
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let listener = RdmaFront::for_gateway(gateway.clone()).await;
@@ -164,7 +164,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             };
             let rejected = Client::connect(config).await.err();
             assert!(
-                matches!(&rejected, Some(Error::Refused(reported)) if reported.code == "AccessDenied"),
+                matches!(&rejected, Some(Error::Refused(rejection)) if rejection.code == "AccessDenied"),
                 "{rejected:?}"
             );
         }

@@ -104,7 +104,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     gateway.shutdown().await;
 }
 
-async fn round_of(gateway: &Gateway, group: MetaGroupId) -> LifecycleRound {
+async fn fetch_round(gateway: &Gateway, group: MetaGroupId) -> LifecycleRound {
     match gateway
         .metadata()
         .query(group, IndexQuery::Lifecycle)
@@ -117,10 +117,10 @@ async fn round_of(gateway: &Gateway, group: MetaGroupId) -> LifecycleRound {
     }
 }
 
-async fn until_done(gateway: &Gateway, group: MetaGroupId, midnight_ms: u64) -> LifecycleRound {
+async fn wait_for_round(gateway: &Gateway, group: MetaGroupId, midnight_ms: u64) -> LifecycleRound {
     let started = Instant::now();
     loop {
-        let round = round_of(gateway, group).await;
+        let round = fetch_round(gateway, group).await;
         if round.is_done && round.midnight_ms == midnight_ms {
             return round;
         }
@@ -213,7 +213,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         .unwrap()
         .unwrap();
     let lifecycle_task = gateway.start_lifecycle();
-    let round = until_done(&gateway, group, midnight_ms).await;
+    let round = wait_for_round(&gateway, group, midnight_ms).await;
     assert_eq!((round.rows, round.removed), (3, 1));
     assert_eq!(
         remaining().await,
@@ -226,7 +226,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
             now_ms: midnight_ms + day_ms,
         })
         .await;
-    let round = until_done(&gateway, group, midnight_ms + day_ms).await;
+    let round = wait_for_round(&gateway, group, midnight_ms + day_ms).await;
     assert_eq!((round.rows, round.removed), (2, 2));
     assert_eq!(remaining().await, [false; 3]);
     drop(lifecycle_task);

@@ -122,14 +122,14 @@ async fn client_fails_over_from_stopping_gateway() {
         PutOptions::default(),
     );
     model.hangs_next.store(true, Relaxed);
-    let mut long = Box::pin(client.put_object("photos", "long", &body, &options));
+    let mut long_put = Box::pin(client.put_object("photos", "long", &body, &options));
     tokio::select! {
-        ended = &mut long => panic!("{ended:?}"),
+        result = &mut long_put => panic!("{result:?}"),
         () = eventually("the object is stored", || model.puts.load(Relaxed) == 1) => {}
     }
     let status = first.status.clone();
     let stopping = tokio::spawn(first.stop());
-    let moving = async {
+    let failover = async {
         while second.status.connections() == 0 {
             client
                 .head_object("photos", "long", &GetOptions::default())
@@ -138,8 +138,8 @@ async fn client_fails_over_from_stopping_gateway() {
         }
     };
     tokio::select! {
-        ended = &mut long => panic!("{ended:?}"),
-        moved = timeout(rdma_front::scaled(Duration::from_secs(30)), moving) => moved.expect("the client should fail over to the second gateway"),
+        result = &mut long_put => panic!("{result:?}"),
+        moved = timeout(rdma_front::scaled(Duration::from_secs(30)), failover) => moved.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
         status.connections(),
@@ -147,8 +147,8 @@ async fn client_fails_over_from_stopping_gateway() {
         "the request in progress should continue"
     );
     client.disconnect().await;
-    let ended = long.await;
-    assert!(matches!(ended, Err(Error::OutcomeUnknown)), "{ended:?}");
+    let result = long_put.await;
+    assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     timeout(rdma_front::scaled(Duration::from_secs(30)), stopping)
         .await
         .expect("the gateway should stop once its connections are closed")

@@ -39,7 +39,7 @@ impl ClusterFixture {
     }
 
     async fn start_with(nodes: u32) -> Self {
-        rdma_front::scale_times();
+        rdma_front::scale_timeouts();
         let cluster = Cluster::start(nodes, 1).await;
         let gateway = cluster.gateway().await;
         let config = HttpConfig {
@@ -213,7 +213,7 @@ async fn caller_memory_is_used_in_place() {
         let mut config = fixture.listener.config(provider, ROOT);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
-        let mut moved = 0;
+        let mut transferred = 0;
         for size in [0, 1, 4 << 10, 64 << 10, 5 << 20] {
             let bytes = pattern(size as u64 + 3, size);
             let source = client
@@ -244,13 +244,13 @@ async fn caller_memory_is_used_in_place() {
                     "{key}"
                 );
                 assert_eq!(into.as_ptr(), at);
-                moved += 2 * size as u64;
+                transferred += 2 * size as u64;
             }
         }
         let counters = client.host_memory_counters();
         assert_eq!(
             (counters.zero_copy_bytes, counters.copied_bytes),
-            (0, moved)
+            (0, transferred)
         );
         // A cancelled call must not free memory that the gateway may still access, and all memory
         // is freed eventually.
@@ -429,8 +429,8 @@ async fn conditions_checksums_and_headers_match_s3() {
         ..GetOptions::default()
     };
     let into = client.buffer(100).await.unwrap();
-    let known = conditions(None, Some(Tag::OneOf(vec![stored.etag])));
-    let (into, result) = client.get_object("bucket", "k", into, &known).await;
+    let if_none_match = conditions(None, Some(Tag::OneOf(vec![stored.etag])));
+    let (into, result) = client.get_object("bucket", "k", into, &if_none_match).await;
     assert!(matches!(result, Err(Error::NotModified)));
     let other = tenfour_client::native::ETag {
         md5: [0; 16],
@@ -500,12 +500,12 @@ async fn listings_stream_and_uploads_complete() {
         let listed = client.list("bucket", &all).await.unwrap();
         assert_eq!(listed.entries.iter().map(key_of).collect::<Vec<_>>(), keys);
         assert_eq!(listed.next, None);
-        let rolled = ListOptions {
+        let delimited = ListOptions {
             delimiter: "/".into(),
             most: 3,
             ..all.clone()
         };
-        let first = client.list("bucket", &rolled).await.unwrap();
+        let first = client.list("bucket", &delimited).await.unwrap();
         assert_eq!(
             first.entries.iter().map(key_of).collect::<Vec<_>>(),
             ["list/0000/", "list/0001/", "list/0002/"]
@@ -513,7 +513,7 @@ async fn listings_stream_and_uploads_complete() {
         let rest = ListOptions {
             from: From::Token(first.next.unwrap()),
             most: u64::MAX,
-            ..rolled
+            ..delimited
         };
         assert_eq!(
             client.list("bucket", &rest).await.unwrap().entries.len(),

@@ -76,7 +76,7 @@ fn code<T>(result: Result<T, Error>) -> String {
 async fn objects_and_parts_need_their_key_over_rdma_and_http() {
     let cluster = Cluster::start(14, 1).await;
     let encryption = EncryptionRules {
-        customer_keys_in_plain: true,
+        allow_sse_c_over_http: true,
         ..EncryptionRules::default()
     };
     let gateway = cluster
@@ -99,7 +99,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         let other = with_key(listener.config(provider, ROOT), CustomerKey([1; 32]))
             .await
             .unwrap();
-        let without = listener.client(provider, ROOT).await;
+        let keyless = listener.client(provider, ROOT).await;
         assert_eq!(
             read(&client, ("bucket", "theirs"), Range::All)
                 .await
@@ -123,7 +123,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .unwrap();
         let mut parts = Vec::new();
         for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
-            for wrong_client in [&other, &without] {
+            for wrong_client in [&other, &keyless] {
                 let content = body(wrong_client, b"x").await;
                 let rejected = wrong_client
                     .upload_part("bucket", key, &upload, number, &content, &plain)
@@ -160,7 +160,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 (head.object.size, head.object.headers.get(ALGORITHM)),
                 (length as u64, Some("AES256"))
             );
-            for (wrong_client, rejected) in [(&other, "AccessDenied"), (&without, "InvalidRequest")]
+            for (wrong_client, rejected) in [(&other, "AccessDenied"), (&keyless, "InvalidRequest")]
             {
                 assert_eq!(
                     code(read(wrong_client, ("bucket", key), Range::All).await),
@@ -180,8 +180,8 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             bytes[(5 << 20) - 2..(5 << 20) + 2]
         );
 
-        without
-            .put_object("bucket", "plain", &body(&without, b"x").await, &plain)
+        keyless
+            .put_object("bucket", "plain", &body(&keyless, b"x").await, &plain)
             .await
             .unwrap();
         assert_eq!(
@@ -303,7 +303,7 @@ async fn deny(model: &Model, condition: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_can_demand_an_encrypted_connection_and_a_key() {
+async fn policies_can_require_encrypted_connection_and_key() {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
     let config = || listener.config(Provider::Tcp, ALICE);

@@ -1,7 +1,7 @@
 //! Tests logins, framing and memory safety of S3 over RDMA against the reference model, with raw
 //! clients that violate the protocol.
 
-use crate::support::model::{IMPATIENT_SUFFIX, Model};
+use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
     self, RawClient, RdmaFront, connect_unauthenticated, eventually, login, secrets, send_login,
     today,
@@ -76,7 +76,7 @@ fn head() -> Operation {
 }
 
 /// Builds the contents of a slot: frame header, message and body.
-fn in_slot(raw: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
+fn slot_contents(raw: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
     let message = ToGateway::Request { id, request };
     let mut slot = raw.frame(&message);
     slot.resize(slot_body_offset(slot.len() - HEADER_BYTES), 0);
@@ -167,7 +167,7 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
 /// Compares the median times to reject an unknown user and a wrong proof, which should differ only
 /// by noise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
+async fn unknown_user_and_wrong_proof_take_equal_time() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     let domain = rdma_front::domain(Provider::Tcp);
     let mut times = [Vec::new(), Vec::new()];
@@ -252,10 +252,10 @@ async fn silent_or_malformed_client_is_disconnected() {
 async fn out_of_sequence_frame_ends_session() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     for provider in PROVIDERS {
-        let at = listener.endpoint(provider);
+        let endpoint = listener.endpoint(provider);
         // Tampered: one flipped bit, at various positions.
         for flipped in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
-            let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+            let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
             let mut frame = raw.frame(&ToGateway::Request {
                 id: 1,
                 request: request("k", head()),
@@ -264,7 +264,7 @@ async fn out_of_sequence_frame_ends_session() {
             raw.assert_disconnected_by(frame).await;
         }
         // Replayed.
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame = raw.frame(&ToGateway::Request {
             id: 1,
             request: request("k", head()),
@@ -276,7 +276,7 @@ async fn out_of_sequence_frame_ends_session() {
         ));
         raw.assert_disconnected_by(frame).await;
         // Reordered.
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let _first = raw.frame(&ToGateway::Request {
             id: 1,
             request: request("k", head()),
@@ -287,8 +287,8 @@ async fn out_of_sequence_frame_ends_session() {
         });
         raw.assert_disconnected_by(second).await;
         // Reflected: a frame that the gateway sent.
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
-        let mut mirrored = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let mut mirrored = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         mirrored.send_request(1, request("k", head())).await;
         let tenfour_rdma::Received::Message(reply) = mirrored.connection.recv().await.unwrap()
         else {
@@ -296,21 +296,21 @@ async fn out_of_sequence_frame_ends_session() {
         };
         mirrored.assert_disconnected_by(reply).await;
         // A frame from another session of the same user.
-        let mut other = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut other = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame = other.frame(&ToGateway::Request {
             id: 1,
             request: request("k", head()),
         });
         raw.assert_disconnected_by(frame).await;
         // A message with trailing bytes, and an undecodable one.
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut frame = raw.frame(&ToGateway::Request {
             id: 1,
             request: request("k", head()),
         });
         frame.push(0);
         raw.assert_disconnected_by(frame).await;
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let head = raw.sealer.header(&[1, 200, 200]).unwrap();
         raw.assert_disconnected_by([&head[..], &[1, 200, 200]].concat())
             .await;
@@ -327,9 +327,9 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     })
     .await;
     for provider in PROVIDERS {
-        let at = listener.endpoint(provider);
+        let endpoint = listener.endpoint(provider);
         // Too many concurrent requests: pushes that are never written stay outstanding.
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for id in 0..=REQUESTS_MAX as u32 {
             let frame = raw.frame(&ToGateway::Request {
                 id,
@@ -341,7 +341,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         }
         raw.assert_disconnected().await;
         // A duplicate id of a request in progress.
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for _ in 0..2 {
             let frame = raw.frame(&ToGateway::Request {
                 id: 7,
@@ -351,9 +351,9 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         }
         raw.assert_disconnected().await;
         // A second write to a slot, whose grant ended with the first.
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
-        let bytes = in_slot(
+        let bytes = slot_contents(
             &mut raw,
             1,
             request("slot", put(b"hello", 5, TransferMode::Inline)),
@@ -383,7 +383,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         );
         raw.assert_disconnected().await;
         // An immediate value that names a nonexistent slot, and then a truncated slot.
-        let raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let zeros = raw.frozen(&[0; 64]).await;
         let _ = raw
             .connection
@@ -392,9 +392,9 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         timeout(Duration::from_secs(5), raw.connection.closed())
             .await
             .unwrap();
-        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
-        let bytes = in_slot(
+        let bytes = slot_contents(
             &mut raw,
             1,
             request("cut", put(b"hello", 5, TransferMode::Inline)),
@@ -417,7 +417,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             }) => next,
             other => panic!("{other:?}"),
         };
-        let bytes = in_slot(
+        let bytes = slot_contents(
             &mut raw,
             2,
             request("forged", put(b"hello", 5, TransferMode::Inline)),
@@ -530,7 +530,7 @@ async fn users_cannot_access_each_others_objects_or_memory() {
 }
 
 /// Writes to granted memory with random keys. Logs in first, since nothing is granted before login.
-async fn random_keys(providers: &[Provider], attempts: usize) {
+async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
     let listener = RdmaFront::open(model().await, |config| config.connections_max = 400).await;
     for &provider in providers {
         let domain = rdma_front::domain(provider);
@@ -539,7 +539,7 @@ async fn random_keys(providers: &[Provider], attempts: usize) {
             buffer.fill(9);
             buffer.freeze()
         };
-        let mut opened = 0;
+        let mut granted = 0;
         for _ in 0..attempts {
             let raw = RawClient::log_in_with(domain.clone(), &listener.endpoint(provider), ALICE)
                 .await
@@ -557,32 +557,32 @@ async fn random_keys(providers: &[Provider], attempts: usize) {
                 bytes: 64,
                 ..slot
             };
-            opened += usize::from(
+            granted += usize::from(
                 raw.connection.write(source.clone(), to, None).await
                     != Err(OperationError::RemoteAccess),
             );
         }
         assert_eq!(
-            opened, 0,
+            granted, 0,
             "{provider}: some of {attempts} random keys granted access"
         );
-        println!("{provider}: {attempts} random keys, {opened} opened anything");
+        println!("{provider}: {attempts} random keys, {granted} opened anything");
     }
     listener.wait_until_empty().await;
     listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_keys_open_nothing() {
-    random_keys(&PROVIDERS, 500).await;
+async fn random_keys_grant_no_access() {
+    assert_random_keys_denied(&PROVIDERS, 500).await;
 }
 
 /// 100,000 attempts per provider take minutes: `cargo test -p tenfour-gateway --test native_front
 /// -- --ignored hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
-async fn a_hundred_thousand_random_keys_open_nothing() {
-    random_keys(&PROVIDERS, 100_000).await;
+async fn hundred_thousand_random_keys_grant_no_access() {
+    assert_random_keys_denied(&PROVIDERS, 100_000).await;
 }
 
 type Change = fn(&mut tenfour_metadata_client::api::Config);
@@ -699,7 +699,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         // A slot whose declared body was never written: the notifying WRITE targets the end of the
         // slot.
         let slot = raw.welcome.slots[0].remote;
-        let whole = in_slot(
+        let whole = slot_contents(
             &mut raw,
             2,
             request("in-slot", put(&[0; 1000], 1000, TransferMode::Inline)),
@@ -753,7 +753,7 @@ async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sen
         panic!("{frontend}")
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = Endpoint::Tcp(listener.local_addr().unwrap());
+    let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
     let (open, opened) = oneshot::channel();
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
@@ -766,14 +766,14 @@ async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sen
         opened.await.unwrap();
         tokio::io::copy(&mut from_client, &mut to_listener).await
     });
-    (at, open)
+    (endpoint, open)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_rejection_waits_for_pending_reads() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let (at, open) = gated_proxy(&listener.tcp, 256 << 10).await;
-    let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+    let (endpoint, open) = gated_proxy(&listener.tcp, 256 << 10).await;
+    let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
     let source = raw.frozen(&bytes).await;
     let grant = raw
@@ -784,7 +784,7 @@ async fn pull_rejection_waits_for_pending_reads() {
     raw.send_request(
         1,
         request(
-            &format!("k{IMPATIENT_SUFFIX}"),
+            &format!("k{WRITE_TIMES_OUT_SUFFIX}"),
             put(&bytes, bytes.len() as u64, mode),
         ),
     )
@@ -808,12 +808,12 @@ async fn pull_rejection_waits_for_pending_reads() {
 /// Entry point of the child process that is killed mid-PUT; not a test by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn victim() {
-    let Ok(at) = std::env::var(VICTIM) else {
+    let Ok(endpoint) = std::env::var(VICTIM) else {
         return;
     };
-    rdma_front::scale_times();
-    let at: Endpoint = at.parse().unwrap();
-    let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+    rdma_front::scale_timeouts();
+    let endpoint: Endpoint = endpoint.parse().unwrap();
+    let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
     raw.send_request(1, request("half", put(b"?", 40 << 20, TransferMode::Push)))
         .await;
     let Some(ToClient::WriteHere { chunk, remote, .. }) = raw.receive().await else {
@@ -831,7 +831,7 @@ async fn victim() {
     std::future::pending::<()>().await;
 }
 
-async fn kill_one(listener: &RdmaFront, provider: Provider) {
+async fn kill_client_mid_put(listener: &RdmaFront, provider: Provider) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
@@ -867,7 +867,7 @@ async fn killed_client_leaks_nothing() {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
     for provider in PROVIDERS {
-        kill_one(&listener, provider).await;
+        kill_client_mid_put(&listener, provider).await;
         listener.wait_until_empty().await;
         assert_eq!(model.counts().0, 0);
     }
@@ -876,7 +876,7 @@ async fn killed_client_leaks_nothing() {
 
 /// Opens `connections` connections per provider and ends them in various ways, killing a client
 /// process after every hundred.
-async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
+async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
     assert_eq!(
@@ -901,7 +901,7 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
                 // After a complete PUT.
                 3 => {
                     let slot = raw.welcome.slots[0];
-                    let bytes = in_slot(
+                    let bytes = slot_contents(
                         &mut raw,
                         1,
                         request("k", put(b"hello", 5, TransferMode::Inline)),
@@ -922,7 +922,7 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
                 _ => {}
             }
             if round % 100 == 99 {
-                kill_one(&listener, provider).await;
+                kill_client_mid_put(&listener, provider).await;
             }
         }
     }
@@ -946,8 +946,8 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn memory_is_at_its_baseline_after_a_thousand_connections() {
-    memory_is_at_its_baseline(&PROVIDERS, 500).await;
+async fn no_memory_leaks_after_a_thousand_connections() {
+    assert_no_memory_leak(&PROVIDERS, 500).await;
 }
 
 /// Run in a virtual machine with an RDMA device: `tools/with-rxe --
@@ -967,7 +967,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn random_keys_open_nothing() {
-        random_keys(&DEVICE, 500).await;
+        assert_random_keys_denied(&DEVICE, 500).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -979,6 +979,6 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn memory_is_at_its_baseline_after_a_thousand_connections() {
-        memory_is_at_its_baseline(&DEVICE, 1000).await;
+        assert_no_memory_leak(&DEVICE, 1000).await;
     }
 }

@@ -25,7 +25,11 @@ fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
 }
 
 /// Lists all versions in pages of `limit`, as (key, version id, is latest, is delete marker).
-async fn listed(client: &Client, prefix: &str, limit: u64) -> Vec<(String, String, bool, bool)> {
+async fn list_all_versions(
+    client: &Client,
+    prefix: &str,
+    limit: u64,
+) -> Vec<(String, String, bool, bool)> {
     let mut options = ListOptions {
         prefix: prefix.to_owned(),
         most: limit,
@@ -55,7 +59,7 @@ async fn listed(client: &Client, prefix: &str, limit: u64) -> Vec<(String, Strin
     }
 }
 
-async fn versions_are_kept(client: &Client, prefix: &str) {
+async fn assert_versions_kept(client: &Client, prefix: &str) {
     let key = &format!("{prefix}/k");
     let mut ids = Vec::new();
     for text in ["one", "two"] {
@@ -106,16 +110,19 @@ async fn versions_are_kept(client: &Client, prefix: &str) {
         expected.map(|(id, is_latest, is_marker)| (key.clone(), id.clone(), is_latest, is_marker));
     for limit in [1, 2, 1000] {
         assert_eq!(
-            listed(client, &format!("{prefix}/"), limit).await,
+            list_all_versions(client, &format!("{prefix}/"), limit).await,
             expected,
             "{limit}"
         );
     }
-    let gone = client
+    let removed = client
         .delete_version(BUCKET, key, Some(&marker), &Precondition::None)
         .await
         .unwrap();
-    assert_eq!((gone.version_id, gone.is_marker), (Some(marker), true));
+    assert_eq!(
+        (removed.version_id, removed.is_marker),
+        (Some(marker), true)
+    );
     client
         .delete_version(BUCKET, key, Some(&ids[1]), &Precondition::None)
         .await
@@ -136,10 +143,15 @@ async fn versions_are_kept(client: &Client, prefix: &str) {
         .delete_object(BUCKET, key, &Precondition::None)
         .await
         .unwrap();
-    assert_eq!(listed(client, &format!("{prefix}/"), 1000).await.len(), 3);
+    assert_eq!(
+        list_all_versions(client, &format!("{prefix}/"), 1000)
+            .await
+            .len(),
+        3
+    );
 }
 
-async fn attributes_are_kept(client: &Client, key: &str) {
+async fn assert_attributes_kept(client: &Client, key: &str) {
     let headers_sent = [
         ("x-amz-tagging", "a=1&b=2"),
         ("x-amz-storage-class", "STANDARD_IA"),
@@ -198,8 +210,8 @@ async fn versions_are_written_read_listed_and_removed() {
     let shm = fixture.client(Provider::Shm).await;
     for client in [&client, &shm, &http] {
         let transport = client.transport().await.unwrap();
-        versions_are_kept(client, &transport).await;
-        attributes_are_kept(client, &format!("tagged-{transport}")).await;
+        assert_versions_kept(client, &transport).await;
+        assert_attributes_kept(client, &format!("tagged-{transport}")).await;
         assert_eq!(read(client, "old", "null").await.unwrap(), b"old");
     }
     drop((client, shm, http));

@@ -131,13 +131,13 @@ fn c_string(text: &str) -> CString {
 }
 
 fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
-    let image = |ptx: &str| {
-        let image = c_string(ptx);
+    let load_ptx = |ptx: &str| {
+        let load_ptx = c_string(ptx);
         // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call
         // returns.
-        unsafe { result::module::load_data(image.as_ptr().cast()) }.in_call("cuModuleLoadData")
+        unsafe { result::module::load_data(load_ptx.as_ptr().cast()) }.in_call("cuModuleLoadData")
     };
-    let err = match image(source.ptx) {
+    let err = match load_ptx(source.ptx) {
         Err(err) if super::probe::compiler_is_present() => err,
         loaded => return loaded,
     };
@@ -156,5 +156,5 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
             call: "nvrtcCompileProgram",
             reason: error.to_string(),
         })?;
-    image(&compiled.to_src())
+    load_ptx(&compiled.to_src())
 }

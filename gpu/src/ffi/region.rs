@@ -138,7 +138,10 @@ impl CudaDevices {
 
     fn worker(&self, ordinal: i32) -> Result<Arc<Worker>, DeviceError> {
         let mut workers = self.workers.lock();
-        if let Some((_, worker)) = workers.iter().find(|(info, _)| *info == ordinal) {
+        if let Some((_, worker)) = workers
+            .iter()
+            .find(|(device_ordinal, _)| *device_ordinal == ordinal)
+        {
             return Ok(worker.clone());
         }
         let worker = Arc::new(call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
@@ -234,7 +237,7 @@ impl CudaRegion {
         }
         self.order_writes()?;
         Ok(catch_driver_panic(|| {
-            self.worker.can_digest()?;
+            self.worker.check_hash_kernels()?;
             dma_buf(&self.worker, self.address(), self.bytes())
         })?)
     }
@@ -274,12 +277,12 @@ impl CudaRegion {
 
     /// Checks that `range` is within the region, and returns its address.
     fn range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
-        let (address, space) = (self.address(), self.bytes() as u64);
+        let (address, region_bytes) = (self.address(), self.bytes() as u64);
         if range.start > range.end || range.end > self.bytes() {
             return Err(PointerError::TooLong {
                 address,
                 bytes: range.end,
-                room: space,
+                room: region_bytes,
             });
         }
         Ok(address + range.start as u64)

@@ -169,7 +169,7 @@ impl Worker {
     }
 
     /// Fails if the hash kernels cannot be loaded.
-    pub(super) fn can_digest(&self) -> Result<(), DeviceError> {
+    pub(super) fn check_hash_kernels(&self) -> Result<(), DeviceError> {
         self.kernels().map(drop)
     }
 
@@ -243,13 +243,14 @@ impl Worker {
                 values: None,
             },
         };
-        let done = work(&mut lane);
-        if done.is_ok() || (!matches!(done, Err(DeviceError::Hung(_))) && lane.finish().is_ok()) {
+        let result = work(&mut lane);
+        if result.is_ok() || (!matches!(result, Err(DeviceError::Hung(_))) && lane.finish().is_ok())
+        {
             self.lanes.lock().push(lane);
         } else {
             std::mem::forget(lane);
         }
-        done
+        result
     }
 }
 

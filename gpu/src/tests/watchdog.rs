@@ -366,15 +366,15 @@ fn selection_follows_measured_costs() {
     let Some((codec, counters, switch)) = faulty(Fault::None, TIMEOUT) else {
         return;
     };
-    let choice = CodecSelector::new(codec, When::Measured, 2, counters.clone());
+    let selector = CodecSelector::new(codec, When::Measured, 2, counters.clone());
     let shards = stripe(8192, 6);
-    check_encode(&choice, &shards).unwrap();
+    check_encode(&selector, &shards).unwrap();
     assert_eq!(
         (load(&counters.stripes), load(&counters.on_cpu)),
         (0, 1),
         "nothing was measured yet"
     );
-    assert!(!choice.takes_whole_stripes());
+    assert!(!selector.takes_whole_stripes());
     let cost = Cost {
         operation: Operation::Encode,
         shard_bytes: 8192,
@@ -383,18 +383,18 @@ fn selection_follows_measured_costs() {
         device: Duration::from_micros(8),
         device_busy: Duration::from_micros(10),
     };
-    choice.set_costs(Costs(vec![cost]));
+    selector.set_costs(Costs(vec![cost]));
     assert!(
-        choice.takes_whole_stripes(),
+        selector.takes_whole_stripes(),
         "partial stripes would be too short for the device"
     );
-    check_encode(&choice, &shards).unwrap();
-    check_encode(&choice, &stripe(4096, 6)).unwrap();
-    check_rebuild(&choice, &shards, &[2]);
+    check_encode(&selector, &shards).unwrap();
+    check_encode(&selector, &stripe(4096, 6)).unwrap();
+    check_rebuild(&selector, &shards, &[2]);
     assert_eq!((load(&counters.stripes), load(&counters.on_cpu)), (1, 3));
     switch.set(Fault::LaunchFails);
-    check_encode(&choice, &shards).unwrap();
-    check_encode(&choice, &shards).unwrap();
+    check_encode(&selector, &shards).unwrap();
+    check_encode(&selector, &shards).unwrap();
     assert_eq!(
         (
             load(&counters.stripes),
@@ -411,8 +411,8 @@ fn machine_is_busy_when_all_cpus_encode() {
         let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
             return;
         };
-        let choice = CodecSelector::new(codec, When::Measured, processors, counters.clone());
-        choice.set_costs(Costs(vec![Cost {
+        let selector = CodecSelector::new(codec, When::Measured, processors, counters.clone());
+        selector.set_costs(Costs(vec![Cost {
             operation: Operation::Encode,
             shard_bytes: 8192,
             in_place: false,
@@ -420,7 +420,7 @@ fn machine_is_busy_when_all_cpus_encode() {
             device: Duration::from_micros(10),
             device_busy: Duration::from_micros(8),
         }]));
-        check_encode(&choice, &stripe(8192, 6)).unwrap();
+        check_encode(&selector, &stripe(8192, 6)).unwrap();
         assert_eq!(
             load(&counters.stripes),
             on_device,

@@ -111,8 +111,10 @@ impl Aws {
         operation: &str,
         body: &str,
     ) -> Result<HeaderMap, InvalidHeaderValue> {
-        let form = format_description!("[year][month][day]T[hour][minute][second]Z");
-        let at = OffsetDateTime::now_utc().format(&form).unwrap_or_default();
+        let timestamp_format = format_description!("[year][month][day]T[hour][minute][second]Z");
+        let timestamp = OffsetDateTime::now_utc()
+            .format(&timestamp_format)
+            .unwrap_or_default();
         let url: Uri = url.parse().unwrap_or_default();
         let host = url
             .authority()
@@ -121,7 +123,7 @@ impl Aws {
         let mut signed = vec![
             ("content-type", "application/x-amz-json-1.1"),
             ("host", host),
-            ("x-amz-date", at.as_str()),
+            ("x-amz-date", timestamp.as_str()),
             ("x-amz-target", target.as_str()),
         ];
         signed.extend(
@@ -152,7 +154,7 @@ impl Aws {
             headers: &signed,
             payload_hash: &sha256_hex(body.as_bytes()),
         };
-        let authorization = HeaderValue::from_str(&signer.authorization(&request, &at))?;
+        let authorization = HeaderValue::from_str(&signer.authorization(&request, &timestamp))?;
         headers.insert(AUTHORIZATION, authorization);
         Ok(headers)
     }

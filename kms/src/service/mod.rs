@@ -157,22 +157,22 @@ impl Services {
 
     /// Finds the service that lists a key, either by `key_name` or by `by_id`, the id extracted
     /// from an ARN.
-    pub fn find<'a>(&'a self, key_name: &'a str, by_id: &'a str) -> Option<ServiceKey<'a>> {
-        let held = |service: &'a Service| {
+    pub fn find<'a>(&'a self, key_name: &'a str, key_id: &'a str) -> Option<ServiceKey<'a>> {
+        let lookup = |service: &'a Service| {
             let key = service
                 .keys
                 .iter()
-                .find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == by_id));
+                .find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == key_id));
             key.map(|id| ServiceKey { id, service })
         };
-        self.0.iter().find_map(held)
+        self.0.iter().find_map(lookup)
     }
 
     /// Finds the service that lists the wildcard key.
     pub fn find_wildcard<'a>(
         &'a self,
         key_name: &'a str,
-        by_id: &'a str,
+        key_id: &'a str,
     ) -> Option<ServiceKey<'a>> {
         let service = self
             .0
@@ -182,7 +182,7 @@ impl Services {
         let id = if matches!(service.engine, Engine::Aws(_)) {
             key_name
         } else {
-            by_id
+            key_id
         };
         Some(ServiceKey { id, service })
     }
@@ -272,8 +272,10 @@ impl ServiceKey<'_> {
         client_context: Option<&str>,
         is_shared: bool,
     ) -> Result<Vec<u8>, KeyError> {
-        let name = digest(&[self.id.as_bytes(), associated_data]);
-        let cached = is_shared.then(|| self.service.shared.get(&name)).flatten();
+        let cache_key = digest(&[self.id.as_bytes(), associated_data]);
+        let cached = is_shared
+            .then(|| self.service.shared.get(&cache_key))
+            .flatten();
         let generated = match cached {
             Some(generated) => generated,
             None => {
@@ -283,7 +285,7 @@ impl ServiceKey<'_> {
                     generated.key.clone(),
                 );
                 if is_shared {
-                    self.service.shared.put(name, generated.clone());
+                    self.service.shared.put(cache_key, generated.clone());
                 }
                 generated
             }
@@ -305,14 +307,14 @@ impl ServiceKey<'_> {
         let (wrapped, wrapped_key) = wrapped
             .split_at_checked(WRAPPED_BYTES)
             .ok_or(KeyError::Damaged)?;
-        let name = digest(&[wrapped_key, associated_data]);
-        let key = match self.service.unwrapped.get(&name) {
+        let cache_key = digest(&[wrapped_key, associated_data]);
+        let key = match self.service.unwrapped.get(&cache_key) {
             Some(key) => key,
             None => {
                 let key = self
                     .decrypt(wrapped_key, associated_data, client_context)
                     .await?;
-                self.service.unwrapped.put(name, key.clone());
+                self.service.unwrapped.put(cache_key, key.clone());
                 key
             }
         };

@@ -152,14 +152,14 @@ impl MockKeyService {
         body: &Value,
     ) -> (StatusCode, Value) {
         self.requests.lock().push(operation.to_owned());
-        let known = format!(
+        let expected_scope = format!(
             "/{REGION}/kms/aws4_request, SignedHeaders=content-type;host;x-amz-date;x-amz-target,"
         );
         assert!(
             authorization.starts_with("AWS4-HMAC-SHA256 Credential=AK/"),
             "{authorization}"
         );
-        assert!(authorization.contains(&known), "{authorization}");
+        assert!(authorization.contains(&expected_scope), "{authorization}");
         let error = |kind: &str| {
             (
                 StatusCode::BAD_REQUEST,
@@ -273,12 +273,12 @@ async fn vault_wraps_keys_and_results_are_cached() {
             "/v1/transit/decrypt/orders"
         ]
     );
-    let moved = Encryption {
+    let without_context = Encryption {
         context: None,
         ..encryption.clone()
     };
     assert_eq!(
-        unwrap_data_key(&other, &moved).await,
+        unwrap_data_key(&other, &without_context).await,
         Err(KeyError::Damaged)
     );
     assert_eq!(
@@ -327,7 +327,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     let file = token(dir.path(), "t1");
     let keys = gateway(&vault(&service.listen().await, &file));
     let object = kms_request("orders", None, false);
-    let (key, known) = generate_key(&keys, &object).await.unwrap();
+    let (key, encryption) = generate_key(&keys, &object).await.unwrap();
     *service.token.lock() = Some("t2".into());
     let rejected = generate_key(&keys, &object).await.unwrap_err().to_string();
     assert!(
@@ -352,7 +352,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
         "no request should be sent during the cooldown"
     );
     assert_eq!(
-        unwrap_data_key(&keys, &known).await.unwrap(),
+        unwrap_data_key(&keys, &encryption).await.unwrap(),
         key,
         "a cached key should not need the service"
     );
@@ -572,12 +572,12 @@ async fn works_with_real_vault() {
             .unwrap(),
         key
     );
-    let moved = Encryption {
+    let without_context = Encryption {
         context: None,
         ..encryption.clone()
     };
     assert_eq!(
-        unwrap_data_key(&gateway(&config), &moved).await,
+        unwrap_data_key(&gateway(&config), &without_context).await,
         Err(KeyError::Damaged)
     );
     assert_eq!(

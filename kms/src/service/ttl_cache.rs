@@ -27,14 +27,14 @@ impl<V: Clone> TtlCache<V> {
     }
 
     /// Returns the entry's value, unless it has expired.
-    pub fn get(&self, name: &Digest) -> Option<V> {
+    pub fn get(&self, key: &Digest) -> Option<V> {
         let entries = self.entries.lock();
-        let (until, value) = entries.get(name)?;
+        let (until, value) = entries.get(key)?;
         (Instant::now() < *until).then(|| value.clone())
     }
 
     /// Inserts an entry. If the cache is full, evicts expired entries, or else an arbitrary one.
-    pub fn put(&self, name: Digest, value: V) {
+    pub fn put(&self, key: Digest, value: V) {
         if self.ttl.is_zero() {
             return;
         }
@@ -48,7 +48,7 @@ impl<V: Clone> TtlCache<V> {
         {
             entries.remove(&any);
         }
-        entries.insert(name, (Instant::now() + self.ttl, value));
+        entries.insert(key, (Instant::now() + self.ttl, value));
     }
 
     /// Removes expired entries.

@@ -21,9 +21,9 @@ pub fn with_path(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
 /// have crashed before syncing them.
 pub fn create(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
-    let mut below = dir.canonicalize().map_err(with_path(dir))?;
-    let device = below.metadata().map_err(with_path(&below))?.dev();
-    while let Some(parent) = below.parent().map(Path::to_owned) {
+    let mut child = dir.canonicalize().map_err(with_path(dir))?;
+    let device = child.metadata().map_err(with_path(&child))?.dev();
+    while let Some(parent) = child.parent().map(Path::to_owned) {
         if parent.metadata().map_err(with_path(&parent))?.dev() != device {
             break;
         }
@@ -33,7 +33,7 @@ pub fn create(dir: &Path) -> io::Result<()> {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             Err(error) => return Err(with_path(&parent)(error)),
         }
-        below = parent;
+        child = parent;
     }
     Ok(())
 }

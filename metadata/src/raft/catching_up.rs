@@ -105,7 +105,7 @@ impl CatchUpTracker {
 pub(super) struct LogRetention {
     /// Log index and total bytes appended, at each checkpoint.
     ends: VecDeque<(u64, u64)>,
-    from: u64,
+    oldest_index: u64,
 }
 
 impl LogRetention {
@@ -118,13 +118,13 @@ impl LogRetention {
     /// that it never takes more space than remains for everything else.
     pub(super) fn retained_from(&mut self, appended: u64, free_disk: u64) -> u64 {
         let bytes_max = free_disk.min(RETAINED_BYTES_MAX);
-        while let Some((end, then)) = self.ends.front()
-            && appended - then > bytes_max
+        while let Some((end, appended_then)) = self.ends.front()
+            && appended - appended_then > bytes_max
         {
-            self.from = *end;
+            self.oldest_index = *end;
             self.ends.pop_front();
         }
-        self.from
+        self.oldest_index
     }
 }
 

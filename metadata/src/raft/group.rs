@@ -108,8 +108,8 @@ impl Group {
         let machine = machine.with_archive(archive.clone());
         let factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
         let network = factory.shared();
-        let left = log.left_at();
-        let raft_config = raft_config(group, timing, left.is_none())?;
+        let left_at = log.left_at();
+        let raft_config = raft_config(group, timing, left_at.is_none())?;
         let starting = Box::pin(Raft::new(
             replica,
             Arc::new(raft_config),
@@ -131,11 +131,11 @@ impl Group {
         );
         let (commands, waiting_commands) = mpsc::channel(QUEUE_MAX);
         let (reads, waiting_reads) = mpsc::channel(QUEUE_MAX);
-        let commits = Arc::<Histogram>::default();
+        let commit_latency = Arc::<Histogram>::default();
         let proposer = Proposer {
             group,
             raft: raft.clone(),
-            commit_latency: Arc::clone(&commits),
+            commit_latency: Arc::clone(&commit_latency),
         };
         let reader = Reader {
             group,
@@ -153,7 +153,7 @@ impl Group {
                 timing,
                 Arc::clone(&network.outvoted),
                 Arc::clone(&liveness),
-                left,
+                left_at,
             )),
         ];
         let quorum_timeout = 2 * timing.election_max.scaled();
@@ -168,7 +168,7 @@ impl Group {
             liveness,
             commands,
             reads,
-            commit_latency: commits,
+            commit_latency,
             tasks,
             quorum_timeout,
             last_checkpoint: Mutex::default(),
@@ -308,7 +308,7 @@ impl Group {
     pub(crate) fn may_vote(&self) -> bool {
         self.log
             .left_at()
-            .is_none_or(|left| has_rejoined(&self.raft, left))
+            .is_none_or(|left_at| has_rejoined(&self.raft, left_at))
     }
 
     pub(crate) fn is_paused(&self) -> bool {

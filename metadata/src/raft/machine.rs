@@ -120,7 +120,7 @@ impl StateMachine {
         let membership = self
             .tables
             .read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP));
-        membership.is_ok_and(|known| known.is_some_and(|known| known.voter_ids().count() > 1))
+        membership.is_ok_and(|stored| stored.is_some_and(|stored| stored.voter_ids().count() > 1))
     }
 
     /// Creates the file for an incoming snapshot. Blocks.
@@ -185,13 +185,13 @@ impl StateMachine {
         work: impl FnOnce(Self) -> Result<T, TableError> + Send + 'static,
     ) -> Result<T, StorageError> {
         let this = self.clone();
-        let failed = |message: String| {
+        let storage_error = |message: String| {
             let error = AnyError::error(format!("tables of group {}: {message}", self.group.0));
             StorageIOError::new(ErrorSubject::StateMachine, verb, error).into()
         };
         match tokio::task::spawn_blocking(move || work(this)).await {
-            Ok(result) => result.map_err(|error| failed(error.to_string())),
-            Err(error) => Err(failed(error.to_string())),
+            Ok(result) => result.map_err(|error| storage_error(error.to_string())),
+            Err(error) => Err(storage_error(error.to_string())),
         }
     }
 }

@@ -58,8 +58,8 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(address: HostPort, identity: &Identity, expect: ExpectedPeer) -> Arc<Self> {
-        let link = || Link::new(address.clone(), identity.clone(), expect);
+    fn new(address: HostPort, identity: &Identity, expected: ExpectedPeer) -> Arc<Self> {
+        let link = || Link::new(address.clone(), identity.clone(), expected);
         Arc::new(Self {
             link: Arc::new(link()),
             bulk: link(),
@@ -115,8 +115,8 @@ impl PeerLinks {
         {
             return Ok(Arc::clone(peer));
         }
-        let expect = ExpectedPeer::Replica { id, incarnation };
-        let peer = Peer::new(address.clone(), &self.identity, expect);
+        let expected = ExpectedPeer::Replica { id, incarnation };
+        let peer = Peer::new(address.clone(), &self.identity, expected);
         peers.insert((id, address), (incarnation, Arc::clone(&peer)));
         Ok(peer)
     }
@@ -529,7 +529,7 @@ mod tests {
     struct ReceivedSnapshot {
         started: usize,
         bytes: Vec<u8>,
-        is_broken: bool,
+        has_disconnected: bool,
         is_installed: bool,
     }
 
@@ -564,16 +564,16 @@ mod tests {
                                 Frame::write(&mut out, id, done, group, &7u64).unwrap();
                             }
                             Kind::SnapshotChunk => {
-                                if received.bytes.len() == 20 && !received.is_broken {
-                                    received.is_broken = true;
+                                if received.bytes.len() == 20 && !received.has_disconnected {
+                                    received.has_disconnected = true;
                                     return;
                                 }
                                 received.bytes.extend_from_slice(&body[8..]);
                                 Frame::write(&mut out, id, done, group, &()).unwrap();
                             }
                             Kind::SnapshotResume => {
-                                let has = (8u64, received.bytes.len() as u64);
-                                Frame::write(&mut out, id, done, group, &has).unwrap();
+                                let progress = (8u64, received.bytes.len() as u64);
+                                Frame::write(&mut out, id, done, group, &progress).unwrap();
                             }
                             Kind::SnapshotEnd => {
                                 received.is_installed = true;

@@ -46,20 +46,20 @@ impl Proposer {
             }
             let mut batch = BatchBuilder::new();
             let mut senders = Vec::with_capacity(waiting.len());
-            let mut left = Vec::new();
+            let mut deferred = Vec::new();
             for (envelope, reply) in waiting.drain(..) {
-                if !left.is_empty() {
-                    left.push((envelope, reply));
+                if !deferred.is_empty() {
+                    deferred.push((envelope, reply));
                 } else if !self.is_decodable(&envelope) {
                     let failure = RequestError::Rejected("failed to decode the command".to_owned());
                     respond_and_flush(self.group.0, reply, Err(failure));
                 } else if batch.push(&envelope) {
                     senders.push(reply);
                 } else {
-                    left.push((envelope, reply));
+                    deferred.push((envelope, reply));
                 }
             }
-            waiting = left;
+            waiting = deferred;
             if !senders.is_empty() {
                 self.propose(batch, senders).await;
             }
@@ -85,8 +85,8 @@ impl Proposer {
         let mut touched = Vec::new();
         let mut metrics = self.raft.server_metrics();
         let (vote, redirect) = {
-            let now = metrics.borrow();
-            (now.vote, not_leader_error(&now))
+            let current = metrics.borrow();
+            (current.vote, not_leader_error(&current))
         };
         if let Some(redirect) = redirect {
             fail(self.group.0, senders, &redirect, &mut touched);
@@ -101,7 +101,7 @@ impl Proposer {
             written = self.raft.client_write(batch.build()) => written.ok(),
             // openraft may never respond after a leader change: a snapshot may replace the entry,
             // or this replica may have left the group.
-            _ = metrics.wait_for(|now| now.vote != vote || now.state != ServerState::Leader) => None,
+            _ = metrics.wait_for(|current| current.vote != vote || current.state != ServerState::Leader) => None,
         };
         if written.is_some() {
             self.commit_latency.record(started.elapsed());

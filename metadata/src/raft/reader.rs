@@ -156,7 +156,7 @@ impl ReadExecutor {
     async fn serve_background(&self, mut waiting: mpsc::Receiver<QueuedRead>) {
         let threads = Arc::new(Semaphore::new(BACKGROUND_THREADS));
         while let Some((since, read)) = waiting.recv().await {
-            let Ok(thread) = Arc::clone(&threads).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&threads).acquire_owned().await else {
                 return;
             };
             if since.elapsed() > ATTEMPT_TIMEOUT.scaled() {
@@ -166,7 +166,7 @@ impl ReadExecutor {
             let this = self.clone();
             tokio::task::spawn_blocking(move || {
                 this.respond(vec![read]);
-                drop(thread);
+                drop(permit);
             });
         }
     }
@@ -269,8 +269,8 @@ mod tests {
             listener.accept().await.unwrap().0.into_split().1,
             None,
         ));
-        let sent = Arc::clone(&outbox);
-        tokio::spawn(async move { sent.run().await });
+        let writer = Arc::clone(&outbox);
+        tokio::spawn(async move { writer.run().await });
         let mut frames = FrameReader::new(client.into_split().0, None);
 
         let dir = tempfile::tempdir().unwrap();
@@ -292,7 +292,7 @@ mod tests {
             };
             (ReadQuery::Index(query), reply)
         };
-        let outcomes = |id| {
+        let background_read = |id| {
             read(
                 id,
                 IndexQuery::StripeStates {
@@ -302,14 +302,14 @@ mod tests {
         };
         let (background, waiting) = mpsc::channel(1);
         let round = vec![
-            outcomes(1),
+            background_read(1),
             read(
                 2,
                 IndexQuery::IsEmpty {
                     bucket: BucketId(1),
                 },
             ),
-            outcomes(3),
+            background_read(3),
         ];
         executor.dispatch(round, &background);
         let mut next = async || {
@@ -336,11 +336,11 @@ mod tests {
             .checked_sub(2 * ATTEMPT_TIMEOUT.scaled())
             .unwrap();
         background
-            .try_send((long_ago, outcomes(4)))
+            .try_send((long_ago, background_read(4)))
             .map_err(drop)
             .unwrap();
         background
-            .try_send((Instant::now(), outcomes(5)))
+            .try_send((Instant::now(), background_read(5)))
             .map_err(drop)
             .unwrap();
         drop(background);

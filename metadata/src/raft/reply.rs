@@ -143,7 +143,7 @@ pub(super) fn respond(
 }
 
 pub(super) fn touch(touched: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
-    if !touched.iter().any(|known| Arc::ptr_eq(known, &outbox)) {
+    if !touched.iter().any(|other| Arc::ptr_eq(other, &outbox)) {
         touched.push(outbox);
     }
 }

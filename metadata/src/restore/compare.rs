@@ -161,10 +161,10 @@ fn locate_shards(
             .map(|shard| shard.target)
             .find(|target| holds(*target));
         readable += usize::from(found.is_some());
-        let known = row.override_for(index);
+        let recorded = row.override_for(index);
         let target = match found {
-            None => known,
-            Some(_) if map.holders(row, index).any(holds) => known,
+            None => recorded,
+            Some(_) if map.holders(row, index).any(holds) => recorded,
             Some(found) => {
                 totals.moved_shards += 1;
                 let home = map.home(row, index).filter(|home| holds(*home));
@@ -191,9 +191,9 @@ fn report_unknown_stripes(
         {}
         let origin_group = first.stripe.meta_group;
         // Stripes of metadata backups are in no table.
-        let is_of_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
+        let is_from_index_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
         let mut is_decided = true;
-        for (group, tables) in (1..).zip(groups).filter(|_| is_of_group) {
+        for (group, tables) in (1..).zip(groups).filter(|_| is_from_index_group) {
             let decided = tables.read(|table| {
                 Ok(!may_hold_stripes_of(table, origin_group)? || was_decided(table, first.stripe)?)
             });
@@ -271,7 +271,7 @@ mod tests {
             digests: std::array::from_fn(|index| Digest([index as u8; 16])),
             overrides: vec![override_at(4, 40), override_at(5, 50), override_at(6, 60)],
         };
-        let inventory = |index: usize, target, digest: usize| StoredShard {
+        let stored_shard = |index: usize, target, digest: usize| StoredShard {
             stripe: row.id,
             index: at(index),
             digest: Digest([digest as u8; 16]),
@@ -279,14 +279,14 @@ mod tests {
             bytes: 64,
         };
         let mut shards: Vec<StoredShard> = (0..TOTAL_SHARDS)
-            .map(|index| inventory(index, index as u32, index))
+            .map(|index| stored_shard(index, index as u32, index))
             .collect();
         // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is at its override, 5 is back
         // home, and 6 is on an absent disk.
-        shards[1] = inventory(1, 91, 1);
-        shards[2] = inventory(2, 92, 77);
-        shards[3] = inventory(3, 3, 77);
-        shards[4] = inventory(4, 40, 4);
+        shards[1] = stored_shard(1, 91, 1);
+        shards[2] = stored_shard(2, 92, 77);
+        shards[3] = stored_shard(3, 3, 77);
+        shards[4] = stored_shard(4, 40, 4);
         shards.remove(6);
         let mut totals = Comparison::default();
         let (overrides, readable) = locate_shards(&map, &row, &shards, &mut totals);

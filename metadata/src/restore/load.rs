@@ -35,17 +35,17 @@ pub(super) fn load_tables(
         }
     }
     for (number, part, since) in parts.into_iter().rev() {
-        let at = || {
+        let applied_index = || {
             tables
                 .read(|table| applied(table))
                 .map(|applied| applied.map_or(0, |applied| applied.index))
         };
-        let filled =
+        let loaded =
             open(number, part)
                 .map_err(TableError::Io)
                 .and_then(|mut stream| match since {
                     None => tables.install(&mut *stream).map(drop),
-                    Some(since) if (since..=part.applied).contains(&at()?) => {
+                    Some(since) if (since..=part.applied).contains(&applied_index()?) => {
                         read_increment(&mut *stream, &mut |changes| tables.commit(changes))
                             .map(drop)
                     }
@@ -53,8 +53,8 @@ pub(super) fn load_tables(
                         "backup {number} does not continue from the state restored so far"
                     ))),
                 });
-        filled.map_err(failed)?;
-        if at().map_err(failed)? != part.applied {
+        loaded.map_err(failed)?;
+        if applied_index().map_err(failed)? != part.applied {
             let reason = format!("backup {number} does not end at its recorded log index");
             return Err(failed(TableError::Corrupt(reason)));
         }

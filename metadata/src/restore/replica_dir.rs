@@ -71,8 +71,8 @@ impl<'a> ReplicaDir<'a> {
             return Ok(!entries.is_empty());
         }
         // Entries that were already moved up are no longer in the staging directory.
-        let built = names_in(&self.staging_dir())?;
-        Ok(entries.iter().any(|name| built.contains(name)))
+        let staged = names_in(&self.staging_dir())?;
+        Ok(entries.iter().any(|name| staged.contains(name)))
     }
 
     /// Moves the existing contents aside, and returns their new path.

@@ -125,7 +125,7 @@ impl StagedReplica {
         &self,
         state: &RestoreFrom<'_>,
         in_use: &UsedIds,
-        built: &BTreeMap<u64, ReplicaLocation>,
+        rebuilt: &BTreeMap<u64, ReplicaLocation>,
         members: &BTreeMap<u64, Replica>,
     ) -> Result<(), RestoreError> {
         let (backup, needed) = match state {
@@ -154,11 +154,11 @@ impl StagedReplica {
         for (group, tables) in (0..).zip(&self.groups) {
             let changed = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
-                change_members(&mut overlay, built.keys().copied().collect(), members)?;
+                change_members(&mut overlay, rebuilt.keys().copied().collect(), members)?;
                 if group == 0 {
-                    let known = query_cluster(&overlay)?.index_groups;
-                    if known.len() + 1 != self.groups.len() {
-                        behind = known.last().copied();
+                    let index_groups = query_cluster(&overlay)?.index_groups;
+                    if index_groups.len() + 1 != self.groups.len() {
+                        behind = index_groups.last().copied();
                         return Ok(overlay.into_changes());
                     }
                     behind = match resume_fences(&mut overlay, &fenced)? {
@@ -187,8 +187,8 @@ impl StagedReplica {
         for (child, parent) in &self.pending_splits {
             let child = MetaGroupId(*child);
             let pending = pending_fences(group_0, *parent, usize::MAX)?;
-            let divides = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
-            let Some((number, _)) = pending.iter().find(|(_, fence)| divides(fence)) else {
+            let is_split_fence = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
+            let Some((number, _)) = pending.iter().find(|(_, fence)| is_split_fence(fence)) else {
                 return Ok(Some(child));
             };
             if let Some(behind) = resume_fences(group_0, &[(child, *number)])? {

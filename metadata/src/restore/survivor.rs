@@ -126,15 +126,15 @@ impl Survivor {
     /// Returns the other members' last known addresses, by id. Blocks.
     pub fn other_members(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
         let failed = |error| RestoreError::Survivor { group: 0, error };
-        let known = self
+        let all_members = self
             .tables(0)
             .map(|tables| tables.read(|table| members(table)));
-        let known = known
+        let all_members = all_members
             .transpose()
             .map_err(failed)?
             .unwrap_or_default()
             .into_iter();
-        let others = known.filter(|(id, _)| *id != self.identity.replica);
+        let others = all_members.filter(|(id, _)| *id != self.identity.replica);
         Ok(others
             .filter_map(|(id, address)| Some((id, address.parse().ok()?)))
             .collect())
@@ -179,13 +179,13 @@ impl Survivor {
             group: child.0,
             error,
         };
-        let (group, divided) = parent_tables
+        let (group, split_index) = parent_tables
             .read(|table| Ok((group_of_tables(table)?, split_at(table, child)?)))
             .map_err(failed)?;
         if group != parent {
             return Err(RestoreError::Behind(child));
         }
-        let Some(divided) = divided else {
+        let Some(split_index) = split_index else {
             return copy_tables(parent_tables, tables)
                 .map(|()| false)
                 .map_err(failed);
@@ -194,21 +194,21 @@ impl Survivor {
             let last_applied = from.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
             last_applied.is_ok_and(|(group, last_applied)| {
                 [parent, child].contains(&group)
-                    && last_applied.is_some_and(|last_applied| last_applied.index <= divided)
+                    && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
             })
         };
         // Use the copy that was following the parent, or the parent's own tables, whichever is not
         // past the split point on disk.
-        let followed = self.open_split_copy(child).map_err(failed)?;
-        for from in followed
+        let split_copy = self.open_split_copy(child).map_err(failed)?;
+        for from in split_copy
             .iter()
             .chain(self.tables(parent.0))
             .filter(is_before)
         {
             copy_tables(from, tables).map_err(failed)?;
-            self.replay(parent.0, tables, divided)?;
+            self.replay(parent.0, tables, split_index)?;
             let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
-            if last_applied.is_some_and(|last_applied| last_applied.index == divided) {
+            if last_applied.is_some_and(|last_applied| last_applied.index == split_index) {
                 let changes = tables.read(|table| {
                     let mut overlay = Overlay::new(table);
                     split_off(&mut overlay, child)?;
@@ -254,8 +254,8 @@ impl Survivor {
         let mut next = applied.map_or(0, |applied| applied.index);
         // Tables received from another replica may supersede a divergent log. Then none of the log
         // applies.
-        let same = self.database.read_entries(group, next, next + 1)?;
-        if same
+        let entries_at_applied = self.database.read_entries(group, next, next + 1)?;
+        if entries_at_applied
             .first()
             .is_some_and(|(entry, _)| Some(entry.log_id) != applied)
             && applied.is_some()

@@ -164,9 +164,9 @@ impl StoppedReplica {
         ];
         let commands = commands.map(|command| ClusterEnvelope { id: None, command });
         let entries = self.append(MetaGroupId(0), &commands);
-        let zero = self.tables(MetaGroupId(0));
-        zero.apply(entries).unwrap();
-        let fences = zero
+        let group_0 = self.tables(MetaGroupId(0));
+        group_0.apply(entries).unwrap();
+        let fences = group_0
             .read(|table| pending_fences(table, PARENT, 100))
             .unwrap();
         let fence = |(number, fence)| Envelope {
@@ -187,9 +187,9 @@ impl StoppedReplica {
         }
         let (parent, entries) = (self.tables(PARENT), self.append(PARENT, &fences));
         if progress == SplitProgress::Copy {
-            let followed = self.tables(CHILD);
-            copy_tables(&parent, &followed).unwrap();
-            followed.checkpoint().unwrap();
+            let child_tables = self.tables(CHILD);
+            copy_tables(&parent, &child_tables).unwrap();
+            child_tables.checkpoint().unwrap();
         }
         if progress != SplitProgress::Log {
             parent.apply(entries).unwrap();
@@ -301,11 +301,11 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
     let server = start(1, &peers, dir.path()).await;
     drop(connect(peers[&1]).await);
     server.shutdown().await;
-    let place = dir.path().join("1");
-    let known = tokio::task::spawn_blocking(move || {
-        let database = Arc::new(Database::open(&place.join("log")).unwrap());
+    let location = dir.path().join("1");
+    let backups = tokio::task::spawn_blocking(move || {
+        let database = Arc::new(Database::open(&location.join("log")).unwrap());
         let stopped = StoppedReplica {
-            dir: place.clone(),
+            dir: location.clone(),
             database,
         };
         let begin = |after| ClusterEnvelope {
@@ -315,21 +315,24 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
         stopped.append(MetaGroupId(0), &[begin(0), begin(1)]);
         stopped.database.persist().unwrap();
         drop(stopped);
-        Survivor::open(&place, CLUSTER).unwrap().backups().unwrap()
+        Survivor::open(&location, CLUSTER)
+            .unwrap()
+            .backups()
+            .unwrap()
     });
-    assert_eq!(known.await.unwrap().last_started, 2);
+    assert_eq!(backups.await.unwrap().last_started, 2);
 }
 
 #[test]
 fn publish_fails_if_staging_directory_is_missing() {
     let parent = tempfile::tempdir().unwrap();
     let (dir, hidden) = (parent.path().join("meta"), parent.path().join("hidden"));
-    let place = ReplicaLocation {
+    let location = ReplicaLocation {
         address: free_address().into(),
         dir: dir.clone(),
     };
     let restored = || Restored {
-        locations: BTreeMap::from([(1, place.clone())]),
+        locations: BTreeMap::from([(1, location.clone())]),
         marker: "all are whole".to_owned(),
     };
     fs::create_dir(staging_dir(&dir)).unwrap();

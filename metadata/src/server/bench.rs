@@ -266,13 +266,13 @@ impl ClusterGroup {
         };
         let view = self.cluster.local_view().map_err(io::Error::other)?;
         let (started, heartbeats) = (Instant::now(), self.cluster.heartbeats.lock());
-        let decided = detect(
+        let commands = detect(
             &view.map,
             &heartbeats,
             (self.leader_since, self.leader_since + after),
             limits,
         );
-        Ok((decided, started.elapsed()))
+        Ok((commands, started.elapsed()))
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) struct ClusterView {
     pub(super) map: Arc<ClusterMap>,
     pub(super) config: Arc<Config>,
     pub(super) overview: ClusterOverview,
-    pub(super) pace: RebalanceRate,
+    pub(super) rebalance_rate: RebalanceRate,
     pub(super) splits: Splits,
     /// The replicas that host each index group; `None` if every replica hosts all.
     pub(super) locations: Option<Locations>,
@@ -190,7 +190,7 @@ impl Cluster {
             ClusterQuery::Rebalancing => {
                 let bytes_per_second = self.repair_rate.lock().per_second();
                 ClusterResponse::Rebalancing(Rebalancing {
-                    pace: view.pace,
+                    pace: view.rebalance_rate,
                     bytes_per_second,
                 })
             }
@@ -266,7 +266,7 @@ impl Cluster {
         let lease_heartbeats = self.lease_heartbeats.lock();
         lease_heartbeats
             .iter()
-            .map(|(lease, heartbeats)| (*lease, heartbeats.elapsed().as_millis() as u64))
+            .map(|(lease, last_seen)| (*lease, last_seen.elapsed().as_millis() as u64))
             .collect()
     }
 
@@ -277,22 +277,22 @@ impl Cluster {
     }
 
     fn decode(&self, table: &dyn Table, applied: u64) -> Result<Arc<ClusterView>, TableError> {
-        let known: Option<Arc<ClusterView>> = self.view.lock().clone();
-        if let Some(view) = known.as_ref().filter(|view| view.applied == applied) {
+        let previous: Option<Arc<ClusterView>> = self.view.lock().clone();
+        if let Some(view) = previous.as_ref().filter(|view| view.applied == applied) {
             return Ok(Arc::clone(view));
         }
         let overview: ClusterOverview = query_cluster(table)?;
-        let changed = match &known {
-            Some(known) => Changed::between(&known.overview, &overview, table)?,
+        let changed = match &previous {
+            Some(previous) => Changed::between(&previous.overview, &overview, table)?,
             None => Changed::ALL,
         };
-        let map = match known.as_ref().filter(|_| !changed.map) {
-            Some(known) => Arc::clone(&known.map),
+        let map = match previous.as_ref().filter(|_| !changed.map) {
+            Some(previous) => Arc::clone(&previous.map),
             None => cluster_map(table)?,
         };
-        let config = match &known {
-            Some(known) if !changed.config => Arc::clone(&known.config),
-            Some(known) => cluster_config_after(table, &known.config)?,
+        let config = match &previous {
+            Some(previous) if !changed.config => Arc::clone(&previous.config),
+            Some(previous) => cluster_config_after(table, &previous.config)?,
             None => cluster_config(table)?,
         };
         let (pace, splits, locations) = (rebalance_rate(table)?, splits(table)?, locations(table)?);
@@ -301,7 +301,7 @@ impl Cluster {
             map,
             config,
             overview,
-            pace,
+            rebalance_rate: pace,
             splits,
             locations,
         });
@@ -352,7 +352,7 @@ impl Cluster {
                     scrub: view.overview.scrub,
                 };
                 self.versions
-                    .send_if_modified(|known| std::mem::replace(known, versions) != versions);
+                    .send_if_modified(|current| std::mem::replace(current, versions) != versions);
             }
             if applied.changed().await.is_err() {
                 return;

@@ -132,16 +132,16 @@ pub(super) async fn run(core: Arc<Core>) {
             .clone();
         let replicas = replica_levels(&core, membership.nodes()).await;
         let older_clients = core.cluster.levels.older_clients.load(Ordering::Relaxed);
-        let behind = upgrade_blockers(
+        let blockers = upgrade_blockers(
             &view.map,
             &core.cluster.levels.nodes.lock(),
             &replicas,
             older_clients,
         );
-        if !behind.is_empty() {
+        if !blockers.is_empty() {
             quiet_since = Instant::now();
         }
-        *core.cluster.levels.blockers.lock() = Some(behind);
+        *core.cluster.levels.blockers.lock() = Some(blockers);
         if quiet_since.elapsed() >= QUIET_PERIOD.scaled() {
             raise(&core).await;
         }
@@ -182,8 +182,8 @@ async fn replica_levels(
 
 /// The lowest level of a new cluster's replicas; `None` if one of them does not respond.
 pub(super) async fn lowest_level(core: &Core, plan: &BTreeMap<u64, Replica>) -> Option<Level> {
-    let speak = replica_levels(core, plan.iter()).await;
-    let all: Option<Vec<Level>> = speak.into_values().collect();
+    let max_levels = replica_levels(core, plan.iter()).await;
+    let all: Option<Vec<Level>> = max_levels.into_values().collect();
     all.and_then(|levels| levels.into_iter().min())
 }
 

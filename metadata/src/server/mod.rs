@@ -23,7 +23,7 @@ mod start;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use service::joining::{HandOutError, JoinHandler, JoinRequest};
+pub use service::joining::{JoinDenied, JoinHandler, JoinRequest};
 pub use start::StartError;
 
 use crate::raft::{Group, PeerLinks, RaftTiming, Tables};
@@ -239,8 +239,8 @@ impl Core {
     /// Returns whether a missing group will be created here by a split, rather than copied from
     /// other replicas.
     fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
-        let may_have = |all: &Locations| all.may_host(group, self.id);
-        !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_have)
+        let may_host = |all: &Locations| all.may_host(group, self.id);
+        !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_host)
     }
 
     /// Initializes a group that has no log yet. Does nothing if it has one.
@@ -335,9 +335,9 @@ impl MetadataServer {
         let mut metrics = self.core.cluster_group().raft.metrics();
         let has_changed = |found: &Vec<HostPort>| !found.is_empty() && found != known;
         let changed = metrics
-            .wait_for(|now| has_changed(&addresses_of(now)))
+            .wait_for(|current| has_changed(&addresses_of(current)))
             .await
-            .map(|now| addresses_of(&now));
+            .map(|current| addresses_of(&current));
         match changed {
             Ok(replicas) => replicas,
             // The replica has stopped.

@@ -57,10 +57,10 @@ impl RepairRate {
             .iter()
             .rev()
             .find(|(_, total)| *total == first)?;
-        let took = last.0.saturating_duration_since(started.0);
+        let elapsed = last.0.saturating_duration_since(started.0);
         let bytes = last.1 - started.1;
-        (took >= WINDOW_MIN)
-            .then(|| bytes.saturating_mul(1000) / took.as_millis().max(1) as u64)
+        (elapsed >= WINDOW_MIN)
+            .then(|| bytes.saturating_mul(1000) / elapsed.as_millis().max(1) as u64)
             .filter(|rate| *rate > 0)
     }
 }

@@ -45,7 +45,7 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     }
     let mut decoded_steps = 0;
     while let Some((kind, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
-        let left = match *kind {
+        let remaining = match *kind {
             QUERY => next::<IndexQuery>(rest).map(|(query, rest)| {
                 let response = query_index(&replica.table, replica.index, &query);
                 assert!(response.is_ok(), "{query:?} returned {response:?}");
@@ -57,7 +57,7 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
             }),
             _ => None,
         };
-        let Some(rest) = left else { break };
+        let Some(rest) = remaining else { break };
         (bytes, decoded_steps) = (rest, decoded_steps + 1);
     }
     assert!(is_stripe_index_consistent(&replica.table).is_ok_and(|consistent| consistent));
@@ -81,9 +81,9 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
             panic!("{command:?} corrupted the table: {applied:?}")
         };
         if id.is_some() {
-            let again = apply_cluster(&mut group_0, id, &command);
+            let repeated = apply_cluster(&mut group_0, id, &command);
             assert!(
-                again.is_ok_and(|again| again == applied),
+                repeated.is_ok_and(|repeated| repeated == applied),
                 "{command:?} got a different reply when repeated"
             );
         }
@@ -424,15 +424,15 @@ mod tests {
                 with_tags: true,
             }
         };
-        let kept = BucketId(BUCKET.0 | 1 << 62);
+        let noncurrent_bucket = BucketId(BUCKET.0 | 1 << 62);
         let list = ListRequest {
-            bucket: kept,
+            bucket: noncurrent_bucket,
             prefix: String::new(),
             delimiter: None,
             after: None,
             limit: 9,
         };
-        sequence_of(&[
+        concat_steps(&[
             put(1, "k", 5),
             put_version(2, locked, Versioning::Enabled),
             put_version(3, Attributes::default(), Versioning::Enabled),
@@ -462,7 +462,7 @@ mod tests {
                 Some(("k".into(), Some(VersionRef::Id(first)))),
             ))),
             query(&IndexQuery::Versions(request(
-                kept,
+                noncurrent_bucket,
                 None,
                 Some(("j".into(), Some(VersionRef::Null))),
             ))),
@@ -536,7 +536,7 @@ mod tests {
                 },
             )
         };
-        sequence_of(&[
+        concat_steps(&[
             command(1, create_command("big")),
             command(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
             command(3, part_command(id(1, 3), "big", upload, 7, 1)),
@@ -545,7 +545,7 @@ mod tests {
         ])
     }
 
-    fn sequence_of(steps: &[Vec<u8>]) -> Vec<u8> {
+    fn concat_steps(steps: &[Vec<u8>]) -> Vec<u8> {
         steps.concat()
     }
 
@@ -586,7 +586,7 @@ mod tests {
             version,
             range,
         };
-        let objects = sequence_of(&[
+        let objects = concat_steps(&[
             put(1, "a/b", 5),
             put(2, "a/b", MIB),
             query(&object),
@@ -601,7 +601,7 @@ mod tests {
         ]);
         let upload = UploadId(id(1, 1));
         let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
-        let uploads = sequence_of(&[
+        let uploads = concat_steps(&[
             command(1, create_command("big")),
             command(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
             command(3, part_command(id(1, 3), "big", upload, 7, 1)),
@@ -648,7 +648,7 @@ mod tests {
             to: TargetId(5),
         };
         let fence = |number, fence| command(0, IndexCommand::Fence { number, fence });
-        let fences = sequence_of(&[
+        let fences = concat_steps(&[
             put(1, "k", 5),
             fence(
                 3,
@@ -683,7 +683,7 @@ mod tests {
             index: moved.index,
             target: moved.from,
         };
-        let home = sequence_of(&[
+        let home = concat_steps(&[
             fence(
                 3,
                 Fence::Moves {
@@ -709,7 +709,7 @@ mod tests {
                 limit: 9,
             }),
         ]);
-        let spread = sequence_of(&[
+        let spread = concat_steps(&[
             fence(
                 3,
                 Fence::Moves {
@@ -734,7 +734,7 @@ mod tests {
             StripeSelector::Group(GroupId(0)),
             StripeSelector::OverrideFrom(GroupId(0), moved.index),
         ];
-        let listed = sequence_of(&[
+        let listed = concat_steps(&[
             fence(
                 3,
                 Fence::Moves {
@@ -760,7 +760,7 @@ mod tests {
             }),
             command(3, delete_command("k")),
         ]);
-        let outcomes = sequence_of(&[
+        let outcomes = concat_steps(&[
             put(1, "k", 5),
             query(&IndexQuery::StripeStates {
                 stripes: vec![
@@ -776,7 +776,7 @@ mod tests {
             objects: Some(2),
             bytes: Some(20),
         };
-        let usage = sequence_of(&[
+        let usage = concat_steps(&[
             put(1, "k", 5),
             command(2, create_command("u")),
             command(3, part_command(id(1, 3), "u", UploadId(id(1, 2)), 1, 3)),
@@ -800,7 +800,7 @@ mod tests {
         ]);
         let (row, extent) = stripe(id(1, 2), 0, 5);
         let from = vec![stripe(id(1, 1), 0, 5).1];
-        let repacked = sequence_of(&[
+        let repacked = concat_steps(&[
             put(1, "k", 5),
             query(&IndexQuery::Repackable {
                 after: None,
@@ -820,7 +820,7 @@ mod tests {
             ),
         ]);
         // Regression: a client can send any fence, and this one used to stop every replica.
-        let short_slots = sequence_of(&[fence(3, Fence::Slots(vec![GROUP])), put(1, "k", 5)]);
+        let short_slots = concat_steps(&[fence(3, Fence::Slots(vec![GROUP])), put(1, "k", 5)]);
         let conditions = [
             Precondition::Absent,
             Precondition::Present,
@@ -844,7 +844,7 @@ mod tests {
             ("listed", listed),
             ("fates", outcomes),
             ("short-slots", short_slots),
-            ("conditions", sequence_of(&conditions)),
+            ("conditions", concat_steps(&conditions)),
             ("versions", versions()),
             ("completed-version", completed_version()),
             ("usage", usage),
@@ -883,7 +883,7 @@ mod tests {
             targets: vec![(TargetId(node), 10)],
         };
         let name = BucketName::new("photos").unwrap();
-        let buckets = sequence_of(&[
+        let buckets = concat_steps(&[
             encode(bootstrap.clone()),
             encode(ClusterCommand::CreateBucket {
                 name,
@@ -914,7 +914,7 @@ mod tests {
                 number: 3,
             }),
         ]);
-        let nodes = sequence_of(&[
+        let nodes = concat_steps(&[
             encode(bootstrap.clone()),
             encode(register(1)),
             encode(register(2)),
@@ -946,7 +946,7 @@ mod tests {
             .flat_map(|group| ShardIndex::all().map(move |index| (group, index)));
         let [bootstrap_again, bootstrap_once_more, bootstrap_for_quotas] =
             [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
-        let repair = sequence_of(&[
+        let repair = concat_steps(&[
             encode(bootstrap),
             encode(register(1)),
             encode(register(2)),
@@ -966,7 +966,7 @@ mod tests {
             mark: 1 << 100,
             adopts_all: false,
         };
-        let set_marks = sequence_of(&[
+        let set_marks = concat_steps(&[
             encode(ClusterCommand::SetStateMark {
                 replaces: None,
                 state_mark,
@@ -986,7 +986,7 @@ mod tests {
             to: TargetId(3),
         };
         let moves = (0..14).map(slot_move).collect();
-        let growth = sequence_of(&[
+        let growth = concat_steps(&[
             encode(bootstrap_again),
             encode(ClusterCommand::RaiseLevel { level: Level(3) }),
             encode(register(1)),
@@ -1026,7 +1026,7 @@ mod tests {
             change,
         };
         let (rules, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
-        let settings = sequence_of(&[
+        let settings = concat_steps(&[
             encode(bootstrap_once_more),
             encode(ClusterCommand::CreateBucketWithSettings {
                 name,
@@ -1083,7 +1083,7 @@ mod tests {
                 shares: vec![(MetaGroupId(1), share)],
             }
         };
-        let quotas = sequence_of(&[
+        let quotas = concat_steps(&[
             encode(bootstrap_for_quotas),
             encode(ClusterCommand::ChangeIdentities {
                 change: IdentityChange {
@@ -1114,7 +1114,7 @@ mod tests {
         fn encode_with_kind<T: Serialize>(kind: u8, row: &T) -> Vec<u8> {
             [vec![kind], rows::encode(row).unwrap()].concat()
         }
-        let with = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
+        let with_kind = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
         let version = id(70_000, 12);
         let manifest = manifest(
             version,
@@ -1215,19 +1215,19 @@ mod tests {
             ("stripe", encode_with_kind(9, &stripes[0])),
             (
                 "move-key",
-                with(
+                with_kind(
                     11,
                     keys::moves(Epoch(4), Some(GroupId(5)), ShardIndex::new(13)),
                 ),
             ),
             (
                 "upload-key",
-                with(
+                with_kind(
                     12,
                     keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)),
                 ),
             ),
-            ("command-key", with(13, keys::command(version))),
+            ("command-key", with_kind(13, keys::command(version))),
             (
                 "version",
                 [vec![14], version_row.encode().unwrap()].concat(),
@@ -1246,7 +1246,7 @@ mod tests {
             ("event", encode_with_kind(16, &event)),
             (
                 "kept-key",
-                with(
+                with_kind(
                     17,
                     keys::noncurrent(BUCKET, "a\0b", version_row.attributes.id),
                 ),

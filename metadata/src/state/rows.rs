@@ -216,10 +216,10 @@ fn split_version(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
         Some((&ATTRIBUTES_VERSION, rest)) => {
             let (stored, manifest): (&[u8], _) =
                 postcard::take_from_bytes(rest).map_err(|_| corrupt::<Attributes>())?;
-            let whole = postcard::take_from_bytes(stored).map(|(attributes, _)| attributes);
-            let attributes = whole.or_else(|_| {
-                let longer = [stored, &[0; ATTRIBUTES_PADDING_MAX]].concat();
-                postcard::take_from_bytes(&longer).map(|(attributes, _)| attributes)
+            let decoded = postcard::take_from_bytes(stored).map(|(attributes, _)| attributes);
+            let attributes = decoded.or_else(|_| {
+                let padded = [stored, &[0; ATTRIBUTES_PADDING_MAX]].concat();
+                postcard::take_from_bytes(&padded).map(|(attributes, _)| attributes)
             });
             Ok((attributes.map_err(|_| corrupt::<Attributes>())?, manifest))
         }

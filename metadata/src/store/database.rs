@@ -31,7 +31,7 @@ const VOTE: u8 = b'v';
 /// Record name for a group's last purged log id.
 const PURGED: u8 = b'p';
 /// Record name for the `Departure` of a group that the replica has left.
-const LEFT: u8 = b'l';
+const DEPARTURE: u8 = b'l';
 /// Pseudo group id for process-wide records.
 pub(crate) const PROCESS: u16 = u16::MAX;
 
@@ -49,13 +49,13 @@ impl Database {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
     /// return. Blocking; also waits for the previous owner to release the lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
-        let failed = |what: String| StoreError::Failed {
+        let failed = |reason: String| StoreError::Failed {
             dir: dir.to_owned(),
-            what,
+            reason,
         };
-        let damaged = |what: String| StoreError::Damaged {
+        let damaged = |reason: String| StoreError::Damaged {
             dir: dir.to_owned(),
-            what,
+            reason,
         };
         tenfour_metadata_client::dir::create(dir).map_err(|error| failed(error.to_string()))?;
         wait_until_free(&dir.join("db"));
@@ -90,8 +90,8 @@ impl Database {
         this.check_blobs()?;
         // sled does not sync its configuration file, without which the database is unreadable after
         // a power failure.
-        let settings = dir.join("conf");
-        for synced in [settings.as_path(), dir] {
+        let config_file = dir.join("conf");
+        for synced in [config_file.as_path(), dir] {
             File::open(synced)
                 .and_then(|opened| opened.sync_all())
                 .map_err(|error| failed(error.to_string()))?;
@@ -166,7 +166,7 @@ impl Database {
             }
             rest.extend_from_slice(parts.next().unwrap_or_default());
             self.log
-                .insert(key, seal(&key, &rest))
+                .insert(key, prepend_checksum(&key, &rest))
                 .map_err(|error| self.sled_error(&error))?;
         }
         Ok(())
@@ -190,7 +190,7 @@ impl Database {
 
     /// Removes at most `limit` chunks of the entries `from..to`, oldest first. Returns whether any
     /// remain.
-    pub(crate) fn purge_some(
+    pub(crate) fn purge_batch(
         &self,
         group: u16,
         from: u64,
@@ -244,7 +244,7 @@ impl Database {
                     "group {group}: a chunk of entry {index} is missing"
                 )));
             }
-            let rest = self.unseal(&key, &value)?;
+            let rest = self.verify_checksum(&key, &value)?;
             let Some((count, head)) = rest.split_first_chunk::<2>() else {
                 return Err(self.damaged(format!("group {group}: entry {index} is truncated")));
             };
@@ -259,7 +259,7 @@ impl Database {
                         "group {group}: chunk {number} of entry {index} is missing"
                     )));
                 }
-                bytes.extend_from_slice(self.unseal(&key, &value)?);
+                bytes.extend_from_slice(self.verify_checksum(&key, &value)?);
             }
             let entry: Entry = postcard::from_bytes(&bytes).map_err(|_| {
                 self.damaged(format!("group {group}: failed to decode entry {index}"))
@@ -282,7 +282,7 @@ impl Database {
         let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
-            let rest = self.unseal(&key, &value)?;
+            let rest = self.verify_checksum(&key, &value)?;
             let Some((group, [name])) = key.split_first_chunk::<2>() else {
                 return Err(self.damaged("record with an unknown name".to_owned()));
             };
@@ -297,7 +297,7 @@ impl Database {
                 PURGED => {
                     loaded.purged = Some(postcard::from_bytes(rest).map_err(|_| malformed())?);
                 }
-                LEFT => {
+                DEPARTURE => {
                     loaded.departure = Some(postcard::from_bytes(rest).map_err(|_| malformed())?);
                 }
                 _ => return Err(malformed()),
@@ -357,16 +357,23 @@ impl Database {
         self.put_record(group, PURGED, purged)
     }
 
-    pub(crate) fn put_departure(&self, group: u16, left: &Departure) -> Result<(), StoreError> {
-        self.put_record(group, LEFT, left)
+    pub(crate) fn put_departure(
+        &self,
+        group: u16,
+        departure: &Departure,
+    ) -> Result<(), StoreError> {
+        self.put_record(group, DEPARTURE, departure)
     }
 
     /// Loads what remains of a group that the replica has left: its vote and departure record.
     pub(crate) fn load_departed(&self, group: u16) -> Result<LoadedLog, StoreError> {
-        let (vote, left) = (self.get_record(group, VOTE)?, self.get_record(group, LEFT)?);
+        let (vote, departure) = (
+            self.get_record(group, VOTE)?,
+            self.get_record(group, DEPARTURE)?,
+        );
         Ok(LoadedLog {
             vote,
-            departure: left,
+            departure,
             ..LoadedLog::default()
         })
     }
@@ -388,7 +395,7 @@ impl Database {
         let key = record_key(group, name);
         let rest = postcard::to_stdvec(value).map_err(|error| self.failed(&error))?;
         self.records
-            .insert(key, seal(&key, &rest))
+            .insert(key, prepend_checksum(&key, &rest))
             .map(drop)
             .map_err(|error| self.sled_error(&error))
     }
@@ -406,7 +413,7 @@ impl Database {
         else {
             return Ok(None);
         };
-        let rest = self.unseal(&key, &value)?;
+        let rest = self.verify_checksum(&key, &value)?;
         postcard::from_bytes(rest)
             .map(Some)
             .map_err(|_| self.damaged("failed to decode a record".to_owned()))
@@ -439,7 +446,7 @@ impl Database {
         ))
     }
 
-    fn unseal<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
+    fn verify_checksum<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
         let (crc, rest) = value
             .split_first_chunk::<CRC_BYTES>()
             .ok_or_else(|| self.damaged("truncated value".to_owned()))?;
@@ -460,14 +467,14 @@ impl Database {
     fn failed(&self, error: &dyn std::fmt::Display) -> StoreError {
         StoreError::Failed {
             dir: self.dir.clone(),
-            what: error.to_string(),
+            reason: error.to_string(),
         }
     }
 
-    fn damaged(&self, what: String) -> StoreError {
+    fn damaged(&self, reason: String) -> StoreError {
         StoreError::Damaged {
             dir: self.dir.clone(),
-            what,
+            reason,
         }
     }
 }
@@ -484,7 +491,7 @@ fn record_key(group: u16, name: u8) -> [u8; 3] {
     [a, b, name]
 }
 
-fn seal(key: &[u8], rest: &[u8]) -> Vec<u8> {
+fn prepend_checksum(key: &[u8], rest: &[u8]) -> Vec<u8> {
     let mut value = Vec::with_capacity(CRC_BYTES + rest.len());
     value.extend_from_slice(&checksum(key, rest));
     value.extend_from_slice(rest);

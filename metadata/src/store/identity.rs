@@ -126,14 +126,14 @@ impl Identity {
         };
         let identity = match database.get_record::<Self>(PROCESS, NAME)? {
             None => self,
-            Some(started)
+            Some(stored)
                 if database.is_unused()?
                     && Self {
                         incarnation: self.incarnation,
-                        ..started
+                        ..stored
                     } == self =>
             {
-                started
+                stored
             }
             Some(_) => {
                 return Err(failed(io::Error::other(
@@ -145,12 +145,12 @@ impl Identity {
         database.persist()?;
         // Any leftover archive holds entries of a different log.
         database.archive().set_limit(0);
-        let new = dir.join("identity.new");
-        let mut file = File::create(&new).map_err(failed)?;
+        let temp_path = dir.join("identity.new");
+        let mut file = File::create(&temp_path).map_err(failed)?;
         file.write_all(&identity.to_bytes())
             .and_then(|()| file.sync_all())
             .map_err(failed)?;
-        fs::rename(&new, dir.join(FILE)).map_err(failed)?;
+        fs::rename(&temp_path, dir.join(FILE)).map_err(failed)?;
         File::open(dir)
             .and_then(|dir| dir.sync_all())
             .map_err(failed)?;
@@ -202,12 +202,12 @@ mod tests {
     #[test]
     fn new_incarnation_discards_old_archive() {
         let dir = tempfile::tempdir().unwrap();
-        let left = dir.path().join("log/archive/1-5.entries");
-        fs::create_dir_all(left.parent().unwrap()).unwrap();
-        fs::write(&left, "entries").unwrap();
+        let leftover = dir.path().join("log/archive/1-5.entries");
+        fs::create_dir_all(leftover.parent().unwrap()).unwrap();
+        fs::write(&leftover, "entries").unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
-        assert!(!left.exists());
+        assert!(!leftover.exists());
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl LogStore {
             purged,
             last,
             departure,
-            recent: newest,
+            recent,
         } = loaded;
         let vote = vote.map(|vote| Vote {
             committed: false,
@@ -103,7 +103,7 @@ impl LogStore {
             purged,
             unwritten_purge: None,
             last: last.or(purged),
-            cached: newest,
+            cached: recent,
             truncations: 0,
         };
         Self {
@@ -213,7 +213,7 @@ impl LogStore {
     /// Reads the available entries in `from..to`. The result starts at `from` or is empty.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         let mut run = EntryRun::new(from, to, bytes_max);
-        while let Some(missing) = self.read_memory(&mut run) {
+        while let Some(missing) = self.read_cached(&mut run) {
             // Read in batches, so that a long log need not fit in memory.
             let (start, end) = (
                 missing.start,
@@ -237,7 +237,7 @@ impl LogStore {
 
     /// Extends `run` from the cache and returns the range that must first be read from disk, if
     /// any. Holds the lock throughout, because appends evict cached entries.
-    fn read_memory(&self, run: &mut EntryRun) -> Option<Range<u64>> {
+    fn read_cached(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
         if run.is_complete() || !log.has(run.next, self.truncations) {
             None
@@ -266,8 +266,8 @@ impl LogStore {
             .map_err(|error| self.write_error(&error))
     }
 
-    fn failed(&self, verb: ErrorVerb, what: String) -> StorageError {
-        let error = AnyError::error(format!("group {}: {what}", self.group));
+    fn failed(&self, verb: ErrorVerb, reason: String) -> StorageError {
+        let error = AnyError::error(format!("group {}: {reason}", self.group));
         StorageIOError::new(ErrorSubject::Store, verb, error).into()
     }
 

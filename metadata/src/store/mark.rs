@@ -69,12 +69,12 @@ impl Marks {
 
     /// Writes `groups`, all of which must already be durable in the log store.
     pub(super) fn write(&self) -> io::Result<()> {
-        let blocks = self
+        let last_block = self
             .groups
             .keys()
             .next_back()
             .map_or(0, |last| last / GROUPS_PER_BLOCK);
-        for number in 0..=blocks {
+        for number in 0..=last_block {
             let first = number * GROUPS_PER_BLOCK;
             let groups = self.groups.range(first..=first + (GROUPS_PER_BLOCK - 1));
             let groups: BTreeMap<u16, Mark> = groups.map(|(group, mark)| (*group, *mark)).collect();
@@ -119,7 +119,7 @@ impl Marks {
                 );
                 return Err(StoreError::Damaged {
                     dir: dir.to_owned(),
-                    what,
+                    reason: what,
                 });
             }
         }

@@ -46,14 +46,14 @@ pub(crate) const REJOIN_HELP: &str = "restart the replica with `replace_lost = t
 pub enum StoreError {
     /// The stored data is corrupt or incomplete.
     #[error(
-        "the log store in {} is damaged: {what}. This replica must no longer vote: {REJOIN_HELP}",
+        "the log store in {} is damaged: {reason}. This replica must no longer vote: {REJOIN_HELP}",
         dir.display()
     )]
-    Damaged { dir: PathBuf, what: String },
+    Damaged { dir: PathBuf, reason: String },
     /// An I/O error occurred. Nothing is retried, and unacknowledged writes may or may not be
     /// durable.
-    #[error("the log store in {} failed: {what}", dir.display())]
-    Failed { dir: PathBuf, what: String },
+    #[error("the log store in {} failed: {reason}", dir.display())]
+    Failed { dir: PathBuf, reason: String },
 }
 
 impl StoreError {

@@ -117,17 +117,17 @@ mod tests {
 
     #[test]
     fn read_never_skips_evicted_entries() {
-        let mut newest = RecentEntries::default();
+        let mut cache = RecentEntries::default();
         (5..10)
             .map(entry)
-            .for_each(|(entry, bytes)| newest.push(entry, bytes));
+            .for_each(|(entry, bytes)| cache.push(entry, bytes));
         let mut run = EntryRun::new(3, 9, usize::MAX);
-        assert_eq!(newest.add_to(&mut run), Some(3..5));
+        assert_eq!(cache.add_to(&mut run), Some(3..5));
         assert!(run.entries.is_empty());
         run.extend([entry(4)]);
         assert!(run.entries.is_empty(), "an entry after a gap is ignored");
         run.extend([entry(3), entry(4), entry(6)]);
-        assert_eq!(newest.add_to(&mut run), None);
+        assert_eq!(cache.add_to(&mut run), None);
         let read: Vec<u64> = run.entries.iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(read, [3, 4, 5, 6, 7, 8]);
     }

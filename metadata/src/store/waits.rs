@@ -49,14 +49,14 @@ mod tests {
 
     #[test]
     fn stall_lasts_until_all_guards_drop() {
-        let waits = StallTracker::default();
-        assert_eq!(waits.duration(), Duration::ZERO);
-        let (first, second) = (waits.begin(), waits.begin());
+        let tracker = StallTracker::default();
+        assert_eq!(tracker.duration(), Duration::ZERO);
+        let (first, second) = (tracker.begin(), tracker.begin());
         std::thread::sleep(Duration::from_millis(2));
-        assert!(waits.duration() >= Duration::from_millis(2));
+        assert!(tracker.duration() >= Duration::from_millis(2));
         drop(first);
-        assert!(waits.0.lock().since.is_some());
+        assert!(tracker.0.lock().since.is_some());
         drop(second);
-        assert_eq!(waits.duration(), Duration::ZERO);
+        assert_eq!(tracker.duration(), Duration::ZERO);
     }
 }

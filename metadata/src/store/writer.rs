@@ -156,7 +156,7 @@ impl Writer {
             .cloned()
             .unwrap_or_else(|| StoreError::Failed {
                 dir: Default::default(),
-                what: "the writer thread has stopped".to_owned(),
+                reason: "the writer thread has stopped".to_owned(),
             })
     }
 
@@ -209,7 +209,7 @@ impl State {
             let written = written.unwrap_or_else(|_| {
                 Err(StoreError::Failed {
                     dir: Default::default(),
-                    what: "sled panicked".to_owned(),
+                    reason: "sled panicked".to_owned(),
                 })
             });
             if let Err(error) = &written {
@@ -234,7 +234,7 @@ impl State {
                         let bytes =
                             postcard::to_stdvec(entry).map_err(|error| StoreError::Failed {
                                 dir: Default::default(),
-                                what: format!("failed to encode an entry: {error}"),
+                                reason: format!("failed to encode an entry: {error}"),
                             })?;
                         self.database
                             .put_entry(*group, entry.log_id.index, &bytes)?;
@@ -263,7 +263,9 @@ impl State {
             }
         }
         if let Some((group, to)) = self.purging.front().copied()
-            && !self.database.purge_some(group, 0, to, PURGE_BATCH_CHUNKS)?
+            && !self
+                .database
+                .purge_batch(group, 0, to, PURGE_BATCH_CHUNKS)?
         {
             self.purging.pop_front();
         }
@@ -311,7 +313,7 @@ impl State {
 fn failed(error: std::io::Error) -> StoreError {
     StoreError::Failed {
         dir: Default::default(),
-        what: error.to_string(),
+        reason: error.to_string(),
     }
 }
 

@@ -130,9 +130,9 @@ impl ChangeLog {
             .iter()
             .rposition(|(first, _)| *first <= since.saturating_add(1))
             .unwrap_or(0);
-        let (mut known, mut opened) = (since, Vec::new());
+        let (mut covered, mut opened) = (since, Vec::new());
         for (_, path) in files.iter().skip(first) {
-            if known >= until {
+            if covered >= until {
                 break;
             }
             let file = match File::open(path) {
@@ -142,13 +142,13 @@ impl ChangeLog {
             };
             let mut records = RecordReader::from_file(&file)?;
             while let Some(record) = records.next()? {
-                if *record.entries.start() <= known.saturating_add(1) {
-                    known = known.max(*record.entries.end());
+                if *record.entries.start() <= covered.saturating_add(1) {
+                    covered = covered.max(*record.entries.end());
                 }
             }
             opened.push(file);
         }
-        Ok((known >= until).then_some(ChangedKeys {
+        Ok((covered >= until).then_some(ChangedKeys {
             files: opened,
             since,
             until,
@@ -202,9 +202,9 @@ fn header() -> [u8; HEADER_BYTES] {
 
 fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8>> {
     let mut record = vec![0; RECORD_HEADER_BYTES];
-    let mut before: &[u8] = &[];
+    let mut previous_key: &[u8] = &[];
     for (space, key, _) in changes.iter() {
-        let shared = before
+        let shared = previous_key
             .iter()
             .zip(key)
             .take_while(|(ours, theirs)| ours == theirs)
@@ -217,7 +217,7 @@ fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8
         record.extend_from_slice(&length(shared)?.to_le_bytes());
         record.extend_from_slice(&length(rest.len())?.to_le_bytes());
         record.extend_from_slice(rest);
-        before = key;
+        previous_key = key;
     }
     let keys = u32::try_from(record.len() - RECORD_HEADER_BYTES)
         .map_err(|_| io::Error::from(ErrorKind::InvalidInput))?;

@@ -48,7 +48,7 @@ impl DamageTracker {
     ) -> Result<T, TableError> {
         let reason = match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) if !is_damage(&error) => return Err(failed(error)),
+            Ok(Err(error)) if !is_damage(&error) => return Err(store_error(error)),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "panicked while reading them".to_owned(),
         };
@@ -70,7 +70,7 @@ impl DamageTracker {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker, "");
         }
-        failed(error)
+        store_error(error)
     }
 
     /// Handles a compaction error, which may come from a read or a write.
@@ -99,7 +99,7 @@ impl DamageTracker {
 }
 
 /// Converts an error that does not indicate damage.
-pub(super) fn failed(error: fjall::Error) -> TableError {
+pub(super) fn store_error(error: fjall::Error) -> TableError {
     TableError::Store(error.to_string())
 }
 

@@ -16,7 +16,7 @@
 //! ([`ChangeLog`]).
 
 use super::change_log::{ChangeLog, ChangedKeys};
-use super::damage::{DamageTracker, failed, is_damage};
+use super::damage::{DamageTracker, is_damage, store_error};
 use super::flushes::FlushWatch;
 use super::generations::{self, Remover};
 use super::snapshot::{self, SnapshotSummary};
@@ -125,15 +125,15 @@ impl FjallStore {
         tenfour_metadata_client::dir::create(dir)?;
         let old = generations::all(dir)?.into_iter().max().unwrap_or(0);
         let new = Generation::open(dir, old + 1)?;
-        let filled = new.load_snapshot(snapshot).and_then(|summary| {
+        let loaded = new.load_snapshot(snapshot).and_then(|summary| {
             generations::set_current(dir, new.number)?;
             Ok(summary)
         });
-        new.is_obsolete.store(filled.is_err(), Ordering::Release);
-        if filled.is_ok() {
+        new.is_obsolete.store(loaded.is_err(), Ordering::Release);
+        if loaded.is_ok() {
             generations::remove_all_except(dir, Some(new.number))?;
         }
-        filled
+        loaded
     }
 
     /// Returns a description of the damage, if any has been detected.
@@ -160,10 +160,10 @@ impl FjallStore {
         &self,
         thresholds: &CompactionThresholds,
     ) -> Result<bool, TableError> {
-        let (generation, mut removed, mut has_merged) =
+        let (generation, mut compactor, mut has_merged) =
             (self.current.load_full(), self.tombstones.lock(), false);
         for space in Space::ALL {
-            let merged = removed.compact(
+            let merged = compactor.compact(
                 &generation.database,
                 space,
                 generation.keyspace(space),
@@ -171,7 +171,7 @@ impl FjallStore {
             );
             has_merged |= merged.map_err(|error| generation.damage.merge_failed(error))?;
         }
-        if !has_merged && removed.take_old_files() {
+        if !has_merged && compactor.take_old_files() {
             // fjall deletes old files only when it starts a memtable, which an idle group never
             // does: see `rotate_full`.
             let _write_guard = self.write_lock.lock();
@@ -257,18 +257,18 @@ impl Store for FjallStore {
         // removed after their last reader.
         generations::remove(&self.dir, number)?;
         let new = Generation::open(&self.dir, number)?;
-        let filled = new.load_snapshot(snapshot).and_then(|summary| {
+        let loaded = new.load_snapshot(snapshot).and_then(|summary| {
             generations::set_current(&self.dir, number)?;
             Ok(summary)
         });
-        match &filled {
+        match &loaded {
             Ok(_) => {
                 self.current.store(Arc::new(new));
                 old.is_obsolete.store(true, Ordering::Release);
             }
             Err(_) => new.is_obsolete.store(true, Ordering::Release),
         }
-        filled
+        loaded
     }
 }
 
@@ -299,14 +299,14 @@ impl Generation {
     fn open_checked(dir: &Path, number: u64) -> Result<Self, TableError> {
         let opening_failed = |error: fjall::Error| match is_damage(&error) {
             true => TableError::Damaged(error.to_string()),
-            false => failed(error),
+            false => store_error(error),
         };
         let path = generations::path_of(dir, number);
         let mut missing_from = None;
         if path.try_exists()? {
             // Check first, because fjall deletes the tables that a damaged table list omits.
             check_tables(&path).map_err(|error| opening_failed(error.into()))?;
-            missing_from = journal::missing_from(&path)?;
+            missing_from = journal::first_missing_sequence(&path)?;
         }
         let database = match open_database(&path) {
             Err(fjall::Error::JournalRecovery(_)) => {
@@ -346,12 +346,12 @@ impl Generation {
             damage: Arc::clone(&damage),
             remove: AtomicBool::new(false),
         };
-        let (is_obsolete, before) = (AtomicBool::new(false), ArcSwapOption::empty());
+        let (is_obsolete, pre_commit) = (AtomicBool::new(false), ArcSwapOption::empty());
         Ok(Self {
             number,
             is_obsolete,
             damage,
-            pre_commit: before,
+            pre_commit,
             keyspaces,
             database,
             remover,
@@ -403,24 +403,25 @@ impl Generation {
 
     /// Durably loads a snapshot into an empty generation.
     fn load_snapshot(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        let begin = |space| self.keyspace(space).start_ingestion().map_err(failed);
+        let begin = |space| self.keyspace(space).start_ingestion().map_err(store_error);
         let mut open = Some((Space::Raft, begin(Space::Raft)?));
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
             if let Some((_, finished)) = open.take_if(|(at, _)| *at != space) {
-                finished.finish().map_err(failed)?;
+                finished.finish().map_err(store_error)?;
             }
             if open.is_none() {
                 open = Some((space, begin(space)?));
             }
-            open.as_mut()
-                .map_or(Ok(()), |(_, rows)| rows.write(key, value).map_err(failed))
+            open.as_mut().map_or(Ok(()), |(_, rows)| {
+                rows.write(key, value).map_err(store_error)
+            })
         })?;
         if let Some((_, finished)) = open.take() {
-            finished.finish().map_err(failed)?;
+            finished.finish().map_err(store_error)?;
         }
         self.database
             .persist(PersistMode::SyncAll)
-            .map_err(failed)?;
+            .map_err(store_error)?;
         Ok(summary)
     }
 }

@@ -105,15 +105,17 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
             .peekable();
         let mut stopped = false;
         self.base.scan(space, start, &mut |key, value| {
-            while let Some((ours, new)) = changed.next_if(|(ours, _)| ours.as_slice() < key) {
+            while let Some((changed_key, new)) =
+                changed.next_if(|(changed_key, _)| changed_key.as_slice() < key)
+            {
                 if let Some(new) = new
-                    && visit(ours, new)? == Scan::Stop
+                    && visit(changed_key, new)? == Scan::Stop
                 {
                     stopped = true;
                     return Ok(Scan::Stop);
                 }
             }
-            let step = match changed.next_if(|(ours, _)| ours.as_slice() == key) {
+            let step = match changed.next_if(|(changed_key, _)| changed_key.as_slice() == key) {
                 None => visit(key, value)?,
                 Some((_, Some(new))) => visit(key, new)?,
                 Some((_, None)) => Scan::Continue,
@@ -121,12 +123,12 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
             stopped = step == Scan::Stop;
             Ok(step)
         })?;
-        for (ours, new) in changed {
+        for (changed_key, new) in changed {
             if stopped {
                 break;
             }
             if let Some(new) = new {
-                stopped = visit(ours, new)? == Scan::Stop;
+                stopped = visit(changed_key, new)? == Scan::Stop;
             }
         }
         Ok(())

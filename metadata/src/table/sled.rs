@@ -48,8 +48,12 @@ impl SledStore {
         // while there is none.
         database
             .apply_batch(sled::Batch::default())
-            .map_err(failed)?;
-        let number = match database.get(current_key(name)).map_err(failed)?.as_deref() {
+            .map_err(store_error)?;
+        let number = match database
+            .get(current_key(name))
+            .map_err(store_error)?
+            .as_deref()
+        {
             None => 0,
             Some(&[number @ 0..=1]) => number,
             Some(_) => {
@@ -60,10 +64,10 @@ impl SledStore {
         };
         let tree = database
             .open_tree(tree_name(name, number))
-            .map_err(failed)?;
+            .map_err(store_error)?;
         database
             .drop_tree(tree_name(name, 1 - number))
-            .map_err(failed)?;
+            .map_err(store_error)?;
         let mirror = RwLock::new(Arc::new(load(&tree)?));
         Ok(Self {
             database,
@@ -75,7 +79,7 @@ impl SledStore {
     }
 
     fn flush(&self) -> Result<(), TableError> {
-        self.database.flush().map_err(failed)?;
+        self.database.flush().map_err(store_error)?;
         Ok((self.sync)()?)
     }
 }
@@ -106,7 +110,7 @@ impl Store for SledStore {
             }
         }
         drop(before);
-        current.tree.apply_batch(batch).map_err(failed)?;
+        current.tree.apply_batch(batch).map_err(store_error)?;
         Arc::make_mut(&mut self.mirror.write()).apply(changes);
         Ok(())
     }
@@ -124,11 +128,11 @@ impl Store for SledStore {
         let number = 1 - current.number;
         self.database
             .drop_tree(tree_name(&self.name, number))
-            .map_err(failed)?;
+            .map_err(store_error)?;
         let tree = self
             .database
             .open_tree(tree_name(&self.name, number))
-            .map_err(failed)?;
+            .map_err(store_error)?;
         let mut mirror = MemoryTable::default();
         let (mut batch, mut chunks) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
@@ -138,23 +142,23 @@ impl Store for SledStore {
             }
             if chunks >= INSTALL_BATCH {
                 tree.apply_batch(std::mem::take(&mut batch))
-                    .map_err(failed)?;
+                    .map_err(store_error)?;
                 chunks = 0;
             }
             mirror.put(space, key.to_vec(), value.to_vec());
             Ok(())
         })?;
-        tree.apply_batch(batch).map_err(failed)?;
+        tree.apply_batch(batch).map_err(store_error)?;
         self.flush()?;
         self.database
             .insert(current_key(&self.name), &[number])
-            .map_err(failed)?;
+            .map_err(store_error)?;
         self.flush()?;
         *self.mirror.write() = Arc::new(mirror);
         *current = CurrentTree { number, tree };
         self.database
             .drop_tree(tree_name(&self.name, 1 - number))
-            .map_err(failed)?;
+            .map_err(store_error)?;
         Ok(summary)
     }
 }
@@ -205,7 +209,7 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut rows: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
     let mut counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
     for row in tree {
-        let (key, chunk) = row.map_err(failed)?;
+        let (key, chunk) = row.map_err(store_error)?;
         let corrupt = || {
             TableError::Corrupt(format!(
                 "invalid row with a key of {} bytes in sled",
@@ -241,6 +245,6 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     Ok(table)
 }
 
-fn failed(error: sled::Error) -> TableError {
+fn store_error(error: sled::Error) -> TableError {
     TableError::Store(error.to_string())
 }

@@ -424,7 +424,7 @@ fn damage(store: &Path, space: Space) {
 }
 
 #[test]
-fn a_damaged_table_is_noticed_remembered_and_replaced() {
+fn damaged_table_is_detected_recorded_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = bytes_of(&sample());
     let store = FjallStore::open(dir.path()).unwrap();

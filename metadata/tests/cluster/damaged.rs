@@ -65,14 +65,14 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
             cluster.supervise().await;
             // Select by address, since each replica also responds at its peers' proxy addresses.
             let digests = metadata.digests(group).await;
-            let of = |address: &std::net::SocketAddr| {
+            let digest_at = |address: &std::net::SocketAddr| {
                 let at = tenfour_types::HostPort::from(*address);
                 digests
                     .iter()
                     .find(|(from, ..)| *from == at)
                     .map(|(_, index, rows)| (index, rows))
             };
-            let all: Vec<_> = cluster.addresses.values().map(of).collect();
+            let all: Vec<_> = cluster.addresses.values().map(digest_at).collect();
             if all
                 .iter()
                 .all(|digest| digest.is_some() && *digest == all[0])

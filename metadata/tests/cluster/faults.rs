@@ -40,9 +40,13 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     // Commit a command before the leader is lost, to resend it afterwards.
     let ticket = writer.lease.command();
     let envelope = writer.put(ticket.id(), "twice", 1, Precondition::Absent);
-    let at = writer.group("twice");
+    let resend_group = writer.group("twice");
     assert_eq!(
-        writer.metadata.commit(at, envelope.clone()).await.unwrap(),
+        writer
+            .metadata
+            .commit(resend_group, envelope.clone())
+            .await
+            .unwrap(),
         Ok(IndexDone::Done)
     );
     writer.write("twice", 2).await;
@@ -82,7 +86,11 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         assert_eq!(writer.tag(&format!("{task}/0")).await, Some(last as u8));
     }
     assert_eq!(
-        writer.metadata.commit(at, envelope).await.unwrap(),
+        writer
+            .metadata
+            .commit(resend_group, envelope)
+            .await
+            .unwrap(),
         Ok(IndexDone::Done)
     );
     assert_eq!(writer.tag("twice").await, Some(2));

@@ -233,24 +233,24 @@ impl Cluster {
 
     /// Limits what each peer sends to a replica, over all its connections together.
     pub fn throttle(&self, id: u64, bytes_per_second: u64) {
-        self.wires_to(id).for_each(|wire| {
-            wire.bytes_per_second
+        self.links_to(id).for_each(|link| {
+            link.bytes_per_second
                 .store(bytes_per_second, Ordering::Relaxed);
         });
     }
 
     /// Bytes that its peers have sent to a replica.
     pub fn bytes_sent_to(&self, id: u64) -> u64 {
-        self.wires_to(id)
-            .map(|wire| wire.bytes.load(Ordering::Relaxed))
+        self.links_to(id)
+            .map(|link| link.bytes.load(Ordering::Relaxed))
             .sum()
     }
 
-    fn wires_to(&self, id: u64) -> impl Iterator<Item = &Wire> {
+    fn links_to(&self, id: u64) -> impl Iterator<Item = &Link> {
         self.proxies
             .iter()
             .filter(move |((_, to), _)| *to == id)
-            .map(|(_, proxy)| &*proxy.wire)
+            .map(|(_, proxy)| &*proxy.link)
     }
 
     /// Starts a proxy for a replica that was added later, so that its snapshots can be held back.
@@ -454,14 +454,14 @@ impl SnapshotGate {
 
 /// One direction of a link.
 #[derive(Default)]
-struct Wire {
+struct Link {
     /// 0: unlimited.
     bytes_per_second: AtomicU64,
     bytes: AtomicU64,
     busy: tokio::sync::Mutex<()>,
 }
 
-impl Wire {
+impl Link {
     async fn transmit(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if let rate @ 1.. = self.bytes_per_second.load(Ordering::Relaxed) {
@@ -477,7 +477,7 @@ struct Proxy {
     partitioned: Arc<watch::Sender<bool>>,
     reset: Arc<Notify>,
     /// The direction towards the replica.
-    wire: Arc<Wire>,
+    link: Arc<Link>,
 }
 
 impl Proxy {
@@ -486,17 +486,17 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let partitioned = Arc::new(watch::Sender::new(false));
         let reset = Arc::new(Notify::new());
-        let wire = Arc::<Wire>::default();
+        let link = Arc::<Link>::default();
         let (switch, end, outbound) = (
             Arc::clone(&partitioned),
             Arc::clone(&reset),
-            Arc::clone(&wire),
+            Arc::clone(&link),
         );
         tokio::spawn(async move {
             while let Ok((from, _)) = listener.accept().await {
                 let (switch, end, snapshots) =
                     (switch.subscribe(), Arc::clone(&end), Arc::clone(&snapshots));
-                let (outbound, inbound) = (Arc::clone(&outbound), Wire::default());
+                let (outbound, inbound) = (Arc::clone(&outbound), Link::default());
                 tokio::spawn(async move {
                     let Ok(to) = TcpStream::connect(to).await else {
                         return;
@@ -514,7 +514,7 @@ impl Proxy {
             address,
             partitioned,
             reset,
-            wire,
+            link,
         }
     }
 }
@@ -524,14 +524,14 @@ async fn forward(
     mut to: tokio::net::tcp::OwnedWriteHalf,
     mut partitioned: watch::Receiver<bool>,
     snapshots: &SnapshotGate,
-    wire: &Wire,
+    link: &Link,
 ) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         snapshots.wait_for_turn(&buffer[..count]).await;
         // Send small packets, so that connections share a slow link.
         for packet in buffer[..count].chunks(8 << 10) {
-            wire.transmit(packet.len()).await;
+            link.transmit(packet.len()).await;
             if partitioned
                 .wait_for(|partitioned| !partitioned)
                 .await

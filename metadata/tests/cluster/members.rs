@@ -530,11 +530,11 @@ fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
             .iter()
             .any(|(_, replica)| Some(replica.replica) == leader)
     };
-    let level = |group: &GroupStatus| {
+    let is_caught_up = |group: &GroupStatus| {
         let leader_view = status
             .group(group.group)
             .filter(|view| is_reachable(view.leader));
         leader_view.is_some_and(|leader| leader.applied_index <= group.applied_index)
     };
-    replica.is_some_and(|(_, replica)| replica.groups.iter().all(level))
+    replica.is_some_and(|(_, replica)| replica.groups.iter().all(is_caught_up))
 }

@@ -284,9 +284,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         (Versioning::Enabled, true)
     );
     for (version, tag) in retained.into_iter().zip(1..) {
-        let (reported, attributes) = read_version(&vault, "kept", version).await;
+        let (found_tag, attributes) = read_version(&vault, "kept", version).await;
         assert_eq!(
-            (reported, attributes.id, attributes.retention),
+            (found_tag, attributes.id, attributes.retention),
             (tag, version, Some(FOREVER))
         );
         let ticket = vault.lease.command();

@@ -247,10 +247,10 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         ..Heartbeat::default()
     };
     // The client learns the state from its background map updates.
-    let becomes = async |state: NodeState, beating: bool| {
+    let becomes = async |state: NodeState, send_heartbeats: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
-            if beating {
+            if send_heartbeats {
                 let _ = metadata.heartbeat(heartbeat()).await;
             }
             if metadata
@@ -607,7 +607,7 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn vanished_client_is_probed() {
+async fn client_connections_use_tcp_keepalive() {
     let cluster = Cluster::start().await;
     let _metadata = cluster.connect().await;
     let SocketAddr::V4(address) = cluster.addresses[&1] else {

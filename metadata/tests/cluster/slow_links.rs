@@ -29,7 +29,7 @@ async fn write_large_manifest(writer: &Writer, key: String) {
     ticket.decided();
 }
 
-async fn wait_until_losses_survived(writer: &Writer, losses: usize) {
+async fn wait_for_tolerated_failures(writer: &Writer, losses: usize) {
     let deadline = Instant::now() + TIMEOUT;
     while status_of(&writer.metadata).await.tolerated_failures() != Some(losses) {
         assert!(
@@ -42,7 +42,7 @@ async fn wait_until_losses_survived(writer: &Writer, losses: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_catches_up_over_a_slow_link_without_being_sent_copies() {
+async fn replica_catches_up_over_slow_link_without_retransmissions() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     cluster.stop(3).await;
@@ -63,7 +63,7 @@ async fn replica_catches_up_over_a_slow_link_without_being_sent_copies() {
         (backlog..2 * backlog).contains(&sent),
         "{sent} bytes were sent for a backlog of {backlog}"
     );
-    wait_until_losses_survived(&writer, 1).await;
+    wait_for_tolerated_failures(&writer, 1).await;
     cluster.stop(2).await;
     drop(cluster.connect().await);
     writer.write("after", 1).await;
@@ -74,7 +74,7 @@ async fn replica_catches_up_over_a_slow_link_without_being_sent_copies() {
 async fn voter_that_makes_no_progress_counts_as_behind() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
-    wait_until_losses_survived(&writer, 1).await;
+    wait_for_tolerated_failures(&writer, 1).await;
     cluster.set_partitioned(3, true);
     writer.write("key", 1).await;
     let deadline = Instant::now() + TIMEOUT;
@@ -91,6 +91,6 @@ async fn voter_that_makes_no_progress_counts_as_behind() {
         assert!(Instant::now() < deadline, "{status:?}");
     }
     cluster.set_partitioned(3, false);
-    wait_until_losses_survived(&writer, 1).await;
+    wait_for_tolerated_failures(&writer, 1).await;
     cluster.stop_all().await;
 }

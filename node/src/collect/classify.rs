@@ -63,13 +63,13 @@ impl Worker {
                         },
                     )
                     .await?;
-                let IndexResponse::StripeStates(reported) = response.response else {
+                let IndexResponse::StripeStates(states) = response.response else {
                     return Err(CollectError::UnexpectedResponse);
                 };
-                if reported.len() != batch.len() {
+                if states.len() != batch.len() {
                     return Err(CollectError::UnexpectedResponse);
                 }
-                outcomes.extend(batch.iter().copied().zip(reported));
+                outcomes.extend(batch.iter().copied().zip(states));
                 let applied = classified.applied.entry(group).or_insert(response.applied);
                 *applied = response.applied.min(*applied);
             }

@@ -75,8 +75,8 @@ impl Worker {
                     limit,
                 };
                 match self.metadata.query(group, query).await?.response {
-                    IndexResponse::StripeIds(reported) => {
-                        referenced.extend(reported.into_iter().flat_map(|reported| reported.items));
+                    IndexResponse::StripeIds(page) => {
+                        referenced.extend(page.into_iter().flat_map(|page| page.items));
                     }
                     _ => return Err(CollectError::UnexpectedResponse),
                 }

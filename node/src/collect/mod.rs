@@ -239,7 +239,7 @@ impl Worker {
         let shards = in_service
             .map(|(id, target)| (*id, target.status().shards))
             .collect();
-        let mark = self.bootstrap_mark().await?;
+        let mark = self.state_mark().await?;
         Ok(RoundInputs {
             mark,
             epoch: self.metadata.map().epoch,

@@ -52,17 +52,17 @@ pub(crate) async fn unknown_to_metadata(
     if was_restored {
         return Ok(None);
     }
-    let bootstrap_mark = match metadata.cluster_query(ClusterQuery::StateMark).await? {
-        ClusterResponse::StateMark(bootstrap_mark) => bootstrap_mark,
+    let state_mark = match metadata.cluster_query(ClusterQuery::StateMark).await? {
+        ClusterResponse::StateMark(state_mark) => state_mark,
         _ => None,
     };
-    if bootstrap_mark.is_some_and(|bootstrap_mark| bootstrap_mark.adopts_all) {
+    if state_mark.is_some_and(|state_mark| state_mark.adopts_all) {
         return Ok(None);
     }
     for target in unknown {
         let known = target.run_blocking(Target::metadata_incarnation).await;
         let matches_mark =
-            |known: u128| bootstrap_mark.is_some_and(|now| known == now.mark || known == !now.mark);
+            |known: u128| state_mark.is_some_and(|now| known == now.mark || known == !now.mark);
         if matches!(known, Ok(Ok(Some(known))) if !matches_mark(known.mark)) {
             return Ok(Some(target.id()));
         }
@@ -72,13 +72,13 @@ pub(crate) async fn unknown_to_metadata(
 
 impl Worker {
     /// Returns the metadata's state mark, assigning one if it has none.
-    pub(super) async fn bootstrap_mark(&self) -> Result<StateMark, CollectError> {
+    pub(super) async fn state_mark(&self) -> Result<StateMark, CollectError> {
         match self.metadata.cluster_query(ClusterQuery::StateMark).await? {
-            ClusterResponse::StateMark(Some(bootstrap_mark)) => return Ok(bootstrap_mark),
+            ClusterResponse::StateMark(Some(state_mark)) => return Ok(state_mark),
             ClusterResponse::StateMark(None) => {}
             _ => return Err(CollectError::UnexpectedResponse),
         }
-        let bootstrap_mark = StateMark {
+        let state_mark = StateMark {
             mark: rand::random(),
             adopts_all: false,
         };
@@ -86,11 +86,11 @@ impl Worker {
             .metadata
             .cluster(ClusterCommand::SetStateMark {
                 replaces: None,
-                state_mark: bootstrap_mark,
+                state_mark,
             })
             .await?
         {
-            Ok(ClusterDone::StateMark(bootstrap_mark)) => Ok(bootstrap_mark),
+            Ok(ClusterDone::StateMark(state_mark)) => Ok(state_mark),
             _ => Err(CollectError::UnexpectedResponse),
         }
     }
@@ -102,35 +102,35 @@ impl Sweep<'_> {
     pub(super) async fn trusted_incarnation(
         &self,
     ) -> Result<Option<MetadataIncarnation>, CollectError> {
-        let bootstrap_mark = self.worker.bootstrap_mark().await?;
+        let state_mark = self.worker.state_mark().await?;
         match self
             .await_disk(self.target.run_blocking(Target::metadata_incarnation))
             .await?
         {
-            Ok(Some(known)) if known.mark == bootstrap_mark.mark => return Ok(Some(known)),
+            Ok(Some(known)) if known.mark == state_mark.mark => return Ok(Some(known)),
             Ok(None) => {}
             // The bitwise complement marks a state that regressed.
-            Ok(Some(MetadataIncarnation { mark, .. })) if mark == !bootstrap_mark.mark => {
-                return Ok(self.block_collection(&bootstrap_mark));
+            Ok(Some(MetadataIncarnation { mark, .. })) if mark == !state_mark.mark => {
+                return Ok(self.block_collection(&state_mark));
             }
-            _ if bootstrap_mark.adopts_all => {
+            _ if state_mark.adopts_all => {
                 tracing::warn!(
                     target_id = %self.target.id(),
                     "the disk now trusts a different metadata state, as an operator requested"
                 );
             }
-            _ => return Ok(self.block_collection(&bootstrap_mark)),
+            _ => return Ok(self.block_collection(&state_mark)),
         }
         let known = MetadataIncarnation {
-            mark: bootstrap_mark.mark,
+            mark: state_mark.mark,
             applied: BTreeMap::new(),
         };
         self.save_incarnation(known.clone()).await?;
         Ok(Some(known))
     }
 
-    fn block_collection(&self, bootstrap_mark: &StateMark) -> Option<MetadataIncarnation> {
-        let (target_id, mark) = (self.target.id(), format!("{:032x}", bootstrap_mark.mark));
+    fn block_collection(&self, state_mark: &StateMark) -> Option<MetadataIncarnation> {
+        let (target_id, mark) = (self.target.id(), format!("{:032x}", state_mark.mark));
         tracing::error!(
             %target_id, mark,
             "garbage collection is suspended: metadata lost its state or was rolled back, and may \
@@ -147,7 +147,7 @@ impl Sweep<'_> {
         applied: &BTreeMap<MetaGroupId, u64>,
         known: &mut MetadataIncarnation,
     ) -> Result<(), CollectError> {
-        if self.worker.bootstrap_mark().await?.mark != known.mark {
+        if self.worker.state_mark().await?.mark != known.mark {
             return Err(CollectError::MetadataChanged);
         }
         let has_regressed = applied

@@ -327,7 +327,7 @@ impl Disk for FaultyDisk {
     fn engine(&self) -> io::Result<FaultyDisk> {
         Ok(self.clone())
     }
-    fn kind(&self) -> IoMode {
+    fn io_mode(&self) -> IoMode {
         IoMode {
             direct: true,
             ring: false,

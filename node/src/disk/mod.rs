@@ -64,7 +64,7 @@ pub trait Disk: Send + Sync + 'static {
     /// An engine for the calling thread.
     fn engine(&self) -> io::Result<Self::Engine>;
     /// Returns the I/O mode, for the log and for `status`.
-    fn kind(&self) -> IoMode;
+    fn io_mode(&self) -> IoMode;
 }
 
 /// Performs one thread's I/O.

@@ -105,16 +105,16 @@ impl Disk for RealDisk {
     }
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
         let path = self.dir.join(name);
-        let found = std::fs::metadata(&path).map_err(|error| with_path(&path, error))?;
+        let metadata = std::fs::metadata(&path).map_err(|error| with_path(&path, error))?;
         Ok(FileIdentity {
-            device: found.dev(),
-            inode: found.ino(),
-            links: found.nlink(),
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            links: metadata.nlink(),
         })
     }
     fn free_bytes(&self) -> io::Result<u64> {
-        let system = rustix::fs::statvfs(&self.dir)?;
-        Ok(system.f_bavail.saturating_mul(system.f_frsize))
+        let stats = rustix::fs::statvfs(&self.dir)?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
     fn index_dir(&self) -> PathBuf {
         self.dir.join(INDEX_DIR)
@@ -126,7 +126,7 @@ impl Disk for RealDisk {
             direct: self.kind.direct,
         })
     }
-    fn kind(&self) -> IoMode {
+    fn io_mode(&self) -> IoMode {
         self.kind
     }
 }
@@ -261,13 +261,13 @@ mod tests {
 
     #[test]
     fn full_disk_can_be_opened() {
-        let tried = |code| is_direct(Err(io::Error::from_raw_os_error(code))).ok();
+        let probe = |code| is_direct(Err(io::Error::from_raw_os_error(code))).ok();
         assert_eq!(
-            [libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(tried),
+            [libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(probe),
             [Some(false); 3]
         );
         assert_eq!(
-            (tried(libc::EIO), is_direct(Ok(())).ok()),
+            (probe(libc::EIO), is_direct(Ok(())).ok()),
             (None, Some(true))
         );
     }

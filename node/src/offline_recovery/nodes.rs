@@ -70,12 +70,12 @@ impl RecoveryDisks {
         )
         .await;
         let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
-        let mut known = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         for (address, found) in addresses.iter().zip(found) {
             match found {
                 Ok((open, closed)) => {
                     // Deduplicate nodes that were listed twice.
-                    let new = open.into_iter().filter(|target| known.insert(target.id()));
+                    let new = open.into_iter().filter(|target| seen.insert(target.id()));
                     targets.extend(new.map(|target| Box::new(target) as Box<dyn RecoverySource>));
                     failed.extend(
                         closed
@@ -162,7 +162,7 @@ async fn targets_of(
             is_abandoned: AtomicBool::new(false),
             runtime: Handle::current(),
         });
-        let req = node.with_retries(async |peer| {
+        let status_request = node.with_retries(async |peer| {
             match peer
                 .request(RESPONSE_TIMEOUT, |request| ToNode::Status { request })
                 .await?
@@ -171,7 +171,7 @@ async fn targets_of(
                 _ => Err(FetchError::WrongShard),
             }
         });
-        let statuses = req.await?.into_iter();
+        let statuses = status_request.await?.into_iter();
         let statuses = statuses.map(|TargetStatus { target, .. }| {
             let target = RemoteTarget {
                 node: Arc::clone(&node),
@@ -228,7 +228,7 @@ impl RemoteNode {
         &self,
         request: impl AsyncFn(&Peer) -> Result<T, FetchError>,
     ) -> Result<T, FetchError> {
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
             let response = match self.peer().await {
                 Ok(peer) => request(&peer).await,
@@ -240,7 +240,10 @@ impl RemoteNode {
                     | FetchError::MemoryTimeout
                     | FetchError::Rejected(ShardError::Overloaded))
             );
-            if !is_transient || tries == ATTEMPTS_MAX || self.is_abandoned.load(Ordering::Relaxed) {
+            if !is_transient
+                || attempts == ATTEMPTS_MAX
+                || self.is_abandoned.load(Ordering::Relaxed)
+            {
                 if matches!(response, Err(FetchError::ConnectionLost))
                     && !self.is_abandoned.swap(true, Ordering::Relaxed)
                 {
@@ -251,7 +254,7 @@ impl RemoteNode {
                 }
                 return response;
             }
-            tries += 1;
+            attempts += 1;
             sleep(RETRY_INTERVAL.scaled()).await;
         }
     }
@@ -324,14 +327,16 @@ impl RemoteTarget {
                 .lease(bytes)
                 .await
                 .map_err(|_| FetchError::MemoryTimeout)?;
-            let req = |request, into| ToNode::Fetch {
+            let make_request = |request, into| ToNode::Fetch {
                 request,
                 shard,
                 offset: 0,
                 bytes: payload_bytes,
                 into,
             };
-            let (memory, table) = peer.fetch(memory, 0..bytes, RESPONSE_TIMEOUT, req).await?;
+            let (memory, table) = peer
+                .fetch(memory, 0..bytes, RESPONSE_TIMEOUT, make_request)
+                .await?;
             let payload = memory.get(..bytes).ok_or(FetchError::WrongShard)?;
             let is_expected = table.payload_bytes == payload_bytes
                 && shard_digest(stripe, index, payload_bytes, &table.block_sums) == digest

@@ -125,11 +125,11 @@ impl<'a> Assignment<'a> {
                 .home(row, index)
                 .filter(|home| self.local_targets.contains(home))?;
             let override_target = row.override_for(index);
-            let is_tried = self
+            let is_not_postponed = self
                 .skipped
                 .is_none_or(|skipped| !skipped.contains(row.id, index));
             let is_moving = self.moving.contains_key(&(row.group, index));
-            let is_needed = ((override_target.is_some() && is_tried) || is_moving)
+            let is_needed = ((override_target.is_some() && is_not_postponed) || is_moving)
                 && !self.map.should_stay_misplaced(row, index);
             is_needed.then_some(NeededShard {
                 index,
@@ -254,9 +254,9 @@ mod tests {
             .iter_mut()
             .for_each(|slot| slot.target = TargetId(5));
         let spread: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
-        let of_narrow = Assignment::new(&narrow, std::iter::once(TargetId(5)));
+        let narrow_assignment = Assignment::new(&narrow, std::iter::once(TargetId(5)));
         assert_eq!(
-            of_narrow.needed(&stripe(1, &spread)),
+            narrow_assignment.needed(&stripe(1, &spread)),
             [],
             "moving the shards home would put the stripe on fewer nodes"
         );

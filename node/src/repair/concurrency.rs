@@ -95,12 +95,12 @@ impl ConcurrencyLimit {
             self.previous_baseline = std::mem::take(&mut self.baseline);
             self.window_start = now;
         }
-        let kind = (method, bytes.next_power_of_two().ilog2());
-        let baseline = self.baseline.entry(kind).or_insert(time);
+        let class = (method, bytes.next_power_of_two().ilog2());
+        let baseline = self.baseline.entry(class).or_insert(time);
         *baseline = time.min(*baseline);
         let before = self
             .previous_baseline
-            .get(&kind)
+            .get(&class)
             .copied()
             .unwrap_or(Duration::MAX);
         let baseline = before.min(*baseline);
@@ -184,9 +184,9 @@ mod tests {
             concurrency.record_latency(RepairMethod::Computed, 1 << 20, time, Instant::now());
         }
         assert_eq!(concurrency.limit_for(5), MAX_STRIPES_FLOOR);
-        let mut set = ConcurrencyLimit::new(1, true);
-        rebuild(&mut set, 1, 1);
-        rebuild(&mut set, 9, 900);
-        assert_eq!(set.limit_for(5), MAX_STRIPES_FLOOR);
+        let mut fixed = ConcurrencyLimit::new(1, true);
+        rebuild(&mut fixed, 1, 1);
+        rebuild(&mut fixed, 9, 900);
+        assert_eq!(fixed.limit_for(5), MAX_STRIPES_FLOOR);
     }
 }

@@ -122,8 +122,8 @@ fn compute(
         payload_bytes: bytes as u32,
         block_sums: block_sums(payload).to_vec(),
     };
-    let is_right = matches_digest(row, index, &table);
-    Ok(if is_right {
+    let is_valid = matches_digest(row, index, &table);
+    Ok(if is_valid {
         Ok(Fetched {
             memory,
             range: 0..bytes,
@@ -162,7 +162,7 @@ impl HelperLoads {
         now: Instant,
     ) -> Option<HelperGuard<'_>> {
         let mut loads = self.0.lock();
-        let busy = |node: &NodeId| {
+        let load_key = |node: &NodeId| {
             let Some(HelperLoad {
                 shards,
                 rejected_at: rejected,
@@ -179,7 +179,7 @@ impl HelperLoads {
         let (position, _) = nodes
             .iter()
             .enumerate()
-            .min_by_key(|(_, node)| busy(node))?;
+            .min_by_key(|(_, node)| load_key(node))?;
         let node = nodes.remove(position);
         loads.entry(node).or_default().shards += 1;
         Some(HelperGuard { loads: self, node })
@@ -294,16 +294,19 @@ mod tests {
     fn helpers_rotate_and_require_level() {
         let (mut map, lost) = (map(), ShardIndex::new(4).unwrap());
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
-        let loads = |level, counter| {
+        let helper_ids = |level, counter| {
             let nodes = helpers(level, &map, &stripe(counter), lost, |target| {
                 *target == TargetId(4)
             });
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
-        assert_eq!(loads(Level(3), 0), [0, 1, 2, 3, 5, 6, 7, 8, 10, 11, 12, 13]);
-        assert_eq!(loads(Level(3), 2)[..3], [2, 3, 5]);
+        assert_eq!(
+            helper_ids(Level(3), 0),
+            [0, 1, 2, 3, 5, 6, 7, 8, 10, 11, 12, 13]
+        );
+        assert_eq!(helper_ids(Level(3), 2)[..3], [2, 3, 5]);
         assert!(
-            (0..3).all(|level| loads(Level(level), 0).is_empty()),
+            (0..3).all(|level| helper_ids(Level(level), 0).is_empty()),
             "older nodes would close the connection"
         );
     }

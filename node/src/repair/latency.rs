@@ -16,10 +16,10 @@ pub(super) struct TargetLatencies(Mutex<HashMap<TargetId, (Instant, Duration)>>)
 
 impl TargetLatencies {
     pub(super) fn record(&self, target: TargetId, time: Duration, now: Instant) {
-        let mut speeds = self.0.lock();
-        let (since, mean) = speeds.entry(target).or_insert((now, time));
-        let is_known = now.duration_since(*since) < SAMPLE_TTL;
-        *mean = if is_known {
+        let mut latencies = self.0.lock();
+        let (since, mean) = latencies.entry(target).or_insert((now, time));
+        let is_recent = now.duration_since(*since) < SAMPLE_TTL;
+        *mean = if is_recent {
             (*mean * (EWMA_DIVISOR - 1) + time) / EWMA_DIVISOR
         } else {
             time
@@ -42,13 +42,13 @@ mod tests {
 
     #[test]
     fn slow_targets_rank_last_until_samples_expire() {
-        let (speeds, started) = (TargetLatencies::default(), Instant::now());
+        let (latencies, started) = (TargetLatencies::default(), Instant::now());
         let [quick, slow] = [1, 2].map(TargetId);
         for _ in 0..3 {
-            speeds.record(quick, Duration::from_millis(20), started);
-            speeds.record(slow, Duration::from_millis(90), started);
+            latencies.record(quick, Duration::from_millis(20), started);
+            latencies.record(slow, Duration::from_millis(90), started);
         }
-        let slowness = |target, after| speeds.slowness(target, started + after);
+        let slowness = |target, after| latencies.slowness(target, started + after);
         assert_eq!(
             (
                 slowness(quick, Duration::ZERO),
@@ -63,7 +63,7 @@ mod tests {
             ),
             (0, 0)
         );
-        speeds.record(slow, Duration::from_millis(20), started + SAMPLE_TTL);
+        latencies.record(slow, Duration::from_millis(20), started + SAMPLE_TTL);
         assert_eq!(slowness(slow, SAMPLE_TTL), slowness(quick, Duration::ZERO));
     }
 }

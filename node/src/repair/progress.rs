@@ -35,11 +35,11 @@ impl Counters {
 
     /// Records that `shards` more are now at their homes.
     pub(super) fn record_in_place(&self, shards: usize) {
-        let less = |remaining: u64| Some(remaining.saturating_sub(shards as u64));
+        let subtract = |remaining: u64| Some(remaining.saturating_sub(shards as u64));
         // Cannot fail: the closure always returns `Some`.
         let _ = self
             .remaining
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
     }
 
     pub(super) fn record_rebuilt(&self, bytes: usize) {

@@ -293,7 +293,9 @@ impl RepairContext {
         let verified = iter::once(None)
             .chain((0..PARITY_SHARDS).map(Some))
             .map(|parity| (parity, VerifyMode::EachShard));
-        for (first_parity, check) in iter::once((None, VerifyMode::ResultOnly)).chain(verified) {
+        for (first_parity, verify_mode) in
+            iter::once((None, VerifyMode::ResultOnly)).chain(verified)
+        {
             if lost.is_empty() {
                 return Ok(());
             }
@@ -303,12 +305,12 @@ impl RepairContext {
                 Some(others) => others,
                 None => self.sources.candidates(row, &absent, first_parity).await?,
             };
-            let ten: BTreeSet<ShardIndex> = others.iter().take(DATA_SHARDS).copied().collect();
-            if check == VerifyMode::EachShard && !tried.insert(ten) {
+            let sources: BTreeSet<ShardIndex> = others.iter().take(DATA_SHARDS).copied().collect();
+            if verify_mode == VerifyMode::EachShard && !tried.insert(sources) {
                 continue;
             }
-            let inputs = self.sources.gather(row, &others, check).await?;
-            unverified = (check == VerifyMode::ResultOnly).then_some(others);
+            let inputs = self.sources.gather(row, &others, verify_mode).await?;
+            unverified = (verify_mode == VerifyMode::ResultOnly).then_some(others);
             let is_all_data = inputs.iter().all(|chunk| chunk.index.get() < DATA_SHARDS);
             let records = self.reconstruct(row, lost, inputs).await?;
             for (shard_to_repair, record) in std::mem::take(lost).into_iter().zip(records) {
@@ -317,7 +319,7 @@ impl RepairContext {
                     None => lost.push(shard_to_repair),
                 }
             }
-            if check == VerifyMode::EachShard && is_all_data && !lost.is_empty() {
+            if verify_mode == VerifyMode::EachShard && is_all_data && !lost.is_empty() {
                 tracing::error!(
                     stripe = %row.id,
                     shards = ?lost,

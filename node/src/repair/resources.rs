@@ -63,12 +63,12 @@ impl RepairResources {
 
     /// Returns the pool, creating it if necessary.
     pub(super) fn acquire(&self) -> Result<Arc<RepairPool>, OpenError> {
-        let mut open = self.state.lock();
-        if let Some(pool) = &open.pool {
+        let mut state = self.state.lock();
+        if let Some(pool) = &state.pool {
             return Ok(Arc::clone(pool));
         }
         let pool = Arc::new(RepairPool::new(&self.config)?);
-        open.pool = Some(Arc::clone(&pool));
+        state.pool = Some(Arc::clone(&pool));
         Ok(pool)
     }
 
@@ -80,18 +80,18 @@ impl RepairResources {
 
     /// Releases the pool, unless it is in use or was recently used for helping.
     pub(super) async fn release_if_idle(&self) {
-        let left = {
-            let mut open = self.state.lock();
-            let is_needed = open
+        let released = {
+            let mut state = self.state.lock();
+            let is_needed = state
                 .last_helped
                 .is_some_and(|last_helped| last_helped.elapsed() < HELPER_IDLE_TIMEOUT.scaled())
-                || open
+                || state
                     .pool
                     .as_ref()
                     .is_some_and(|pool| Arc::strong_count(pool) > 1);
-            if is_needed { None } else { open.pool.take() }
+            if is_needed { None } else { state.pool.take() }
         };
-        if let Some(pool) = left {
+        if let Some(pool) = released {
             pool.peers.close().await;
         }
     }

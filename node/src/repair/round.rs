@@ -16,7 +16,7 @@ use super::spread::{full_targets, has_space};
 use super::work::RoundScheduler;
 use super::{RoundError, Worker};
 use crate::store::ShardKey;
-use crate::stripe_table::row_of;
+use crate::stripe_table::fetch_row;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
@@ -94,27 +94,27 @@ impl<'a> Round<'a> {
             epoch = %map.epoch,
             "repair started"
         );
-        let mut work = RoundScheduler::new(worker, &map)?;
-        let done = match work.walk_all(&assignment, &ranks).await {
-            Ok(()) => work.repair_damaged(std::mem::take(&mut damaged)).await,
+        let mut scheduler = RoundScheduler::new(worker, &map)?;
+        let result = match scheduler.scan_all(&assignment, &ranks).await {
+            Ok(()) => scheduler.repair_damaged(std::mem::take(&mut damaged)).await,
             walked => walked,
         };
-        work.close().await;
-        done?;
-        if work.is_superseded {
+        scheduler.close().await;
+        result?;
+        if scheduler.is_superseded {
             tracing::info!("restarting repair: more shards were lost");
             return Ok(Outcome::Retry);
         }
-        self.complete_slots(&assignment, &work.failed.slots, map.epoch, &full)
+        self.complete_slots(&assignment, &scheduler.failed.slots, map.epoch, &full)
             .await?;
-        tracing::info!(left = work.failed.count, "repair round finished");
-        Ok(self.finish(map.epoch, std::mem::take(&mut work.failed)))
+        tracing::info!(left = scheduler.failed.count, "repair round finished");
+        Ok(self.finish(map.epoch, std::mem::take(&mut scheduler.failed)))
     }
 
     /// Records the remaining shards, for progress reports and for later rounds.
     fn finish(&self, epoch: Epoch, failed: FailedShards) -> Outcome {
-        let left = self.skipped.count + failed.count;
-        self.worker.counters.set_remaining(left);
+        let remaining = self.skipped.count + failed.count;
+        self.worker.counters.set_remaining(remaining);
         if self.skipped.count == 0 {
             self.worker.postponed.record(
                 retry_conditions(self.worker, epoch),
@@ -122,7 +122,7 @@ impl<'a> Round<'a> {
                 Instant::now(),
             );
         }
-        if left == 0 {
+        if remaining == 0 {
             Outcome::Done
         } else {
             Outcome::Incomplete
@@ -171,7 +171,7 @@ impl<'a> Round<'a> {
                 .index_groups()
                 .contains(&stripe.meta_group);
             let row = if has_row {
-                row_of(&self.worker.metadata, stripe).await?
+                fetch_row(&self.worker.metadata, stripe).await?
             } else {
                 None
             };

@@ -101,7 +101,7 @@ impl ShardSources {
         let reachable = join_all(
             candidates.map(async |index| self.is_reachable(row, index).await.then_some(index)),
         );
-        let mut left: Vec<ShardIndex> = reachable.await.into_iter().flatten().collect();
+        let mut ordered: Vec<ShardIndex> = reachable.await.into_iter().flatten().collect();
         let rotation = |index: ShardIndex| {
             let parity = index.get().checked_sub(DATA_SHARDS)?;
             Some((parity + PARITY_SHARDS - first_parity?) % PARITY_SHARDS)
@@ -119,17 +119,17 @@ impl ShardSources {
                 1 + self.resources.latencies.slowness(holder, now)
             })
         };
-        left.sort_by_cached_key(|index| {
+        ordered.sort_by_cached_key(|index| {
             let may_hang = self
                 .map
                 .holders(row, *index)
                 .any(|holder| self.map.is_lost(holder));
             (may_hang, rotation(*index), slowness(*index))
         });
-        if left.len() < DATA_SHARDS {
+        if ordered.len() < DATA_SHARDS {
             return Err(FetchError::ConnectionLost);
         }
-        Ok(left)
+        Ok(ordered)
     }
 
     /// Fetches the first ten candidates that can be read.
@@ -137,25 +137,29 @@ impl ShardSources {
         &self,
         row: &StripeRow,
         candidates: &[ShardIndex],
-        check: VerifyMode,
+        verify_mode: VerifyMode,
     ) -> Result<Vec<FetchedShard>, FetchError> {
-        let mut left = candidates.iter().copied();
-        let (mut inputs, mut last) = (Vec::with_capacity(DATA_SHARDS), FetchError::ConnectionLost);
+        let mut remaining = candidates.iter().copied();
+        let (mut inputs, mut last_error) =
+            (Vec::with_capacity(DATA_SHARDS), FetchError::ConnectionLost);
         while inputs.len() < DATA_SHARDS {
-            let batch: Vec<ShardIndex> = left.by_ref().take(DATA_SHARDS - inputs.len()).collect();
+            let batch: Vec<ShardIndex> = remaining
+                .by_ref()
+                .take(DATA_SHARDS - inputs.len())
+                .collect();
             if batch.is_empty() {
-                return Err(last);
+                return Err(last_error);
             }
             for fetched in join_all(
                 batch
                     .into_iter()
-                    .map(|index| self.fetch_from_any(row, index, check)),
+                    .map(|index| self.fetch_from_any(row, index, verify_mode)),
             )
             .await
             {
                 match fetched {
                     Ok(chunk) => inputs.push(chunk),
-                    Err(error) => last = error,
+                    Err(error) => last_error = error,
                 }
             }
         }
@@ -181,16 +185,16 @@ impl ShardSources {
         &self,
         row: &StripeRow,
         index: ShardIndex,
-        check: VerifyMode,
+        verify_mode: VerifyMode,
     ) -> Result<FetchedShard, FetchError> {
-        let mut last = FetchError::ConnectionLost;
+        let mut last_error = FetchError::ConnectionLost;
         for holder in self.map.holders(row, index).collect::<Vec<_>>() {
             let memory = self
                 .pool
                 .lease(fetch_buffer_bytes(row.shard_bytes()))
                 .await?;
             let fetched = match self.targets.get(&holder) {
-                Some(target) => read_local(target, row, index, memory, check).await,
+                Some(target) => read_local(target, row, index, memory, verify_mode).await,
                 None => {
                     self.fetch(
                         (row, index),
@@ -198,17 +202,17 @@ impl ShardSources {
                         memory,
                         0,
                         &self.resources.limiter,
-                        check,
+                        verify_mode,
                     )
                     .await
                 }
             };
             match fetched {
                 Ok(chunk) => return Ok(chunk),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Fetches a shard's payload from one holder's node, into `memory` at offset `start`.
@@ -219,7 +223,7 @@ impl ShardSources {
         mut memory: Buffer,
         start: usize,
         limiter: &RateLimiter,
-        check: VerifyMode,
+        verify_mode: VerifyMode,
     ) -> Result<FetchedShard, FetchError> {
         let bytes = row.shard_bytes();
         let digest = row.digests[index.get()];
@@ -267,8 +271,9 @@ impl ShardSources {
                 .await?;
             self.resources.counters.record_read(range.len());
             let payload = buffer.get(range.clone()).ok_or(FetchError::WrongShard)?;
-            let is_right = || verify_blocks(payload, 0, &table.block_sums).is_ok();
-            if matches_digest(row, index, &table) && (check == VerifyMode::ResultOnly || is_right())
+            let is_intact = || verify_blocks(payload, 0, &table.block_sums).is_ok();
+            if matches_digest(row, index, &table)
+                && (verify_mode == VerifyMode::ResultOnly || is_intact())
             {
                 self.resources
                     .latencies
@@ -331,7 +336,7 @@ async fn read_local(
     row: &StripeRow,
     index: ShardIndex,
     memory: Buffer,
-    check: VerifyMode,
+    verify_mode: VerifyMode,
 ) -> Result<FetchedShard, FetchError> {
     let key = ShardKey {
         stripe: row.id,
@@ -343,11 +348,11 @@ async fn read_local(
         offset: 0,
         bytes: row.shard_bytes() as u32,
     };
-    let reading = ReadOptions {
-        unverified: check == VerifyMode::ResultOnly,
+    let options = ReadOptions {
+        unverified: verify_mode == VerifyMode::ResultOnly,
         background: true,
     };
-    let fetched = target.fetch_async(reading, whole, memory);
+    let fetched = target.fetch_async(options, whole, memory);
     let Fetched {
         memory,
         range,

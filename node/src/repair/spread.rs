@@ -84,15 +84,15 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
         stripes = jobs.len(),
         "spreading shards whose home disks are full over more nodes"
     );
-    let mut work = RoundScheduler::new(worker, &status.map)?;
+    let mut scheduler = RoundScheduler::new(worker, &status.map)?;
     let mut spread = 0;
     for job in jobs {
-        let JobResult { row, repaired, .. } = job.run(work.context()).await;
+        let JobResult { row, repaired, .. } = job.run(scheduler.context()).await;
         for shard in repaired {
-            spread += usize::from(commit_override(worker, work.context(), &row, shard).await?);
+            spread += usize::from(commit_override(worker, scheduler.context(), &row, shard).await?);
         }
     }
-    work.close().await;
+    scheduler.close().await;
     Ok(spread)
 }
 

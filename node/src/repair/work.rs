@@ -8,7 +8,7 @@ use super::rebuild::{Job, JobResult, RepairContext};
 use super::sources::ShardSources;
 use super::{RoundError, Worker};
 use crate::rate_limiter::RateLimiter;
-use crate::stripe_table::row_of;
+use crate::stripe_table::fetch_row;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const CLEAR_OVERRIDES_BATCH: usize = 128;
 /// Maximum number of urgent stripes remembered as done. The final scan rechecks any others.
 const SEEN_MAX: usize = 1 << 20;
 /// Interval for picking up an operator's change of the pace during a scan.
-const PACE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct RoundScheduler<'a> {
     worker: &'a Worker,
@@ -36,7 +36,7 @@ pub(super) struct RoundScheduler<'a> {
     /// Per index group: shards that are home, but still have overrides.
     overrides_to_clear: BTreeMap<MetaGroupId, Vec<DisplacedShard>>,
     pub(super) failed: FailedShards,
-    pace_refreshed_at: Option<Instant>,
+    rate_refreshed_at: Option<Instant>,
     /// Epoch of the newest map that was checked for new losses.
     checked_epoch: Epoch,
     /// More shards were lost during the round, so it ends early and completes no slots.
@@ -71,7 +71,7 @@ impl<'a> RoundScheduler<'a> {
             bytes_in_flight: 0,
             overrides_to_clear: BTreeMap::new(),
             failed: FailedShards::default(),
-            pace_refreshed_at: None,
+            rate_refreshed_at: None,
             checked_epoch: map.epoch,
             is_superseded: false,
         })
@@ -83,19 +83,19 @@ impl<'a> RoundScheduler<'a> {
 
     /// Scans once per rank except the last, most urgent first. A final scan covers all ranks, since
     /// a row's rank may have changed.
-    pub(super) async fn walk_all(
+    pub(super) async fn scan_all(
         &mut self,
         assignment: &Assignment<'_>,
         ranks: &BTreeSet<usize>,
     ) -> Result<(), RoundError> {
         let mut seen = HashSet::new();
         for rank in ranks.iter().take(ranks.len().saturating_sub(1)) {
-            self.walk(assignment, Some(*rank), &mut seen).await?;
+            self.scan(assignment, Some(*rank), &mut seen).await?;
         }
-        self.walk(assignment, None, &mut seen).await
+        self.scan(assignment, None, &mut seen).await
     }
 
-    async fn walk(
+    async fn scan(
         &mut self,
         assignment: &Assignment<'_>,
         rank: Option<usize>,
@@ -105,7 +105,7 @@ impl<'a> RoundScheduler<'a> {
         while !self.has_new_losses(assignment)
             && let Some(page) = rows.next().await?
         {
-            self.refresh_pace().await;
+            self.refresh_rebalance_rate().await;
             for row in page {
                 let needed = assignment.needed(&row);
                 let is_due = rank.is_none_or(|rank| assignment.rank(&row) == rank)
@@ -135,14 +135,14 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Periodically refreshes the rate limit for moving shards that are not lost.
-    async fn refresh_pace(&mut self) {
+    async fn refresh_rebalance_rate(&mut self) {
         if self
-            .pace_refreshed_at
-            .is_some_and(|at| at.elapsed() < PACE_REFRESH_INTERVAL.scaled())
+            .rate_refreshed_at
+            .is_some_and(|at| at.elapsed() < RATE_REFRESH_INTERVAL.scaled())
         {
             return;
         }
-        self.pace_refreshed_at = Some(Instant::now());
+        self.rate_refreshed_at = Some(Instant::now());
         if let Ok(ClusterResponse::Rebalancing(reported)) = self
             .worker
             .metadata
@@ -204,7 +204,7 @@ impl<'a> RoundScheduler<'a> {
             self.concurrency
                 .record_latency(method, row.shard_bytes(), time, Instant::now());
         }
-        if !failed.is_empty() && row_of(&self.worker.metadata, row.id).await?.is_none() {
+        if !failed.is_empty() && fetch_row(&self.worker.metadata, row.id).await?.is_none() {
             // The object was deleted meanwhile, along with its shards.
             return Ok(());
         }

@@ -46,7 +46,7 @@ impl Scrub {
         metadata: &Metadata,
     ) -> Self {
         let (counters, requested) = (Arc::<Counters>::default(), watch::Sender::new(0));
-        let all = ScrubberSpawner {
+        let spawner = ScrubberSpawner {
             config: config.scrub,
             metadata: metadata.clone(),
             counters: Arc::clone(&counters),
@@ -58,7 +58,7 @@ impl Scrub {
             .keys()
             .for_each(|target| counters.set_state(*target, ScrubState::default(), 0));
         Self {
-            _scrubbers: BackgroundTask::spawn(all.run(opened.clone())),
+            _scrubbers: BackgroundTask::spawn(spawner.run(opened.clone())),
             opened,
             counters,
             requested,
@@ -69,7 +69,7 @@ impl Scrub {
     /// immediately.
     pub fn request_cycle(&self, number: u64) {
         self.requested
-            .send_if_modified(|known| std::mem::replace(known, number.max(*known)) < number);
+            .send_if_modified(|current| std::mem::replace(current, number.max(*current)) < number);
     }
 
     pub fn progress(&self) -> ScrubProgress {

@@ -34,8 +34,8 @@ impl Counters {
     /// Records a target's scrub state, and the total size of its copies.
     pub(super) fn set_state(&self, target: TargetId, state: ScrubState, to_read: u64) {
         let mut all = self.0.lock();
-        let counted = all.entry(target).or_default();
-        (counted.state, counted.to_read) = (state, to_read);
+        let target_counters = all.entry(target).or_default();
+        (target_counters.state, target_counters.to_read) = (state, to_read);
     }
 
     pub(super) fn record_intact(&self, target: TargetId) {
@@ -44,11 +44,11 @@ impl Counters {
 
     pub(super) fn record_finding(&self, target: TargetId, finding: Finding) {
         let mut all = self.0.lock();
-        let counted = all.entry(target).or_default();
+        let target_counters = all.entry(target).or_default();
         match finding {
-            Finding::Damaged => counted.damaged += 1,
-            Finding::Unreadable => counted.unreadable += 1,
-            Finding::Missing => counted.missing += 1,
+            Finding::Damaged => target_counters.damaged += 1,
+            Finding::Unreadable => target_counters.unreadable += 1,
+            Finding::Missing => target_counters.missing += 1,
         }
     }
 
@@ -65,15 +65,15 @@ impl Counters {
             ended_seconds_ago: Some(0),
             ..ScrubProgress::default()
         };
-        for (target, counted) in all.iter() {
-            sum.whole += counted.intact;
-            sum.damaged += counted.damaged;
-            sum.unreadable += counted.unreadable;
-            sum.missing += counted.missing;
+        for (target, target_counters) in all.iter() {
+            sum.whole += target_counters.intact;
+            sum.damaged += target_counters.damaged;
+            sum.unreadable += target_counters.unreadable;
+            sum.missing += target_counters.missing;
             if !is_serving(*target) {
                 continue;
             }
-            let state = &counted.state;
+            let state = &target_counters.state;
             sum.fulfilled = sum.fulfilled.min(state.completed_request);
             let ago = state
                 .ended
@@ -84,7 +84,7 @@ impl Counters {
                 .map(|(longest, ago)| longest.max(ago));
             if state.phase != Phase::Idle {
                 sum.running += 1;
-                sum.bytes_to_read += counted.to_read.max(state.read);
+                sum.bytes_to_read += target_counters.to_read.max(state.read);
                 sum.bytes_read += state.read;
             }
         }

@@ -212,12 +212,15 @@ mod tests {
     #[test]
     fn first_cycles_are_staggered_and_finish_in_time() {
         let cycle = Duration::from_secs(14 * 86_400);
-        let mut begin: Vec<_> = (0..2400)
+        let mut delays: Vec<_> = (0..2400)
             .map(|id| first_cycle_delay(TargetId(id), cycle).as_secs())
             .collect();
-        begin.sort_unstable();
-        assert!(begin[0] >= 600 && begin[2399] <= 600 + cycle.as_secs() / 5);
-        let min_spread = begin.windows(50).map(|window| window[49] - window[0]).min();
+        delays.sort_unstable();
+        assert!(delays[0] >= 600 && delays[2399] <= 600 + cycle.as_secs() / 5);
+        let min_spread = delays
+            .windows(50)
+            .map(|window| window[49] - window[0])
+            .min();
         assert!(
             min_spread > Some(3600),
             "50 of them within {min_spread:?} s"

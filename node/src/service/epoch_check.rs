@@ -100,7 +100,7 @@ impl EpochCheck {
     /// Returns the local targets that lost a slot, or stopped accepting new shards, between two
     /// maps. After a restart there is no old map, so the sources of moving slots are used.
     fn targets_losing_slots(&self, old: &ClusterMap, new: &ClusterMap) -> Vec<TargetId> {
-        let is_ours = |target: &TargetId| new.node_of(*target) == Some(self.node);
+        let is_local = |target: &TargetId| new.node_of(*target) == Some(self.node);
         let mut targets_losing_slots: Vec<TargetId> = match old.epoch {
             Epoch(0) => {
                 let slots = new.groups.iter().flat_map(|row| &row.slots);
@@ -121,7 +121,7 @@ impl EpochCheck {
                 .keys()
                 .filter(|id| accepts_new(old, id) && !accepts_new(new, id)),
         );
-        targets_losing_slots.retain(is_ours);
+        targets_losing_slots.retain(is_local);
         targets_losing_slots
     }
 }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
     use tenfour_placement::{Node, Target, plan, rebalance};
 
-    const OURS: TargetId = TargetId(1);
+    const LOCAL_TARGET: TargetId = TargetId(1);
 
     /// A cluster in which each node has one target with the same id.
     fn cluster(nodes: u32) -> ClusterMap {
@@ -196,7 +196,7 @@ mod tests {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
         epoch_check.set_map(&Arc::new(map.clone()));
         assert_eq!(
-            epoch_check.admit(OURS, Epoch(1)),
+            epoch_check.admit(LOCAL_TARGET, Epoch(1)),
             Ok(()),
             "no slot is known to have moved"
         );
@@ -207,7 +207,7 @@ mod tests {
             map.targets.get_mut(&TargetId(7)).unwrap().state = TargetState::Poisoned;
         });
         assert_eq!(
-            epoch_check.admit(OURS, Epoch(5)),
+            epoch_check.admit(LOCAL_TARGET, Epoch(5)),
             Ok(()),
             "others' troubles"
         );
@@ -219,11 +219,12 @@ mod tests {
         });
         assert_eq!(map.epoch, Epoch(8));
         assert_eq!(
-            epoch_check.admit(OURS, Epoch(7)),
+            epoch_check.admit(LOCAL_TARGET, Epoch(7)),
             Err(ShardError::StaleEpoch)
         );
-        assert_eq!(epoch_check.admit(OURS, Epoch(8)), Ok(()));
-        let explained = |sender| epoch_check.explain(ShardError::NotFound, OURS, Epoch(sender));
+        assert_eq!(epoch_check.admit(LOCAL_TARGET, Epoch(8)), Ok(()));
+        let explained =
+            |sender| epoch_check.explain(ShardError::NotFound, LOCAL_TARGET, Epoch(sender));
         assert_eq!(
             (explained(7), explained(8)),
             (ShardError::StaleEpoch, ShardError::NotFound)
@@ -235,7 +236,7 @@ mod tests {
             (ShardError::StaleEpoch, ShardError::UnknownTarget)
         );
         assert_eq!(
-            epoch_check.explain(ShardError::Damaged, OURS, Epoch(1)),
+            epoch_check.explain(ShardError::Damaged, LOCAL_TARGET, Epoch(1)),
             ShardError::Damaged
         );
         epoch_check.set_map(&Arc::new(cluster(3)));
@@ -243,29 +244,38 @@ mod tests {
         // After a restart, moving slots are found in the map.
         let restarted = EpochCheck::new(NodeId(1));
         restarted.set_map(&Arc::new(map));
-        assert_eq!(restarted.admit(OURS, Epoch(7)), Err(ShardError::StaleEpoch));
+        assert_eq!(
+            restarted.admit(LOCAL_TARGET, Epoch(7)),
+            Err(ShardError::StaleEpoch)
+        );
     }
 
     #[test]
     fn out_target_serves_no_requests() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
         epoch_check.set_map(&Arc::new(map.clone()));
-        assert!(epoch_check.serves(OURS));
+        assert!(epoch_check.serves(LOCAL_TARGET));
         advance_epoch(&epoch_check, &mut map, |map| {
-            map.targets.get_mut(&OURS).unwrap().state = TargetState::Out;
+            map.targets.get_mut(&LOCAL_TARGET).unwrap().state = TargetState::Out;
         });
         assert_eq!(
-            (epoch_check.admit(OURS, Epoch(5)), epoch_check.serves(OURS)),
+            (
+                epoch_check.admit(LOCAL_TARGET, Epoch(5)),
+                epoch_check.serves(LOCAL_TARGET)
+            ),
             (Err(ShardError::StaleEpoch), false)
         );
         assert_eq!(
-            epoch_check.admit(OURS, Epoch(6)),
+            epoch_check.admit(LOCAL_TARGET, Epoch(6)),
             Err(ShardError::TargetOut)
         );
         advance_epoch(&epoch_check, &mut map, |map| {
-            map.targets.get_mut(&OURS).unwrap().state = TargetState::Up;
+            map.targets.get_mut(&LOCAL_TARGET).unwrap().state = TargetState::Up;
             map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Out;
         });
-        assert!(!epoch_check.serves(OURS), "a target is out if its node is");
+        assert!(
+            !epoch_check.serves(LOCAL_TARGET),
+            "a target is out if its node is"
+        );
     }
 }

@@ -95,7 +95,7 @@ impl Listeners {
         settings.tunables = config.tunables.clone();
         let staging = Staging::new(Domain::open_with_fallback(settings, &optional)?);
         let (stop, stopped) = watch::channel(false);
-        let mut listening = Self {
+        let mut this = Self {
             endpoints: Vec::new(),
             tasks: Vec::new(),
             stop,
@@ -104,21 +104,21 @@ impl Listeners {
         let listeners =
             listeners.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
         for listener in listeners {
-            listening.endpoints.push(listener.local_endpoint());
+            this.endpoints.push(listener.local_endpoint());
             let accepting = accept_all(
                 Arc::clone(inner),
                 staging.clone(),
                 listener,
                 stopped.clone(),
             );
-            listening.tasks.push(tokio::spawn(accepting));
+            this.tasks.push(tokio::spawn(accepting));
         }
-        if listening.endpoints.is_empty() {
+        if this.endpoints.is_empty() {
             return Err(StartError::Config(
                 "failed to listen on any fabric endpoint",
             ));
         }
-        Ok(listening)
+        Ok(this)
     }
 
     /// Stops the listeners and closes their connections.
@@ -256,7 +256,7 @@ mod tests {
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
             .unwrap();
-        let at = listener.local_endpoint();
+        let endpoint = listener.local_endpoint();
         let (stop, stopped) = watch::channel(false);
         let serving =
             async { serve(inner, staging, listener.accept().await.unwrap(), stopped).await };
@@ -270,7 +270,7 @@ mod tests {
                 private_data: hello.to_bytes(),
                 deadline: Duration::from_secs(30),
             };
-            let connection = client.connect(&at, options).await.unwrap();
+            let connection = client.connect(&endpoint, options).await.unwrap();
             // A node that did not wait for memory would have responded by now.
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(in_use);

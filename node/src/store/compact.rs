@@ -299,7 +299,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     fn throttle(&self, bytes: u64) {
         let (per_second, mut state) = (
-            self.shared.space.moved_per_second.load(Ordering::Relaxed),
+            self.shared.space.compaction_rate.load(Ordering::Relaxed),
             self.shared.space.lock(),
         );
         let milliseconds = (bytes * 1000).checked_div(per_second).unwrap_or(0);

@@ -8,7 +8,7 @@
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, Verified, read_tombstones, write_tombstones};
 use super::scan::{Entry, ScannedRecord, SegmentScanner};
-use super::segment::{FIRST_RECORD, SegmentHeader, file_name, number_of};
+use super::segment::{FIRST_RECORD, SegmentHeader, file_name, parse_segment_number};
 use super::superblock::Superblock;
 use crate::disk::{BLOCK_BYTES, Disk, FaultyDisk};
 use std::path::Path;
@@ -48,7 +48,9 @@ pub fn segment(bytes: &[u8]) -> bool {
             true
         })
     };
-    let name = std::str::from_utf8(bytes).ok().and_then(number_of);
+    let name = std::str::from_utf8(bytes)
+        .ok()
+        .and_then(parse_segment_number);
     assert!(
         name.is_none_or(|number| file_name(number).as_bytes() == bytes),
         "a segment must have exactly one file name"
@@ -71,18 +73,18 @@ pub fn index(bytes: &[u8]) -> bool {
 
 /// Fuzzes the verification of a record in a staging slot, which precedes any other use of it.
 pub fn record(bytes: &[u8]) -> bool {
-    let verified = |bytes: &[u8]| {
-        let known = ShardHeader::read(bytes, crc64).ok();
-        if let Some(header) = known {
+    let try_verify = |bytes: &[u8]| {
+        let parsed_header = ShardHeader::read(bytes, crc64).ok();
+        if let Some(header) = parsed_header {
             assert_header_round_trips(&header, bytes);
         }
         match Verified::verify(bytes.to_vec(), bytes.len()) {
             Ok(record) => {
-                assert_eq!(Some(*record.header()), known);
-                let whole = record.header().record_bytes();
+                assert_eq!(Some(*record.header()), parsed_header);
+                let record_bytes = record.header().record_bytes();
                 let (start, bytes) = (STAMP_BYTES, record.into_memory());
                 assert!(
-                    Verified::verify(bytes.clone(), whole).is_ok(),
+                    Verified::verify(bytes.clone(), record_bytes).is_ok(),
                     "a verified record must verify again"
                 );
                 bytes.len() > start
@@ -93,17 +95,17 @@ pub fn record(bytes: &[u8]) -> bool {
             }
         }
     };
-    verified(&with_good_checksums(bytes, Trust::Payload)) | verified(bytes)
+    try_verify(&with_good_checksums(bytes, Trust::Payload)) | try_verify(bytes)
 }
 
 fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
     let Ok(sums) = header.read_table(bytes) else {
         return;
     };
-    let mut again = vec![0; header_bytes(header.payload_bytes as usize)];
-    assert!(header.write(&sums, crc64, &mut again));
-    assert_eq!(ShardHeader::read(&again, crc64).as_ref(), Ok(header));
-    assert_eq!(header.read_table(&again), Ok(sums));
+    let mut reencoded = vec![0; header_bytes(header.payload_bytes as usize)];
+    assert!(header.write(&sums, crc64, &mut reencoded));
+    assert_eq!(ShardHeader::read(&reencoded, crc64).as_ref(), Ok(header));
+    assert_eq!(header.read_table(&reencoded), Ok(sums));
 }
 
 /// Fuzzes the segment scanner. The input supplies the start of each block, unchanged and with
@@ -120,14 +122,14 @@ pub fn scan(bytes: &[u8]) -> bool {
     };
     let found = [None, Some(Trust::Table), Some(Trust::Payload)].map(|trust| {
         let file = blocks(trust);
-        let whole = scan_and_check(&file, true);
+        let records = scan_and_check(&file, true);
         // Without payload verification, torn records count as intact.
         assert!(
             scan_and_check(&file, false)
                 .iter()
                 .all(|found| !matches!(found.entry, Entry::Torn(_)))
         );
-        whole.len()
+        records.len()
     });
     found != [0; 3]
 }
@@ -154,7 +156,7 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let mut scan =
         SegmentScanner::new(&mut engine, &handle, file_bytes, header, 0, verify_payloads);
     let mut all: Vec<ScannedRecord> = Vec::new();
-    let (mut end, mut above) = (FIRST_RECORD, None);
+    let (mut end, mut last_sequence) = (FIRST_RECORD, None);
     while let Some(found) = scan.next_record() {
         assert!(
             found.offset >= end && found.offset % BLOCK_BYTES as u32 == 0,
@@ -168,8 +170,15 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
                 found.record_bytes
             };
         assert!(end <= segment_bytes, "a record extends beyond the segment");
-        assert!(found.sequence >= 3 && above.is_none_or(|above| found.sequence > above));
-        above = if is_torn { above } else { Some(found.sequence) };
+        assert!(
+            found.sequence >= 3
+                && last_sequence.is_none_or(|last_sequence| found.sequence > last_sequence)
+        );
+        last_sequence = if is_torn {
+            last_sequence
+        } else {
+            Some(found.sequence)
+        };
         check_entry(&found, file, verify_payloads);
         all.push(found);
     }

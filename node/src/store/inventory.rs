@@ -63,15 +63,15 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
 impl<M> Target<M> {
     /// Returns the shards that are not in the index, or whose segment is gone. Reads no records.
     pub fn missing(&self, mut keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ShardError> {
-        let mut failed = Ok(());
+        let mut result = Ok(());
         keys.retain(|key| match self.view.is_missing(key) {
             Ok(is_missing) => is_missing,
             Err(error) => {
-                failed = Err(error);
+                result = Err(error);
                 false
             }
         });
-        failed.map(|()| keys)
+        result.map(|()| keys)
     }
 
     /// Adds a shard that should be here, but is not, to [`Target::damaged`].

@@ -79,7 +79,7 @@ impl<D: Disk> Maintenance<D> {
 
     pub(super) fn run(mut self) {
         loop {
-            let done = match self.next_work() {
+            let result = match self.next_task() {
                 Task::Stop => return self.shut_down(),
                 Task::Check => self.periodic_check(),
                 Task::Rebuild => self.rebuild(),
@@ -87,7 +87,7 @@ impl<D: Disk> Maintenance<D> {
                 Task::Prepare => self.prepare(),
                 Task::Checkpoint(frozen) => self.checkpoint(frozen),
             };
-            match done {
+            match result {
                 Ok(()) => {}
                 // The task failed before it changed anything, so it is picked again.
                 Err(error) if is_out_of_descriptors(&error) => {
@@ -110,22 +110,23 @@ impl<D: Disk> Maintenance<D> {
     }
 
     /// Waits for the next task. Zeroing space that the appender will soon need has priority.
-    fn next_work(&mut self) -> Task {
+    fn next_task(&mut self) -> Task {
         let space = &self.shared.space;
         let mut state = space.lock();
         loop {
             let ahead = state.zero_ahead_bytes();
             let urgent = zero_step(&state.active, ahead / 2);
             let is_broken = self.shared.index.is_broken();
-            let waiting = state.checkpoint.is_some() && !state.is_checkpoint_blocked && !is_broken;
-            if state.stopping && !waiting {
+            let is_checkpoint_pending =
+                state.checkpoint.is_some() && !state.is_checkpoint_blocked && !is_broken;
+            if state.stopping && !is_checkpoint_pending {
                 return Task::Stop;
             }
             if !state.stopping {
                 if let Some(work) = urgent {
                     return work;
                 }
-                let runs_out = state
+                let needs_next_segment = state
                     .active
                     .as_ref()
                     .is_none_or(|head| head.needs_next_segment(0));
@@ -134,7 +135,7 @@ impl<D: Disk> Maintenance<D> {
                 } else {
                     state.full
                 };
-                if state.next.is_none() && runs_out && !is_full {
+                if state.next.is_none() && needs_next_segment && !is_full {
                     return Task::Prepare;
                 }
                 if is_broken && !state.is_appending && self.rebuilds.can_start(Instant::now()) {
@@ -142,7 +143,7 @@ impl<D: Disk> Maintenance<D> {
                     return Task::Rebuild;
                 }
             }
-            if waiting && let Some(frozen) = state.checkpoint.take() {
+            if is_checkpoint_pending && let Some(frozen) = state.checkpoint.take() {
                 return Task::Checkpoint(frozen);
             }
             let background_step =
@@ -416,13 +417,13 @@ impl<D: Disk> Maintenance<D> {
         self.shared.space.ready.notify_all();
     }
 
-    fn mark_full(&self, for_all: bool) {
+    fn mark_full(&self, is_completely_full: bool) {
         let mut state = self.shared.space.lock();
         if !state.full {
             tracing::warn!(target_id = %self.shared.health.target, "no space for another segment");
         }
         state.full = true;
-        state.completely_full |= for_all;
+        state.completely_full |= is_completely_full;
         self.shared.space.ready.notify_all();
     }
 
@@ -485,9 +486,9 @@ impl<D: Disk> Maintenance<D> {
 
 /// Returns whether an index that still fails after reopening may recover. fjall does not report its
 /// threads' errors, which may have been a lack of file descriptors.
-fn is_transient(error: &fjall::Error, failing: Duration) -> bool {
+fn is_transient(error: &fjall::Error, failing_for: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
-    is_out_of_descriptors(error) || (is_unexplained && failing < INDEX_RECOVERY_TIMEOUT)
+    is_out_of_descriptors(error) || (is_unexplained && failing_for < INDEX_RECOVERY_TIMEOUT)
 }
 
 /// Returns the next range to zero, if fewer than `ahead` bytes are ready. The first step is small,

@@ -424,8 +424,8 @@ impl<M> Target<M> {
     }
 
     /// Durably writes the record of the metadata service. Blocks.
-    pub fn save_incarnation(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
-        self.view.save_incarnation(metadata)
+    pub fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
+        self.view.save_incarnation(incarnation)
     }
 
     /// The cluster topology that is stored on this disk.

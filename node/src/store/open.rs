@@ -14,7 +14,7 @@ use super::generation_journal::GenerationJournal;
 use super::index::{Index, REBUILD_MESSAGE};
 use super::progress::Progress;
 use super::replay::{LogEnd, Replay};
-use super::segment::{FIRST_RECORD, SegmentHeader, file_name, number_of};
+use super::segment::{FIRST_RECORD, SegmentHeader, file_name, parse_segment_number};
 use super::shared::target_span;
 use super::space::{Segment, Space, WriteHead};
 use super::superblock::Superblock;
@@ -42,7 +42,7 @@ pub(super) struct Recovered<D: Disk> {
 const HEADER_BATCH: usize = 32;
 /// Number of retries for unreadable headers. Kept low, since a drive may take seconds to give up on
 /// a block.
-const HEADER_ATTEMPTS: u32 = 2;
+const HEADER_RETRIES: u32 = 2;
 const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// With more unreadable segment headers than this, the disk is considered failed. Matches the daily
 /// limit on unreadable copies.
@@ -62,7 +62,7 @@ pub(super) fn recover<D: Disk>(
     let found = Index::open(&dir, superblock.generation)?;
     // Keep a damaged index until the segment headers have been read, since the disk itself may be
     // failing.
-    let segments = segments(disk, superblock, found.as_ref().ok(), progress)?;
+    let segments = load_segments(disk, superblock, found.as_ref().ok(), progress)?;
     let index = found.or_else(|reason| {
         tracing::warn!(folder = %dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
         Index::create(&dir, superblock.generation)
@@ -105,7 +105,7 @@ pub(super) fn recover<D: Disk>(
 /// The headers read (`None` where neither copy is valid), and the segments with read errors.
 type Headers = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
 
-fn segments<D: Disk>(
+fn load_segments<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     index: Option<&Index>,
@@ -114,7 +114,10 @@ fn segments<D: Disk>(
     let mut engine = disk.engine()?;
     let mut changed = false;
     let mut names: BTreeSet<String> = disk.list()?.into_iter().collect();
-    let mut numbers: Vec<u32> = names.iter().filter_map(|name| number_of(name)).collect();
+    let mut numbers: Vec<u32> = names
+        .iter()
+        .filter_map(|name| parse_segment_number(name))
+        .collect();
     // Creation order, which approximates the order on disk.
     numbers.sort_unstable();
     let mut checkpointed = match index {
@@ -267,7 +270,7 @@ fn read_with_retries<D: Disk>(
         )
     };
     let mut found: BTreeMap<_, _> = read(numbers)?.into_iter().collect();
-    for _ in 0..HEADER_ATTEMPTS {
+    for _ in 0..HEADER_RETRIES {
         let unreadable: Vec<u32> = found
             .iter()
             .filter(|(_, header)| header.is_err())

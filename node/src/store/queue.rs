@@ -164,11 +164,11 @@ impl<T> State<T> {
             || self
                 .last_foreground
                 .is_some_and(|last_foreground| now.duration_since(last_foreground) < BUSY_WINDOW);
-        let part = if is_busy { BACKGROUND_DIVISOR } else { 1 };
+        let divisor = if is_busy { BACKGROUND_DIVISOR } else { 1 };
         let background = self
             .background
             .len()
-            .div_ceil(part)
+            .div_ceil(divisor)
             .min(BACKGROUND_BATCH_MAX);
         into.extend(self.background.drain(..background));
     }

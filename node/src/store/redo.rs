@@ -29,17 +29,17 @@ impl Redo {
     pub(super) fn new(
         index: &Index,
         segment: u32,
-        found: &ScannedRecord,
+        record: &ScannedRecord,
     ) -> Result<Self, fjall::Error> {
         let mut redo = Self::default();
-        match &found.entry {
+        match &record.entry {
             Entry::Shard(shard) => {
                 let (key, payload_bytes) = (ShardKey::from(shard), shard.payload_bytes);
                 let row = IndexRow {
                     segment,
-                    offset: found.offset,
+                    offset: record.offset,
                     payload_bytes,
-                    sequence: found.sequence,
+                    sequence: record.sequence,
                 };
                 match index.get(&key)? {
                     Some(newest) if newest.sequence >= row.sequence => {

@@ -178,7 +178,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         // If the segment that was active at the checkpoint is lost and nothing was written since,
         // the log ends with the previous segment. Without an end, the next checkpoint would precede
         // all segments, and the following start would count them as empty and overwrite them.
-        let before = headers
+        let previous_segment = headers
             .last()
             .copied()
             .filter(|header| header.order < self.from.order);
@@ -190,14 +190,15 @@ impl<'a, D: Disk> Replay<'a, D> {
         }
         let mut end = None;
         for (remaining, header) in (0..headers.len()).rev().zip(headers) {
-            let part = match is_in_gap(header.order) {
+            let range = match is_in_gap(header.order) {
                 true if !is_deferred => ReplayRange::Gap,
                 true if header.order < self.from.order => continue,
                 _ if header.order == self.from.order => ReplayRange::Log(self.from.offset),
                 _ => ReplayRange::Log(FIRST_RECORD),
             };
-            let offset = self.replay_segment(&header, part, remaining == 0 && before.is_none())?;
-            if part == ReplayRange::Gap {
+            let offset =
+                self.replay_segment(&header, range, remaining == 0 && previous_segment.is_none())?;
+            if range == ReplayRange::Gap {
                 self.state.gap = self.state.gap.and_then(|gap| gap.after(header.order));
             }
             end = Some(LogEnd {
@@ -206,7 +207,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             });
         }
         // Treat that segment as full: recovery would not look for records appended to it.
-        Ok(before
+        Ok(previous_segment
             .map(|header| LogEnd {
                 number: header.number,
                 offset: header.segment_bytes,
@@ -259,34 +260,34 @@ impl<'a, D: Disk> Replay<'a, D> {
     fn replay_segment(
         &mut self,
         header: &SegmentHeader,
-        part: ReplayRange,
+        range: ReplayRange,
         may_be_torn: bool,
     ) -> Result<u32, OpenError> {
         let file = self.disk.open(&file_name(header.number))?;
         let length = self.disk.length(&file)?;
         let mut engine = self.disk.engine()?;
         engine.flush(&file)?;
-        let from = match part {
+        let from = match range {
             ReplayRange::Log(from) | ReplayRange::LogEnd(from) => from.max(FIRST_RECORD),
             ReplayRange::Gap => FIRST_RECORD,
         };
         let mut scan = SegmentScanner::new(&mut engine, &file, length, *header, from, may_be_torn);
         let mut end = from;
-        while let Some(found) = scan.next_record() {
+        while let Some(record) = scan.next_record() {
             self.progress.step()?;
-            let is_torn = matches!(found.entry, Entry::Torn(_));
+            let is_torn = matches!(record.entry, Entry::Torn(_));
             if !is_torn {
-                end = found.offset + found.record_bytes;
+                end = record.offset + record.record_bytes;
             }
-            self.state.next_sequence = self.state.next_sequence.max(found.sequence + 1);
-            if is_torn || !matches!(part, ReplayRange::LogEnd(_)) {
-                self.replay_record(header, &found)?;
+            self.state.next_sequence = self.state.next_sequence.max(record.sequence + 1);
+            if is_torn || !matches!(range, ReplayRange::LogEnd(_)) {
+                self.replay_record(header, &record)?;
             }
             if self.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
                 let next_sequence = self.state.next_sequence;
                 // While replaying a gap, keep the old position: the log after the gap is already
                 // indexed up to there.
-                let position = match part {
+                let position = match range {
                     ReplayRange::Gap => self.from,
                     _ => Position {
                         order: header.order,
@@ -317,10 +318,10 @@ impl<'a, D: Disk> Replay<'a, D> {
     fn replay_record(
         &mut self,
         segment: &SegmentHeader,
-        found: &ScannedRecord,
+        record: &ScannedRecord,
     ) -> Result<(), OpenError> {
-        if let Entry::Torn(key) = &found.entry {
-            let (segment, offset) = (segment.number, found.offset);
+        if let Entry::Torn(key) = &record.entry {
+            let (segment, offset) = (segment.number, record.offset);
             tracing::warn!(?key, segment, offset, "erasing a torn record");
             self.torn.push(offset);
             // Bit rot in an acknowledged record looks like a torn write. Repair rebuilds the shard
@@ -330,8 +331,8 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             return Ok(());
         }
-        let redo = Redo::new(&self.index, segment.number, found)?;
-        if let Some((key, _)) = redo.added.filter(|_| found.is_unreadable) {
+        let redo = Redo::new(&self.index, segment.number, record)?;
+        if let Some((key, _)) = redo.added.filter(|_| record.is_unreadable) {
             self.index.mark_damaged(key);
         }
         redo.apply(&self.index, &mut self.state, segment.number);

@@ -48,7 +48,7 @@ pub(super) struct SegmentScanner<'a, E: Engine> {
     /// End of the file or of the segment, whichever comes first.
     end: u32,
     offset: u32,
-    sequence_above: Option<u64>,
+    last_sequence: Option<u64>,
     /// A block after the last record, which may be another record, is unreadable.
     is_tail_unreadable: bool,
     /// Some block at which a record may start is unreadable.
@@ -80,7 +80,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             segment,
             end,
             offset,
-            sequence_above,
+            last_sequence: sequence_above,
             is_tail_unreadable: false,
             has_unreadable: false,
             verify_payloads,
@@ -104,7 +104,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
                 }
                 Some(found) => {
                     self.offset = found.offset + found.record_bytes;
-                    self.sequence_above = Some(found.sequence);
+                    self.last_sequence = Some(found.sequence);
                     self.is_tail_unreadable = false;
                     return Some(found);
                 }
@@ -137,7 +137,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             .ok()
             .filter(|shard| shard.read_table(first).is_ok());
         let in_order = self
-            .sequence_above
+            .last_sequence
             .map_or(stamp.sequence >= self.segment.min_sequence, |above| {
                 stamp.sequence > above
             });

@@ -47,7 +47,7 @@ pub fn file_name(number: u32) -> String {
 }
 
 /// Parses the segment number from a file name.
-pub fn number_of(name: &str) -> Option<u32> {
+pub fn parse_segment_number(name: &str) -> Option<u32> {
     let digits = name
         .strip_prefix(FILE_PREFIX)
         .filter(|digits| digits.len() == 8)?;
@@ -189,9 +189,9 @@ mod tests {
 
     #[test]
     fn only_exact_file_names_parse() {
-        assert_eq!(number_of(&file_name(42)), Some(42));
-        assert_eq!(number_of("segment-42"), None);
-        assert_eq!(number_of("segment-0000004x"), None);
-        assert_eq!(number_of("segment-+0000042"), None);
+        assert_eq!(parse_segment_number(&file_name(42)), Some(42));
+        assert_eq!(parse_segment_number("segment-42"), None);
+        assert_eq!(parse_segment_number("segment-0000004x"), None);
+        assert_eq!(parse_segment_number("segment-+0000042"), None);
     }
 }

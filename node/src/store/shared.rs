@@ -88,10 +88,10 @@ impl Health {
 /// The target's directory is no longer the one that was opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SuperblockError {
-    #[error("the superblock file was replaced: expected {was:?}, found {now:?}")]
+    #[error("the superblock file was replaced: expected {expected:?}, found {actual:?}")]
     Replaced {
-        now: FileIdentity,
-        was: FileIdentity,
+        actual: FileIdentity,
+        expected: FileIdentity,
     },
     #[error("the superblock is missing: {0}")]
     Missing(io::Error),
@@ -106,8 +106,8 @@ impl<D: Disk> Shared<D> {
                 Ok(())
             }
             Ok(identity) => Err(SuperblockError::Replaced {
-                now: identity,
-                was: self.superblock_file.identity,
+                actual: identity,
+                expected: self.superblock_file.identity,
             }),
             Err(error) => Err(SuperblockError::Missing(error)),
         }

@@ -135,8 +135,8 @@ pub(super) fn create<D: Disk>(
     let file = disk.create(SUPERBLOCK)?;
     disk.lock(&file).map_err(|_| OpenError::InUse)?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-    for (place, byte) in block.iter_mut().zip(superblock.to_bytes()) {
-        *place = byte;
+    for (dest, byte) in block.iter_mut().zip(superblock.to_bytes()) {
+        *dest = byte;
     }
     let mut engine = disk.engine()?;
     engine.write(&file, 0, &[&*block; COPIES])?;

@@ -21,7 +21,7 @@ pub(super) trait TargetView: Inventory {
     fn damaged(&self) -> Vec<ShardKey>;
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
-    fn save_incarnation(&self, metadata: &MetadataIncarnation) -> io::Result<()>;
+    fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()>;
     fn write_topology(&self, topology: &Topology) -> io::Result<()>;
     fn rebuild_progress(&self) -> Option<&Progress>;
     fn is_available(&self) -> bool;
@@ -42,7 +42,7 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
         self.space.bytes_for_shards()
     }
     fn kind(&self) -> IoMode {
-        self.disk.kind()
+        self.disk.io_mode()
     }
     fn damaged(&self) -> Vec<ShardKey> {
         self.index.damaged()
@@ -64,8 +64,8 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         MetadataIncarnation::read(&self.disk)
     }
-    fn save_incarnation(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
-        metadata.write(&self.disk)
+    fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
+        incarnation.write(&self.disk)
     }
     fn write_topology(&self, topology: &Topology) -> io::Result<()> {
         // Leave nothing in the mount point if the disk was unmounted a moment ago.
@@ -92,6 +92,6 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
         self.space.dead_bytes.load(Ordering::Relaxed)
     }
     fn compaction_counters(&self) -> (&AtomicU64, &AtomicU64) {
-        (&self.space.moved_per_second, &self.space.moved_bytes)
+        (&self.space.compaction_rate, &self.space.moved_bytes)
     }
 }

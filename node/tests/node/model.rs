@@ -89,7 +89,7 @@ impl Model {
         }
     }
 
-    fn opened(&self) -> Option<TestTarget> {
+    fn open_target(&self) -> Option<TestTarget> {
         let target = open_early(
             self.fixture.disk.clone(),
             settings(SEGMENT, SEGMENTS),
@@ -150,7 +150,7 @@ impl Model {
                 } else {
                     std::fs::remove_dir_all(self.fixture.index_dir()).unwrap();
                 }
-                self.target = self.opened();
+                self.target = self.open_target();
             }
             Step::Flip { file, at, open } => self.flip(*file, *at, *open),
             Step::PowerCut {
@@ -166,14 +166,14 @@ impl Model {
         let dir = self.fixture.index_dir();
         // Fails if earlier damage has not been detected yet.
         let _ = flush(&dir, &["rows", "meta"]);
-        let before = if is_open { self.opened() } else { None };
+        let before = if is_open { self.open_target() } else { None };
         let files: Vec<_> = files(&dir)
             .into_iter()
             .filter(|path| length(path) > 0)
             .collect();
         let path = &files[file % files.len()];
         flip(path, at % length(path));
-        self.target = before.or_else(|| self.opened());
+        self.target = before.or_else(|| self.open_target());
     }
 
     fn save_index_copy(&mut self) {
@@ -206,7 +206,7 @@ impl Model {
         let old_index = self.old_index.clone().filter(|_| stale_index);
         self.fixture.cut_power(seed, old_index.as_deref());
         self.target = None;
-        self.target = self.opened();
+        self.target = self.open_target();
     }
 
     fn check(&mut self) {
@@ -243,7 +243,7 @@ impl Model {
         let mut after = None;
         loop {
             let page = after_rebuild(self.target(), || self.target().copies(after, 3)).unwrap();
-            listed.extend(page.copies.iter().map(|held| held.key));
+            listed.extend(page.copies.iter().map(|copy| copy.key));
             after = page.next;
             if after.is_none() {
                 break;

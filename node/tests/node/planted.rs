@@ -32,8 +32,11 @@ fn a_power_cut_with_the_bug_of_this_process() {
 }
 
 fn count_lost(bug: Option<Bug>) -> usize {
-    let name = ("TENFOUR_PLANTED_BUG", bug.map_or("", Bug::name));
-    let output = run_in_subprocess("planted::a_power_cut_with_the_bug_of_this_process", &[name]);
+    let env_var = ("TENFOUR_PLANTED_BUG", bug.map_or("", Bug::name));
+    let output = run_in_subprocess(
+        "planted::a_power_cut_with_the_bug_of_this_process",
+        &[env_var],
+    );
     let lost = output.lines().find_map(|line| line.strip_prefix(LOST));
     lost.unwrap_or_else(|| panic!("{output}")).parse().unwrap()
 }

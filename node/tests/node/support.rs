@@ -24,11 +24,11 @@ pub const NODE: NodeId = NodeId(3);
 pub fn payload(number: u64, bytes: usize) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut buffer = vec![0; bytes];
-    for eight in buffer.chunks_mut(8) {
+    for word in buffer.chunks_mut(8) {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        eight.copy_from_slice(&state.to_le_bytes()[..eight.len()]);
+        word.copy_from_slice(&state.to_le_bytes()[..word.len()]);
     }
     buffer
 }

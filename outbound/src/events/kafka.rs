@@ -28,12 +28,12 @@ pub(super) struct Kafka {
     /// Locked during a lookup, so that concurrent messages share it.
     routes: tokio::sync::Mutex<Routes>,
     /// When a message last failed.
-    failed: Mutex<Option<Instant>>,
+    last_failure: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Routes {
-    fetched: Option<Instant>,
+    fetched_at: Option<Instant>,
     /// By `HOST:PORT`.
     brokers: BTreeMap<String, Arc<Pool<Broker>>>,
     /// Each partition with the address of its leader.
@@ -56,14 +56,14 @@ impl Kafka {
             bootstrap,
             topic,
             routes: tokio::sync::Mutex::default(),
-            failed: Mutex::default(),
+            last_failure: Mutex::default(),
         }
     }
 
     pub(super) async fn send(&self, key: &str, message: Bytes) -> Result<(), SendError> {
         self.produce(key, &message)
             .await
-            .inspect_err(|_| *self.failed.lock() = Some(Instant::now()))
+            .inspect_err(|_| *self.last_failure.lock() = Some(Instant::now()))
     }
 
     async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
@@ -89,10 +89,10 @@ impl Kafka {
     /// Returns the partition for a key, and the connection pool of its leader.
     async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
-        let failed = *self.failed.lock();
-        if routes.fetched <= failed
+        let failed = *self.last_failure.lock();
+        if routes.fetched_at <= failed
             || routes
-                .fetched
+                .fetched_at
                 .is_some_and(|at| at.elapsed() >= METADATA_MAX_AGE)
         {
             let discovered = routes
@@ -151,7 +151,7 @@ impl Routes {
         }
         let with_address = |(partition, leader)| (partition, brokers.get(&leader).cloned());
         self.partitions = leaders.into_iter().map(with_address).collect();
-        self.fetched = Some(Instant::now());
+        self.fetched_at = Some(Instant::now());
     }
 }
 

@@ -176,7 +176,7 @@ impl EventTargets {
     }
 
     /// Whether there is a target of this name.
-    pub fn has(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         self.targets.contains_key(name)
     }
 
@@ -233,7 +233,9 @@ mod tests {
     #[tokio::test]
     async fn target_names_and_urls_are_validated() {
         let known = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
-        assert!(known.has_kind("a", "webhook") && !known.has_kind("a", "nats") && !known.has("c"));
+        assert!(
+            known.has_kind("a", "webhook") && !known.has_kind("a", "nats") && !known.contains("c")
+        );
         assert!(
             known
                 .send("c", "k", Bytes::new())

@@ -70,11 +70,11 @@ impl Connector {
         };
         let mut last_error = BoxError::from("the host name did not resolve to any address");
         for address in addresses.iter() {
-            let share = self
+            let per_address_timeout = self
                 .connect_timeout
                 .map_or(Duration::MAX, |limit| limit / addresses.len() as u32);
             let target: Uri = format!("http://{address}").parse()?;
-            match timeout(share, self.open(target, proxy)).await {
+            match timeout(per_address_timeout, self.open(target, proxy)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => last_error = error,
                 Err(elapsed) => last_error = io::Error::from(elapsed).into(),
@@ -97,7 +97,7 @@ impl Connector {
             return Err(ProxyError::Scheme(proxy.uri().clone()).into());
         }
         let is_forwarded = !self.needs_tunnel(&target);
-        let add_target = if is_forwarded {
+        let connected = if is_forwarded {
             tcp.call(proxy.uri().clone()).await.map_err(BoxError::from)
         } else {
             let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
@@ -106,7 +106,7 @@ impl Connector {
             }
             tunnel.call(target).await.map_err(BoxError::from)
         };
-        let io = add_target.map_err(|error| ProxyError::Failed {
+        let io = connected.map_err(|error| ProxyError::Failed {
             proxy: proxy.uri().clone(),
             error,
         })?;

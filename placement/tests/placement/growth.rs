@@ -58,18 +58,18 @@ fn loads(map: &ClusterMap) -> BTreeMap<TargetId, usize> {
 fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usize, usize) {
     let (mut moved, mut steps) = (0, 0);
     loop {
-        let rest = next_moves(map, max_concurrent);
-        if rest.next.is_empty() {
-            assert_eq!(rest.remaining, 0, "the remaining moves never start");
+        let moves = next_moves(map, max_concurrent);
+        if moves.next.is_empty() {
+            assert_eq!(moves.remaining, 0, "the remaining moves never start");
             return (moved, steps);
         }
         assert!(
-            rest.next.len() < max_concurrent + TOTAL,
+            moves.next.len() < max_concurrent + TOTAL,
             "{} at once",
-            rest.next.len()
+            moves.next.len()
         );
         let before = min_tolerance(map);
-        for step in &rest.next {
+        for step in &moves.next {
             let slot = &map.groups[step.group.0 as usize].slots[step.index.get()];
             assert!(
                 slot.target == step.from && slot.sources.is_empty() && map.accepts_shards(step.to)
@@ -86,7 +86,7 @@ fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usi
             .iter_mut()
             .flat_map(|row| &mut row.slots)
             .for_each(|slot| slot.sources.clear());
-        (moved, steps) = (moved + rest.next.len(), steps + 1);
+        (moved, steps) = (moved + moves.next.len(), steps + 1);
         assert!(steps < 1000, "rebalancing does not terminate");
     }
 }
@@ -171,8 +171,8 @@ fn held_and_down_nodes_get_no_slots() {
         .get_mut(&NodeId(14))
         .expect("the object should exist")
         .state = NodeState::Down;
-    let rest = next_moves(&map, 100);
-    assert!(rest.remaining > 0 && rest.next.is_empty(), "{rest:?}");
+    let moves = next_moves(&map, 100);
+    assert!(moves.remaining > 0 && moves.next.is_empty(), "{moves:?}");
 }
 
 #[test]

@@ -474,7 +474,7 @@ fn no_targets_yield_no_plan() {
 }
 
 #[test]
-fn the_default_number_of_groups_is_a_bounded_power_of_two() {
+fn default_group_count_is_a_bounded_power_of_two() {
     for (targets, groups) in [
         (0, 64),
         (1, 64),
@@ -671,7 +671,7 @@ fn single_target_is_its_own_substitute_unless_avoided() {
 }
 
 #[test]
-fn with_fourteen_nodes_and_four_of_them_dead_no_node_gets_three_shards() {
+fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
     let mut map = cluster(&[1; 14], 1);
     map.groups = plan(&map, 128);
     for dead in [1, 5, 8, 13] {

@@ -78,10 +78,10 @@ pub async fn connect_stream(to: &HostPort, timeout: Duration) -> io::Result<TcpS
 
 async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
-    within: Duration,
+    total_timeout: Duration,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<T> {
-    let share = within / addresses.len().max(1) as u32;
+    let share = total_timeout / addresses.len().max(1) as u32;
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses {
         connected = timeout(share, connect(*address))
@@ -123,16 +123,16 @@ fn listen_addresses_on_host(
         if without_domain(machine) != without_domain(name) {
             return Err(error);
         }
-        let all: IpAddr = match first {
+        let wildcard: IpAddr = match first {
             Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         };
         tracing::info!(
-            name, here = ?first, listens_at = %all,
+            name, here = ?first, listens_at = %wildcard,
             "this machine's host name resolves to a loopback address; listening on all addresses \
              and advertising the name"
         );
-        Ok(vec![all])
+        Ok(vec![wildcard])
     })
 }
 
@@ -190,21 +190,21 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     name: &str,
     resolver: impl FnOnce(String) -> F,
 ) -> (watch::Receiver<Option<LookupResult>>, Vec<IpAddr>) {
-    let mut names = CACHE.lock();
-    let known = names.get(name);
-    let last = known.map(|known| known.last.clone()).unwrap_or_default();
+    let mut cache = CACHE.lock();
+    let entry = cache.get(name);
+    let last = entry.map(|entry| entry.last.clone()).unwrap_or_default();
     // A lookup whose runtime has shut down will never finish.
-    let is_running = |known: &&CacheEntry| {
-        known.running.borrow().is_none() && known.running.has_changed().is_ok()
+    let is_running = |entry: &&CacheEntry| {
+        entry.running.borrow().is_none() && entry.running.has_changed().is_ok()
     };
-    if let Some(known) = known.filter(is_running) {
-        return (known.running.clone(), last);
+    if let Some(entry) = entry.filter(is_running) {
+        return (entry.running.clone(), last);
     }
     let (sender, running) = watch::channel(None);
-    if names.len() >= CACHE_ENTRIES_MAX {
-        names.pop_first();
+    if cache.len() >= CACHE_ENTRIES_MAX {
+        cache.pop_first();
     }
-    names.insert(
+    cache.insert(
         name.to_owned(),
         CacheEntry {
             running: running.clone(),
@@ -214,8 +214,8 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     let (name, lookup) = (name.to_owned(), resolver(name.to_owned()));
     tokio::spawn(async move {
         let found = lookup.await;
-        if let (Ok(found), Some(known)) = (&found, CACHE.lock().get_mut(&name)) {
-            known.last.clone_from(found);
+        if let (Ok(found), Some(entry)) = (&found, CACHE.lock().get_mut(&name)) {
+            entry.last.clone_from(found);
         }
         sender.send_replace(Some(found));
     });
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn loopback_hostname_listens_on_all_addresses() {
-        let [loopback, six, own]: [IpAddr; 3] =
+        let [loopback, loopback_v6, own]: [IpAddr; 3] =
             ["127.0.1.1", "::1", "10.0.0.5"].map(|text| text.parse().unwrap());
         let listen_addresses = |name: &str, found: &[IpAddr]| {
             listen_addresses_on_host("storage-1", name, found.to_vec())
@@ -295,7 +295,7 @@ mod tests {
             [IpAddr::from([0, 0, 0, 0])]
         );
         assert_eq!(
-            listen_addresses("storage-1", &[six]).unwrap(),
+            listen_addresses("storage-1", &[loopback_v6]).unwrap(),
             ["::".parse::<IpAddr>().unwrap()]
         );
         assert_eq!(

@@ -231,19 +231,21 @@ impl GrantTable {
     /// Records the peer's notice of an encrypted WRITE. Ignored if the grant has ended.
     pub(crate) fn record_encrypted_write(
         &self,
-        written: &WriteNotice,
-        landing: WriteKey,
+        notice: &WriteNotice,
+        write_key: WriteKey,
     ) -> Result<(), OperationError> {
         let mut state = self.state.lock();
-        let Some(entry) = state.entries.get_mut(&written.key) else {
+        let Some(entry) = state.entries.get_mut(&notice.key) else {
             return Ok(());
         };
-        let offset = written.address.checked_sub(entry.address);
+        let offset = notice.address.checked_sub(entry.address);
         let offset =
-            offset.filter(|offset| offset + u64::from(written.bytes) <= u64::from(entry.bytes));
+            offset.filter(|offset| offset + u64::from(notice.bytes) <= u64::from(entry.bytes));
         let offset = offset.filter(|_| entry.encrypted_writes.len() < ENCRYPTED_WRITES_MAX);
         let offset = offset.ok_or(OperationError::RemoteOperation)? as usize;
-        entry.encrypted_writes.push(landing.locate(offset, written));
+        entry
+            .encrypted_writes
+            .push(write_key.locate(offset, notice));
         Ok(())
     }
 

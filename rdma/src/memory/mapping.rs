@@ -62,10 +62,10 @@ impl Mapping {
     pub(super) fn create_near(
         name: &str,
         bytes: usize,
-        parts: &[NumaPartition],
+        partitions: &[NumaPartition],
     ) -> io::Result<Self> {
         let mapping = Self::create_large(name, bytes)?;
-        parts.iter().for_each(|part| mapping.prefer_node(part));
+        partitions.iter().for_each(|part| mapping.prefer_node(part));
         Ok(mapping)
     }
 
@@ -76,16 +76,16 @@ impl Mapping {
     pub(super) fn create_for_devices(
         name: &str,
         bytes: usize,
-        parts: &[NumaPartition],
+        partitions: &[NumaPartition],
     ) -> io::Result<Self> {
-        Self::with_huge_pages(name, bytes, parts).or_else(|error| {
+        Self::with_huge_pages(name, bytes, partitions).or_else(|error| {
             tracing::debug!(%error, "no reserved huge pages are available");
-            Self::create_near(name, bytes, parts)
+            Self::create_near(name, bytes, partitions)
         })
     }
 
     #[cfg(feature = "verbs")]
-    fn with_huge_pages(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
+    fn with_huge_pages(name: &str, bytes: usize, partitions: &[NumaPartition]) -> io::Result<Self> {
         if !bytes.is_multiple_of(HUGE_PAGE_BYTES) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
@@ -94,7 +94,7 @@ impl Mapping {
         if !mapping.is_sealed() {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        parts.iter().for_each(|part| mapping.prefer_node(part));
+        partitions.iter().for_each(|part| mapping.prefer_node(part));
         mapping.populate()?;
         Ok(mapping)
     }
@@ -172,31 +172,31 @@ impl Mapping {
     /// Sets the preferred NUMA node for a partition, whose pages must not be resident yet. Failure
     /// only costs performance.
     #[cfg(feature = "verbs")]
-    fn prefer_node(&self, part: &NumaPartition) {
+    fn prefer_node(&self, partition: &NumaPartition) {
         const PREFERRED: libc::c_long = 1; // MPOL_PREFERRED of linux/mempolicy.h
         let mut nodes = [0u64; 16];
-        let (node, within) = (part.node, part.bytes());
+        let (node, range) = (partition.node, partition.bytes());
         let Some(word) = nodes.get_mut(node / 64) else {
             return;
         };
         *word = 1 << (node % 64);
         let bits = nodes.len() * 64 + 1;
-        debug_assert!(within.end <= self.bytes);
-        let start = self.base.as_ptr().wrapping_add(within.start);
+        debug_assert!(range.end <= self.bytes);
+        let start = self.base.as_ptr().wrapping_add(range.start);
         // SAFETY: the range is inside this mapping, the mask has the stated length, and a policy
         // changes no contents.
-        let set = unsafe {
+        let result = unsafe {
             libc::syscall(
                 libc::SYS_mbind,
                 start,
-                within.len(),
+                range.len(),
                 PREFERRED,
                 nodes.as_ptr(),
                 bits,
                 0,
             )
         };
-        if set != 0 {
+        if result != 0 {
             tracing::debug!(
                 node,
                 error = %io::Error::last_os_error(),
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_memory_is_sealed_and_zeroed_whatever_its_pages() {
+    fn large_memory_is_sealed_and_zeroed_for_any_page_size() {
         for bytes in [4096, HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let mapping = Mapping::create_large("tenfour-test", bytes).unwrap();
             assert!(mapping.is_sealed() && mapping.bytes() == bytes);
@@ -270,7 +270,7 @@ mod tests {
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
         }
         // SAFETY: a mapping is made and never touched.
-        let open = unsafe {
+        let unsealed = unsafe {
             let file = memfd_create("tenfour-open", MemfdFlags::CLOEXEC).unwrap();
             ftruncate(&file, 4096).unwrap();
             let base = mmap(
@@ -288,7 +288,10 @@ mod tests {
                 file,
             }
         };
-        assert!(!open.is_sealed(), "an unsealed mapping must be detected");
+        assert!(
+            !unsealed.is_sealed(),
+            "an unsealed mapping must be detected"
+        );
     }
 
     #[test]

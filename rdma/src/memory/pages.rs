@@ -43,7 +43,7 @@ impl LeaseError {
 /// State shared by a pool and all its buffers.
 pub(super) struct PagePool {
     pub(super) mapping: Mapping,
-    parts: Vec<NumaPartition>,
+    partitions: Vec<NumaPartition>,
     state: Mutex<State>,
     /// Whether `state.waiters` is non-empty; readable without the lock.
     has_waiters: AtomicBool,
@@ -118,7 +118,7 @@ impl PagePool {
         let (has_waiters, reclaim) = (AtomicBool::new(false), OnceLock::new());
         Ok(Arc::new(Self {
             mapping,
-            parts,
+            partitions: parts,
             state,
             has_waiters,
             reclaim,
@@ -149,18 +149,18 @@ impl PagePool {
     }
 
     fn allocate(&self, state: &mut State, count: u32, near: Option<usize>) -> Option<u32> {
-        let within = self
-            .part(near)
+        let preferred = self
+            .preferred_partition(near)
             .and_then(|part| state.allocator.allocate_within(count, &part.pages));
-        within.or_else(|| state.allocator.allocate(count))
+        preferred.or_else(|| state.allocator.allocate(count))
     }
 
-    fn part(&self, near: Option<usize>) -> Option<&NumaPartition> {
-        if self.parts.len() < 2 {
+    fn preferred_partition(&self, near: Option<usize>) -> Option<&NumaPartition> {
+        if self.partitions.len() < 2 {
             return None;
         }
         let node = near.or_else(|| Numa::for_process().current())?;
-        self.parts.iter().find(|part| part.node == node)
+        self.partitions.iter().find(|part| part.node == node)
     }
 
     /// Leases `count` pages, waiting in FIFO order; dropping the future leaves the queue. A lease

@@ -27,15 +27,15 @@ impl NumaPartition {
 
 /// Divides `pages` among `nodes`.
 pub(super) fn partition(pages: u32, nodes: &[usize]) -> Vec<NumaPartition> {
-    let each = pages
+    let pages_per_node = pages
         .div_ceil(nodes.len().max(1) as u32)
         .next_multiple_of(HUGE_PAGE_PAGES);
-    let at = |number: u32| number.saturating_mul(each).min(pages);
+    let boundary = |number: u32| number.saturating_mul(pages_per_node).min(pages);
     (0..)
         .zip(nodes)
         .map(|(number, node)| NumaPartition {
             node: *node,
-            pages: at(number)..at(number + 1),
+            pages: boundary(number)..boundary(number + 1),
         })
         .collect()
 }

@@ -157,26 +157,26 @@ mod tests {
     use std::time::Duration;
     use tokio::time::timeout;
 
-    const SOON: Duration = Duration::from_millis(20);
+    const SHORT_WAIT: Duration = Duration::from_millis(20);
 
     #[tokio::test]
     async fn leases_are_served_in_order_of_arrival() {
         let pool = Pool::create("test", 4 * PAGE_BYTES).unwrap();
         let first = pool.lease(3 * PAGE_BYTES).await.unwrap();
         let mut large = Box::pin(pool.lease(4 * PAGE_BYTES));
-        assert!(timeout(SOON, &mut large).await.is_err());
+        assert!(timeout(SHORT_WAIT, &mut large).await.is_err());
         assert!(
             pool.try_lease(1).is_none(),
             "a free page must not bypass a waiting lease"
         );
         let mut small = Box::pin(pool.lease(1));
-        assert!(timeout(SOON, &mut small).await.is_err());
+        assert!(timeout(SHORT_WAIT, &mut small).await.is_err());
         drop(first);
-        let large = timeout(SOON, large).await.unwrap().unwrap();
+        let large = timeout(SHORT_WAIT, large).await.unwrap().unwrap();
         assert_eq!(large.len(), 4 * PAGE_BYTES);
-        assert!(timeout(SOON, &mut small).await.is_err());
+        assert!(timeout(SHORT_WAIT, &mut small).await.is_err());
         drop(large);
-        drop(timeout(SOON, small).await.unwrap().unwrap());
+        drop(timeout(SHORT_WAIT, small).await.unwrap().unwrap());
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
@@ -185,11 +185,11 @@ mod tests {
         let pool = Pool::create("test", 2 * PAGE_BYTES).unwrap();
         let held = pool.lease(1).await.unwrap();
         let mut large = Box::pin(pool.lease(2 * PAGE_BYTES));
-        assert!(timeout(SOON, &mut large).await.is_err());
+        assert!(timeout(SHORT_WAIT, &mut large).await.is_err());
         let mut small = Box::pin(pool.lease(1));
-        assert!(timeout(SOON, &mut small).await.is_err());
+        assert!(timeout(SHORT_WAIT, &mut small).await.is_err());
         drop(large);
-        drop(timeout(SOON, small).await.unwrap().unwrap());
+        drop(timeout(SHORT_WAIT, small).await.unwrap().unwrap());
         drop(held);
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }

@@ -30,7 +30,7 @@ impl ShmLink {
         chain: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
         let mut posted = 0;
-        let waits = {
+        let needs_wakeup = {
             let mut state = self.queue_pair.sends.lock();
             let mut ring = self.ring.lock();
             for (operation, done) in chain {
@@ -41,7 +41,7 @@ impl ShmLink {
             ring.backlog > 0 || self.queue_pair.pool.has_waiters()
         };
         self.doorbell.ring(&self.peer);
-        if waits {
+        if needs_wakeup {
             self.request_completion(posted);
         }
         Ok(posted)
@@ -69,7 +69,7 @@ impl ShmLink {
         // Load the status first: once it is set, the count is final.
         let status = self.peer.load(ControlWord::Status);
         let completed = self.peer.load(ControlWord::Completed);
-        let (drained, concerns_peer) = {
+        let (drained, should_wake_peer) = {
             let mut state = self.queue_pair.sends.lock();
             let mut ring = self.ring.lock();
             if state.failed {
@@ -85,7 +85,7 @@ impl ShmLink {
             Err(error) => self.fail(ConnectionError::Operation(error), error),
         }
         // Reaping completions alone is no reason to wake the peer.
-        if concerns_peer {
+        if should_wake_peer {
             self.doorbell.ring(&self.peer);
         }
         if status != 0 {

@@ -129,9 +129,10 @@ mod tests {
         assert!(PeerMapping::map(sealed.file(), 8192).is_ok());
         assert!(PeerMapping::map(sealed.file(), 4096).is_err());
         assert!(PeerMapping::map(sealed.file(), 1 << 40).is_err());
-        let open = memfd_create("test", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap();
-        ftruncate(&open, 8192).unwrap();
-        assert!(PeerMapping::map(open.as_fd(), 8192).is_err());
+        let unsealed =
+            memfd_create("test", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap();
+        ftruncate(&unsealed, 8192).unwrap();
+        assert!(PeerMapping::map(unsealed.as_fd(), 8192).is_err());
         let pool = Pool::create("test", 2 << 20).unwrap();
         let mapped = PeerMapping::map(pool.mapping().file(), 2 << 20);
         assert!(

@@ -330,12 +330,12 @@ impl<'a> Reactor<'a> {
 /// socket only after its memory is gone. No data is expected after setup, and any that arrives is
 /// ignored.
 async fn wait_for_hangup(link: &ShmLink) {
-    let mut byte = [0; 64];
+    let mut buffer = [0; 64];
     loop {
         if link.socket.readable().await.is_err() {
             return;
         }
-        match link.socket.try_read(&mut byte) {
+        match link.socket.try_read(&mut buffer) {
             Ok(0) => return,
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -36,13 +36,13 @@ struct MaliciousPeer {
 
 impl MaliciousPeer {
     fn new(pool: &Pool) -> Self {
-        let (control, theirs) = (
+        let (control, peer_pool) = (
             OwnControl::create().unwrap(),
             Mapping::create("liar", 1 << 16).unwrap(),
         );
         let peer = setup::Peer {
             control: PeerControl::map(control.file()).unwrap(),
-            pool: PeerMapping::map(theirs.file(), 1 << 16).unwrap(),
+            pool: PeerMapping::map(peer_pool.file(), 1 << 16).unwrap(),
             doorbell: Doorbell::new(eventfd(0, EventfdFlags::NONBLOCK).unwrap()),
         };
         let (ours, socket) = UnixStream::pair().unwrap();
@@ -207,7 +207,7 @@ async fn each_violation_has_its_own_error() {
 
 /// A source outside the initiator's pool is rejected, even with a valid grant.
 #[tokio::test]
-async fn a_source_beyond_the_pool_is_rejected() {
+async fn source_beyond_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
     for (offset, good) in [
         (0, true),

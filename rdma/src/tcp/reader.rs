@@ -48,12 +48,12 @@ enum StopReason {
 /// `opener` is set for an encrypted stream.
 pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     let mut reader = Reader::new(link, opener);
-    let end = loop {
-        if let Err(end) = reader.step().await {
-            break end;
+    let reason = loop {
+        if let Err(reason) = reader.step().await {
+            break reason;
         }
     };
-    match end {
+    match reason {
         StopReason::Disconnected => link.fail(
             ConnectionError::PeerGone,
             OperationError::RetryExceeded,

@@ -266,7 +266,7 @@ async fn expiry_aborts_slow_write() {
 /// A peer that sends requests but never reads cannot grow our queue without bound, or block the
 /// close forever.
 #[tokio::test]
-async fn a_peer_that_does_not_read_is_dropped() {
+async fn non_reading_peer_is_dropped() {
     let pool = Pool::create("test", 1 << 20).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
     let source = pool.try_lease(1 << 20).unwrap().freeze();

@@ -178,8 +178,8 @@ impl Cm {
         Ok(Self { id, channel })
     }
 
-    pub(super) fn bind(&self, at: SocketAddr) -> io::Result<()> {
-        let mut address = socket_address(at);
+    pub(super) fn bind(&self, local_address: SocketAddr) -> io::Result<()> {
+        let mut address = socket_address(local_address);
         // SAFETY: a live id; the address is copied.
         check(unsafe { rdma_bind_addr(self.id.as_ptr(), (&raw mut address).cast()) })
     }
@@ -234,7 +234,7 @@ impl Cm {
     fn set_option(&self, option: c_int, mut value: u8, name: &str) {
         let pointer = (&raw mut value).cast();
         // SAFETY: a live id and one byte that is copied.
-        let set = unsafe {
+        let result = unsafe {
             rdma_set_option(
                 self.id.as_ptr(),
                 OPTION_LEVEL_ID,
@@ -243,7 +243,7 @@ impl Cm {
                 size_of::<u8>(),
             )
         };
-        if let Err(error) = check(set) {
+        if let Err(error) = check(result) {
             tracing::debug!(%error, "failed to set the {name} of a connection");
         }
     }
@@ -310,9 +310,9 @@ pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
         )
     })?;
     let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
-    let mut at = socket_address(SocketAddr::new(address, 0));
+    let mut socket = socket_address(SocketAddr::new(address, 0));
     // SAFETY: a live id; the address is copied.
-    check(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut at).cast()) })?;
+    check(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut socket).cast()) })?;
     let context = id.context().ok_or(io::ErrorKind::AddrNotAvailable)?;
     // SAFETY: a live id, which is bound.
     Ok((context, unsafe { (*id.as_ptr()).port_num }))
@@ -347,9 +347,9 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
         let data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
         Greeting::decode(std::slice::from_raw_parts(data.as_ptr(), length))
     };
-    let rejected = |otherwise: io::ErrorKind| match event.status {
+    let rejected = |default_kind: io::ErrorKind| match event.status {
         status if status < 0 => Event::Rejected(io::Error::from_raw_os_error(-status)),
-        _ => Event::Rejected(otherwise.into()),
+        _ => Event::Rejected(default_kind.into()),
     };
     match event.event {
         event_type::RDMA_CM_EVENT_ADDR_RESOLVED => Event::AddressResolved,

@@ -186,12 +186,12 @@ impl Poller {
             tracing::error!(%error, "failed to arm a completion queue");
         }
         // Drain after arming, since earlier completions raise no event.
-        let mut last = Instant::now();
+        let mut last_completion = Instant::now();
         loop {
             match queue.poll_once() {
-                0 if last.elapsed() >= self.spin => return,
+                0 if last_completion.elapsed() >= self.spin => return,
                 0 => {}
-                _ => last = Instant::now(),
+                _ => last_completion = Instant::now(),
             }
             tokio::task::yield_now().await;
         }

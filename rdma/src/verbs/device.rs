@@ -116,14 +116,14 @@ fn probe_memory_windows(
     domain: &Arc<ProtectionDomain>,
     register: impl Fn(Access) -> io::Result<Region>,
 ) -> Option<Region> {
-    let tried = MemoryWindow::allocate(domain).and_then(|_| register(Access::LocalAndWindows));
+    let result = MemoryWindow::allocate(domain).and_then(|_| register(Access::LocalAndWindows));
     let log_unsupported = |error: &io::Error| {
         tracing::info!(
             %error,
             "the RDMA device does not support memory windows; registering memory for each grant"
         );
     };
-    tried.inspect_err(log_unsupported).ok()
+    result.inspect_err(log_unsupported).ok()
 }
 
 /// Lets tests use the hardware code path on a software device.
@@ -216,11 +216,11 @@ impl Device {
     /// Reserves completion queue entries for a new connection, on the least loaded poller.
     pub(super) fn reserve(&self, completions: u32) -> io::Result<CqReservation> {
         let mut pollers = self.pollers.lock();
-        let idlest = pollers
+        let least_loaded = pollers
             .iter()
             .map(|poller| (poller.reserved(), poller))
             .min_by_key(|(reserved, _)| *reserved);
-        let poller = match idlest {
+        let poller = match least_loaded {
             Some((reserved, poller)) if reserved == 0 || pollers.len() >= self.pollers_max => {
                 poller.clone()
             }
@@ -325,15 +325,15 @@ impl MessageSlots {
     /// # Safety
     /// The caller must own the slot, and no outstanding work request may use it.
     pub(super) unsafe fn fill(&self, slot: usize, parts: [&[u8]; 2]) -> usize {
-        let mut at = self.address(slot) as *mut u8;
+        let mut cursor = self.address(slot) as *mut u8;
         let mut filled = 0;
         for part in parts {
             let bytes = part.len().min(SLOT_BYTES - filled);
             // SAFETY: inside the slot, which is the caller's; the source is ordinary memory
             // elsewhere.
             unsafe {
-                std::ptr::copy_nonoverlapping(part.as_ptr(), at, bytes);
-                at = at.add(bytes);
+                std::ptr::copy_nonoverlapping(part.as_ptr(), cursor, bytes);
+                cursor = cursor.add(bytes);
             }
             filled += bytes;
         }

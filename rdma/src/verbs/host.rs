@@ -39,13 +39,13 @@ impl Device {
         let mut registrations = registered
             .entries
             .iter()
-            .filter_map(|each| each.clone().downcast::<HostRegistration>().ok());
-        if let Some(found) = registrations.find(|each| each.0.belongs_to(&self.domain)) {
+            .filter_map(|entry| entry.clone().downcast::<HostRegistration>().ok());
+        if let Some(found) = registrations.find(|entry| entry.0.belongs_to(&self.domain)) {
             return Ok(found);
         }
         if registered
             .last_failure
-            .is_some_and(|at| at.elapsed() < RETRY_DELAY)
+            .is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY)
         {
             return Err(io::Error::other(
                 "the device recently failed to register this memory",
@@ -89,9 +89,9 @@ impl Device {
         let mut registrations = registered
             .entries
             .iter()
-            .filter_map(|each| each.downcast_ref::<HostRegistration>());
+            .filter_map(|entry| entry.downcast_ref::<HostRegistration>());
         registrations
-            .find(|each| each.0.belongs_to(&self.domain))
-            .map(|each| each.0.local_key())
+            .find(|entry| entry.0.belongs_to(&self.domain))
+            .map(|entry| entry.0.local_key())
     }
 }

@@ -5,9 +5,9 @@ use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
 use std::sync::Arc;
 
-pub(crate) struct Agreed(pub(super) Prk);
+pub(crate) struct SharedSecret(pub(super) Prk);
 
-impl Agreed {
+impl SharedSecret {
     pub(crate) fn keys(&self, label: &str) -> Result<RecordKeys, Unspecified> {
         Ok(RecordKeys::new(Prk::from(
             self.0.expand(&[label.as_bytes()], HKDF_SHA256)?,
@@ -62,9 +62,9 @@ impl RecordKeys {
     /// cannot wrap in practice.
     pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
         if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
-            let advance_epoch = self.secret.expand(&[b"next"], HKDF_SHA256);
+            let next_secret = self.secret.expand(&[b"next"], HKDF_SHA256);
             self.secret =
-                Prk::from(advance_epoch.expect("the secret length is within HKDF's output limit"));
+                Prk::from(next_secret.expect("the secret length is within HKDF's output limit"));
             self.key = Self::key(&self.secret);
         }
         let mut nonce = [0; NONCE_LEN];

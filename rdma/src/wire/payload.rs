@@ -13,7 +13,7 @@
 //! numbered separately, each with its own [`RecordKeys`]. As a consequence, the source of a WRITE
 //! must be exclusively owned, no byte may be written twice, and read grants are not supported.
 
-use super::keys::{Agreed, RecordKeys};
+use super::keys::{RecordKeys, SharedSecret};
 use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
 use aws_lc_rs::error::Unspecified;
 use parking_lot::Mutex;
@@ -99,7 +99,7 @@ impl EncryptedWrite {
 
 struct Direction {
     messages: RecordKeys,
-    written: RecordKeys,
+    writes: RecordKeys,
     /// Set after an invalid message. All later messages are rejected.
     is_broken: bool,
 }
@@ -117,7 +117,7 @@ pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, Direction>);
 impl PayloadCipher {
     /// Returns the cipher and channel binding for a connection with direct memory access (`shm` or
     /// `verbs`).
-    pub(crate) fn derive(secret: &Agreed, is_initiator: bool) -> Result<Self, Unspecified> {
+    pub(crate) fn derive(secret: &SharedSecret, is_initiator: bool) -> Result<Self, Unspecified> {
         let initiators = (
             secret.keys("initiator to acceptor")?,
             secret.keys("written by the initiator")?,
@@ -139,7 +139,7 @@ impl PayloadCipher {
         let direction = |(messages, written)| {
             Mutex::new(Direction {
                 messages,
-                written,
+                writes: written,
                 is_broken: false,
             })
         };
@@ -199,7 +199,7 @@ impl Direction {
             _ => {
                 let (written, rest) = rest.split_first_chunk()?;
                 let written = WriteNotice::decode(written)?;
-                let (key, nonce) = self.written.next();
+                let (key, nonce) = self.writes.next();
                 (
                     Some((
                         written,
@@ -226,7 +226,7 @@ impl Direction {
 impl SealGuard<'_> {
     /// Encrypts in place the data of a WRITE to `key` and `address`.
     pub(crate) fn seal_write(&mut self, plain: &mut [u8], key: u64, address: u64) -> WriteNotice {
-        let (cipher, nonce) = self.0.written.next();
+        let (cipher, nonce) = self.0.writes.next();
         let sealed = cipher
             .seal_in_place_separate_tag(nonce, Aad::empty(), plain)
             .expect("a write is within AES-GCM's length limit");

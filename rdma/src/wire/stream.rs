@@ -1,7 +1,7 @@
 //! The two directions of an encrypted stream. They do no I/O of their own, so that callers can
 //! batch records into large writes.
 
-use super::keys::Agreed;
+use super::keys::SharedSecret;
 use super::legacy::{self, record};
 use super::tls::{self, Tls};
 use aws_lc_rs::error::Unspecified;
@@ -17,11 +17,11 @@ pub(crate) struct Channel {
 /// The result of a key exchange.
 pub(crate) enum KeyExchange {
     Tls(Box<Tls>),
-    Legacy(Box<Agreed>),
+    Legacy(Box<SharedSecret>),
 }
 
 impl KeyExchange {
-    pub(crate) fn secret(&self) -> &Agreed {
+    pub(crate) fn secret(&self) -> &SharedSecret {
         match self {
             Self::Tls(tls) => &tls.secret,
             Self::Legacy(secret) => secret,
@@ -66,8 +66,8 @@ impl Sealer {
         out: &mut Vec<u8>,
     ) -> usize {
         match &mut self.0 {
-            Protocol::Tls(sealing_key) => sealing_key.seal(parts, limit, out),
-            Protocol::Legacy(sealing_key) => sealing_key.seal(parts, limit, out),
+            Protocol::Tls(sealer) => sealer.seal(parts, limit, out),
+            Protocol::Legacy(sealer) => sealer.seal(parts, limit, out),
         }
     }
 }
@@ -100,9 +100,9 @@ impl Opener {
     pub fn read(
         &mut self,
         into: &mut [u8],
-        create_snapshot_file: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<usize> {
-        self.read_with(create_snapshot_file, |plaintext| {
+        self.read_with(receive, |plaintext| {
             let bytes = plaintext.len().min(into.len());
             into[..bytes].copy_from_slice(&plaintext[..bytes]);
             bytes

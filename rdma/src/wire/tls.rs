@@ -5,7 +5,7 @@
 //! value under the session key of the handshake. A man in the middle has a different TLS session
 //! with each end, so he can neither forward these confirmations nor compute them.
 
-use super::keys::Agreed;
+use super::keys::SharedSecret;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
 use aws_lc_rs::signature::Ed25519KeyPair;
 use parking_lot::Mutex;
@@ -41,7 +41,7 @@ pub(crate) struct Tls {
     connection: Connection,
     /// The exported secret, from which the channel binding and the keys for one-sided writes
     /// derive.
-    pub(crate) secret: Agreed,
+    pub(crate) secret: SharedSecret,
 }
 
 impl Tls {
@@ -69,12 +69,12 @@ impl Tls {
             EXPORTER_LABEL,
             Some(session_key),
         );
-        let secret = Agreed(Prk::new_less_safe(
+        let secret = SharedSecret(Prk::new_less_safe(
             HKDF_SHA256,
             &*exported.map_err(io::Error::other)?,
         ));
-        let confirmation = |of_initiator| {
-            let label = if of_initiator {
+        let confirmation = |for_initiator| {
+            let label = if for_initiator {
                 "initiator confirms"
             } else {
                 "acceptor confirms"
@@ -178,9 +178,9 @@ impl Sealer {
                     let Some(next) = parts.next() else { break };
                     part = next;
                 }
-                let (header, tail) = part.split_at(part.len().min(free));
-                slices.push(IoSlice::new(header));
-                (part, free) = (tail, free - header.len());
+                let (head, tail) = part.split_at(part.len().min(free));
+                slices.push(IoSlice::new(head));
+                (part, free) = (tail, free - head.len());
             }
             if free == PLAINTEXT_BYTES {
                 break;
@@ -262,8 +262,8 @@ fn client() -> Result<Connection, rustls::Error> {
 }
 
 fn server() -> Result<Connection, rustls::Error> {
-    let key = throw_away_key()
-        .ok_or_else(|| rustls::Error::General("failed to generate a key".into()))?;
+    let key =
+        ephemeral_key().ok_or_else(|| rustls::Error::General("failed to generate a key".into()))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
@@ -276,7 +276,7 @@ fn server() -> Result<Connection, rustls::Error> {
 }
 
 /// Ed25519 signatures have a fixed length, which keeps simulated runs reproducible.
-fn throw_away_key() -> Option<CertifiedKey> {
+fn ephemeral_key() -> Option<CertifiedKey> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).ok()?;
     let document = Ed25519KeyPair::from_seed_unchecked(&*seed)
@@ -378,9 +378,8 @@ mod tests {
     fn open(opener: &mut Opener, mut records: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
-            let create_snapshot_file =
-                |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
-            if opener.read_with(create_snapshot_file, |plaintext| {
+            let receive = |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
+            if opener.read_with(receive, |plaintext| {
                 Write::write(&mut all, plaintext).unwrap()
             })? == 0
             {

@@ -42,7 +42,7 @@ macro_rules! on_every_provider {
 pub const POOL_BYTES: usize = 16 << 20;
 pub const LONG: Duration = Duration::from_secs(600);
 /// Timeout for any test step, before scaling by `slowness`.
-const DEADLINE: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, or 8 under emulation.
 /// Also scales the fabric's timeouts by it.
@@ -172,9 +172,9 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     output
 }
 
-/// Awaits `future`, and panics if it exceeds the scaled `DEADLINE`.
+/// Awaits `future`, and panics if it exceeds the scaled `STEP_TIMEOUT`.
 pub async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(scaled(DEADLINE), future)
+    timeout(scaled(STEP_TIMEOUT), future)
         .await
         .expect("test step timed out")
 }

@@ -15,21 +15,21 @@ pub(crate) fn vector(name: &str) -> String {
     let section = DOCUMENT
         .split("\n### ")
         .find(|section| section.starts_with("Test vectors\n"));
-    let begins = |line: &&str| {
+    let starts_vector = |line: &&str| {
         line.strip_prefix(name)
             .is_some_and(|rest| rest.starts_with("  "))
     };
     let mut lines = section
         .unwrap_or_default()
         .lines()
-        .skip_while(|line| !begins(line));
+        .skip_while(|line| !starts_vector(line));
     let first = lines
         .next()
         .and_then(|line| line.strip_prefix(name))
         .unwrap_or_default();
-    let more = lines.take_while(|line| line.starts_with("  "));
+    let continuation = lines.take_while(|line| line.starts_with("  "));
     once(first)
-        .chain(more)
+        .chain(continuation)
         .flat_map(str::split_whitespace)
         .collect()
 }

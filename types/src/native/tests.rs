@@ -264,11 +264,11 @@ fn to_client() -> impl Strategy<Value = ToClient> {
         .boxed();
     prop_oneof![
         (vec(slot.clone(), 0..5), any::<u32>(), ".{0,5}").prop_map(
-            |(slots, requests_max, carrier)| {
+            |(slots, requests_max, transport)| {
                 ToClient::Welcome(Welcome {
                     slots,
                     requests_max,
-                    carrier,
+                    carrier: transport,
                 })
             }
         ),
@@ -431,13 +431,13 @@ fn proofs_match_only_for_identical_inputs() {
     let derive = |secret: &str,
                   client: &Greeting,
                   gateway: &Greeting,
-                  carrier: u8,
+                  transport: u8,
                   names: (&str, &str, &str)| {
         Secrets::new(
             SigningKey::derive(secret, names.1, names.2),
             client,
             gateway,
-            carrier,
+            transport,
             names,
         )
     };
@@ -497,12 +497,13 @@ fn login_is_bound_to_its_encrypted_connection() {
             SigningKey::derive("secret", "20261224", "here"),
             ("user", "20261224", "here"),
         );
-        let carrier = TransportBinding::new("tcp", binding, false, &greeting(can_encrypt)).unwrap();
+        let transport =
+            TransportBinding::new("tcp", binding, false, &greeting(can_encrypt)).unwrap();
         Secrets::new(
             key,
             &greeting(can_encrypt),
             &Greeting::new([2; 32]),
-            carrier,
+            transport,
             names,
         )
         .client_proof()

@@ -35,12 +35,16 @@ impl DcDescriptor {
     /// overflows. An appended buffer is used only if it lies within the registration that the other
     /// fields describe.
     pub fn buffer(&self) -> Option<(u64, u64)> {
-        let all = (self.address, u64::from(self.bytes));
+        let registration = (self.address, u64::from(self.bytes));
         let end = |(address, bytes): (u64, u64)| address.checked_add(bytes.checked_sub(1)?);
-        let is_part = |part: &(u64, u64)| {
-            part.0 >= all.0 && end(*part).is_some_and(|last| Some(last) <= end(all))
+        let is_within_registration = |part: &(u64, u64)| {
+            part.0 >= registration.0
+                && end(*part).is_some_and(|last| Some(last) <= end(registration))
         };
-        let part = self.appended.filter(is_part).unwrap_or(all);
+        let part = self
+            .appended
+            .filter(is_within_registration)
+            .unwrap_or(registration);
         end(part).map(|_| part)
     }
 }

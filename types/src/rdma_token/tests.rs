@@ -50,10 +50,10 @@ fn rc() -> impl Strategy<Value = RcToken> {
 }
 
 fn pairs() -> impl Strategy<Value = QueuePairToken> {
-    let places = (any::<[u8; 16]>(), any::<u8>(), any::<u16>());
+    let port_address = (any::<[u8; 16]>(), any::<u8>(), any::<u16>());
     (
         any::<u32>(),
-        places,
+        port_address,
         any::<u32>(),
         any::<u64>(),
         any::<u64>(),

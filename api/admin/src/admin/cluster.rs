@@ -42,7 +42,11 @@ struct CachedOverview {
 
 impl OverviewCache {
     /// Returns the cached overview, or collects a new one if it has expired.
-    pub async fn newest(&self, metadata: &Metadata, config: &Arc<Config>) -> OverviewResult {
+    pub async fn get_or_collect(
+        &self,
+        metadata: &Metadata,
+        config: &Arc<Config>,
+    ) -> OverviewResult {
         let called_at = Instant::now();
         let mut cached = self.0.lock().await;
         // Requests that waited for a collection share its result, even an error, because each

@@ -83,17 +83,17 @@ pub async fn handle(
     api: &Api,
     parts: &mut Parts,
     body: Incoming,
-    arrival: RequestContext,
+    request_context: RequestContext,
 ) -> HttpResponse {
-    let responded = async {
+    let result = async {
         let form = form::read_json(parts, body, &api.memory).await?;
-        let sent = form.bytes.clone();
-        let call = api.call(parts, form, SERVICE, arrival).await?;
+        let body_bytes = form.bytes.clone();
+        let call = api.call(parts, form, SERVICE, request_context).await?;
         call.signer()?;
         let route = Route::from_request(&parts.method, parts.uri.path())?;
-        dispatch(api, &call, route, &sent).await
+        dispatch(api, &call, route, &body_bytes).await
     };
-    match responded.await {
+    match result.await {
         Ok(json) => response(StatusCode::OK, &json),
         Err(AdminError {
             error,
@@ -140,7 +140,7 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
             &*api
                 .admin
                 .overviews
-                .newest(handles()?.metadata, &config)
+                .get_or_collect(handles()?.metadata, &config)
                 .await?,
         ),
         Route::Usage => cluster::usage(handles()?.metadata, &config, &call.parameters).await?,

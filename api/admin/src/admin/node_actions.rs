@@ -78,9 +78,12 @@ impl From<NodeActionError> for AdminError {
     fn from(error: NodeActionError) -> Self {
         let conflict = |code: &'static str, text: String| ApiError::new(code, 409, text);
         match error {
-            NodeActionError::NeedsOverride { reason, flag: by } => Self {
+            NodeActionError::NeedsOverride {
+                reason,
+                flag: override_flag,
+            } => Self {
                 error: conflict("Costly", reason),
-                override_field: Some(by.field()),
+                override_field: Some(override_flag.field()),
             },
             NodeActionError::NotYet {
                 reason,

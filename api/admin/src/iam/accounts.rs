@@ -4,8 +4,8 @@ use super::ChangeResult;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 
-pub(super) fn summary(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let directory = view.directory;
+pub(super) fn summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let directory = ctx.directory;
     let versions = directory
         .customer_policies()
         .map(|policy| policy.versions.len())
@@ -46,27 +46,27 @@ pub(super) fn summary(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element("SummaryMap", entries))
 }
 
-pub(super) fn aliases(view: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn aliases(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
-        .texts("AccountAliases", view.directory.alias())
+        .texts("AccountAliases", ctx.directory.alias())
         .text("IsTruncated", "false"))
 }
 
-pub(super) fn create_alias(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn create_alias(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory
-            .set_alias(Some(view.required("AccountAlias")?))?,
+        ctx.directory
+            .set_alias(Some(ctx.required("AccountAlias")?))?,
         Xml::default(),
     ))
 }
 
-pub(super) fn delete_alias(view: &CallContext<'_>) -> ChangeResult {
-    let alias = view.required("AccountAlias")?;
-    if view.directory.alias() != Some(alias) {
+pub(super) fn delete_alias(ctx: &CallContext<'_>) -> ChangeResult {
+    let alias = ctx.required("AccountAlias")?;
+    if ctx.directory.alias() != Some(alias) {
         let text = format!("The account alias {alias} cannot be found.");
         return Err(ApiError::new("NoSuchEntity", 404, text));
     }
-    Ok((view.directory.set_alias(None)?, Xml::default()))
+    Ok((ctx.directory.set_alias(None)?, Xml::default()))
 }
 
 /// Passwords are not supported, so there is never a password policy.

@@ -35,7 +35,7 @@ pub async fn run(
         true => Some(
             timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock())
                 .await
-                .map_err(|_| busy())?,
+                .map_err(|_| throttling_error())?,
         ),
         false => None,
     };
@@ -44,14 +44,14 @@ pub async fn run(
         let identity = requester.identity(&config).map_err(OpError::from)?;
         let (change, response) = {
             let directory = directory(&config);
-            let view = CallContext {
+            let ctx = CallContext {
                 call,
                 identity: &identity,
                 directory: &directory,
                 config: &config,
                 generated,
             };
-            let (changes, response) = operation(&view)?;
+            let (changes, response) = operation(&ctx)?;
             match changes {
                 Some(changes) => (to_identity_change(changes, &config, generated), response),
                 None => return Ok(response),
@@ -61,10 +61,10 @@ pub async fn run(
             return Ok(response);
         }
     }
-    Err(busy())
+    Err(throttling_error())
 }
 
-fn busy() -> ApiError {
+fn throttling_error() -> ApiError {
     let text = "Too many concurrent changes to users, groups, roles and policies. Nothing was changed; \
          try again.";
     ApiError::new("Throttling", 400, text)
@@ -101,7 +101,7 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
         }
         change.revision = config.identities.revision;
     }
-    Err(busy())
+    Err(throttling_error())
 }
 
 fn is_applied(change: &IdentityChange, config: &Config) -> bool {

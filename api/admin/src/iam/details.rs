@@ -22,19 +22,19 @@ enum Item<'a> {
     Policy(&'a ManagedPolicy),
 }
 
-pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let filter = view.call.parameters.list("Filter");
+pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let filter = ctx.call.parameters.list("Filter");
     if let Some(unknown) = filter
         .iter()
         .find(|requested| !KINDS.iter().any(|(kind, _)| kind == *requested))
     {
-        let known = KINDS.map(|(kind, _)| kind).join(", ");
+        let entity = KINDS.map(|(kind, _)| kind).join(", ");
         let text = format!(
-            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {known}"
+            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {entity}"
         );
         return Err(ApiError::new("ValidationError", 400, text));
     }
-    let directory = view.directory;
+    let directory = ctx.directory;
     let policy_kind = |policy_kind: &ManagedPolicy| if policy_kind.is_builtin { 4 } else { 3 };
     let users = directory
         .users()
@@ -47,19 +47,19 @@ pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         .map(|role| (2, role.arn(), Item::Role(role)));
     let policies = directory
         .all_managed()
-        .map(|known| (policy_kind(known), known.arn(), Item::Policy(known)));
+        .map(|entity| (policy_kind(entity), entity.arn(), Item::Policy(entity)));
     let items = users.chain(groups).chain(roles).chain(policies);
     let is_requested = |kind: usize| filter.is_empty() || filter.contains(&KINDS[kind].0);
     let items = items.filter(|(kind, ..)| is_requested(*kind));
     let items = items.map(|(kind, arn, item)| (format!("{kind}{arn}"), item));
-    let (page, end) = paginate(view, items)?;
+    let (page, end) = paginate(ctx, items)?;
     let mut lists = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     for item in page {
         let (list, xml) = match item {
-            Item::User(known) => (0, user(view, known)),
-            Item::Group(known) => (1, group(known)),
-            Item::Role(known) => (2, role(known)),
-            Item::Policy(known) => (3, managed(view, known)),
+            Item::User(entity) => (0, user(ctx, entity)),
+            Item::Group(entity) => (1, group(entity)),
+            Item::Role(entity) => (2, role(entity)),
+            Item::Policy(entity) => (3, managed(ctx, entity)),
         };
         lists[list].push(xml);
     }
@@ -72,43 +72,46 @@ pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(lists.append(end))
 }
 
-fn rights(rights: &PolicySet, inline: &str) -> Xml {
-    let inline_policies = rights.inline.iter().map(|(name, text)| {
+fn render_policy_set(policy_set_xml: &PolicySet, inline: &str) -> Xml {
+    let inline_policies = policy_set_xml.inline.iter().map(|(name, text)| {
         Xml::default()
             .text("PolicyName", name)
             .text("PolicyDocument", render::document(text))
     });
     Xml::default().members(inline, inline_policies).members(
         "AttachedManagedPolicies",
-        rights.attached.iter().map(|arn| render::attached(arn)),
+        policy_set_xml
+            .attached
+            .iter()
+            .map(|arn| render::attached(arn)),
     )
 }
 
-fn user(view: &CallContext<'_>, user: &User) -> Xml {
-    let groups = view
+fn user(ctx: &CallContext<'_>, user: &User) -> Xml {
+    let groups = ctx
         .directory
         .groups_of(user)
         .map(|group| group.entity.name.as_str());
     render::user_details(user)
-        .append(rights(&user.rights, "UserPolicyList"))
+        .append(render_policy_set(&user.rights, "UserPolicyList"))
         .texts("GroupList", groups)
 }
 
 fn group(group: &Group) -> Xml {
-    render::group(group).append(rights(&group.rights, "GroupPolicyList"))
+    render::group(group).append(render_policy_set(&group.rights, "GroupPolicyList"))
 }
 
 fn role(role: &Role) -> Xml {
     render::role_details(role)
-        .append(rights(&role.rights, "RolePolicyList"))
+        .append(render_policy_set(&role.rights, "RolePolicyList"))
         .members("InstanceProfileList", [])
 }
 
-fn managed(view: &CallContext<'_>, policy: &ManagedPolicy) -> Xml {
+fn managed(ctx: &CallContext<'_>, policy: &ManagedPolicy) -> Xml {
     let versions = policy.versions.iter().rev().map(|(number, version)| {
         Xml::default()
             .text("Document", render::document(&version.text))
             .append(render::policy_version(policy, *number, version))
     });
-    render::policy_details(view.directory, policy).members("PolicyVersionList", versions)
+    render::policy_details(ctx.directory, policy).members("PolicyVersionList", versions)
 }

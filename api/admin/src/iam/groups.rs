@@ -7,78 +7,78 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::Document as _;
 
-pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
-    let (changes, group) = view
+pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
+    let (changes, group) = ctx
         .directory
-        .create_group(view.entity_spec("GroupName")?, &view.generated.creation)?;
+        .create_group(ctx.entity_spec("GroupName")?, &ctx.generated.creation)?;
     Ok((
         changes,
         Xml::default().element("Group", render::group(&group)),
     ))
 }
 
-pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let group = view.directory.group(view.required("GroupName")?)?;
-    let members = view
+pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let group = ctx.directory.group(ctx.required("GroupName")?)?;
+    let members = ctx
         .directory
         .members(group)
         .map(|user| (user.entity.name.as_str(), user));
-    let members = page(view, "Users", members, render::user)?;
+    let members = page(ctx, "Users", members, render::user)?;
     Ok(Xml::default()
         .element("Group", render::group(group))
         .append(members))
 }
 
-pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = view.get("PathPrefix").unwrap_or("/");
-    let groups = view
+pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+    let groups = ctx
         .directory
         .groups()
         .filter(|group| group.path().starts_with(prefix));
     page(
-        view,
+        ctx,
         "Groups",
         groups.map(|group| (group.entity.name.as_str(), group)),
         render::group,
     )
 }
 
-pub(super) fn list_for_user(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let user = view.directory.user(view.required("UserName")?)?;
-    let groups = view
+pub(super) fn list_for_user(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let user = ctx.directory.user(ctx.required("UserName")?)?;
+    let groups = ctx
         .directory
         .groups_of(user)
         .map(|group| (group.entity.name.as_str(), group));
-    page(view, "Groups", groups, render::group)
+    page(ctx, "Groups", groups, render::group)
 }
 
-pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
-    let name = view.required("GroupName")?;
-    let changes =
-        view.directory
-            .update_group(name, view.get("NewGroupName"), view.get("NewPath"))?;
+pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
+    let name = ctx.required("GroupName")?;
+    let changes = ctx
+        .directory
+        .update_group(name, ctx.get("NewGroupName"), ctx.get("NewPath"))?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory.delete_group(view.required("GroupName")?)?,
+        ctx.directory.delete_group(ctx.required("GroupName")?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn add_user(view: &CallContext<'_>) -> ChangeResult {
-    set_membership(view, true)
+pub(super) fn add_user(ctx: &CallContext<'_>) -> ChangeResult {
+    set_membership(ctx, true)
 }
 
-pub(super) fn remove_user(view: &CallContext<'_>) -> ChangeResult {
-    set_membership(view, false)
+pub(super) fn remove_user(ctx: &CallContext<'_>) -> ChangeResult {
+    set_membership(ctx, false)
 }
 
-fn set_membership(view: &CallContext<'_>, is_member: bool) -> ChangeResult {
-    let (user, group) = (view.required("UserName")?, view.required("GroupName")?);
+fn set_membership(ctx: &CallContext<'_>, is_member: bool) -> ChangeResult {
+    let (user, group) = (ctx.required("UserName")?, ctx.required("GroupName")?);
     Ok((
-        view.directory.set_membership(user, group, is_member)?,
+        ctx.directory.set_membership(user, group, is_member)?,
         Xml::default(),
     ))
 }

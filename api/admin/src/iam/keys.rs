@@ -10,15 +10,15 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::KeyView;
 use tenfour_ops::{Backend, key_usage};
 
-pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
-    if view.is_about_root() {
+pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
+    if ctx.targets_root() {
         let text = "Root has exactly one access key. Use `tenfour admin user rotate-secret` to change \
              its secret.";
         return Err(ApiError::new("LimitExceeded", 409, text));
     }
-    let user = users::user(view)?;
-    let generated = view.generated;
-    let changes = view.directory.create_key(
+    let user = users::user(ctx)?;
+    let generated = ctx.generated;
+    let changes = ctx.directory.create_key(
         &user.entity.name,
         &generated.access_key,
         &generated.creation,
@@ -33,25 +33,23 @@ pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     Ok((changes, Xml::default().element("AccessKey", xml)))
 }
 
-pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let render_keys = |user, keys: Vec<KeyView<'_>>| {
         let keys = keys.into_iter().map(|key| (key.access_key, key));
-        page(view, "AccessKeyMetadata", keys, |key| {
-            render::key(user, key)
-        })
+        page(ctx, "AccessKeyMetadata", keys, |key| render::key(user, key))
     };
-    if view.is_about_root() {
-        return render_keys(None, view.directory.root_keys().collect());
+    if ctx.targets_root() {
+        return render_keys(None, ctx.directory.root_keys().collect());
     }
-    let user = users::user(view)?;
+    let user = users::user(ctx)?;
     render_keys(
         Some(&user.entity.name),
-        view.directory.keys_of(user).collect(),
+        ctx.directory.keys_of(user).collect(),
     )
 }
 
-pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
-    let is_enabled = match view.required("Status")? {
+pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
+    let is_enabled = match ctx.required("Status")? {
         "Active" => true,
         "Inactive" => false,
         _ => {
@@ -63,42 +61,42 @@ pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
         }
     };
     let changes =
-        view.directory
-            .enable_key(key_owner(view)?, view.required("AccessKeyId")?, is_enabled)?;
+        ctx.directory
+            .enable_key(key_owner(ctx)?, ctx.required("AccessKeyId")?, is_enabled)?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
-    let key = view.required("AccessKeyId")?;
-    let owns_buckets = !view.config.buckets_of(key).is_empty();
+pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
+    let key = ctx.required("AccessKeyId")?;
+    let owns_buckets = !ctx.config.buckets_of(key).is_empty();
     Ok((
-        view.directory
-            .remove_key(key_owner(view)?, key, owns_buckets)?,
+        ctx.directory
+            .remove_key(key_owner(ctx)?, key, owns_buckets)?,
         Xml::default(),
     ))
 }
 
 /// Returns the name of the user whose key is being changed. Root's key cannot be deactivated or
 /// deleted, because that could not be undone.
-fn key_owner<'a>(view: &CallContext<'a>) -> Result<&'a str, ApiError> {
-    if view.is_about_root() {
+fn key_owner<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
+    if ctx.targets_root() {
         let text = "The root access key cannot be deactivated or deleted. Use `tenfour admin user \
              rotate-secret` to revoke its secret.";
         return Err(ApiError::new("AccessDenied", 403, text));
     }
-    view.user_name()
+    ctx.user_name()
 }
 
 /// Returns the key's owner. [`with_last_use`] adds the rest of the response.
-pub(super) fn last_used(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let key = view.required("AccessKeyId")?;
-    let user = view
+pub(super) fn last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let key = ctx.required("AccessKeyId")?;
+    let user = ctx
         .directory
         .holder_of(key)
         .filter(|user| !user.has_retired(key))
         .map(|user| user.entity.name.as_str());
     if user.is_none()
-        && !view
+        && !ctx
             .directory
             .root_keys()
             .any(|known| known.access_key == key)

@@ -60,21 +60,21 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
         );
         return Err(ApiError::new("InvalidAction", 400, text));
     };
-    let fresh = GeneratedValues::new();
-    let operation = |view: &CallContext<'_>| {
-        authorize(view, *target, &view.resource(*target))?;
-        if let Some(renamed) = view.renamed_arn() {
-            authorize(view, *target, &renamed)?;
+    let generated = GeneratedValues::new();
+    let operation = |ctx: &CallContext<'_>| {
+        authorize(ctx, *target, &ctx.resource(*target))?;
+        if let Some(renamed) = ctx.renamed_arn() {
+            authorize(ctx, *target, &renamed)?;
         }
         match handler {
-            Handler::Read(read) => Ok((None, read(view)?)),
+            Handler::Read(read) => Ok((None, read(ctx)?)),
             Handler::Change(decide) => {
-                decide(view).map(|(changes, response)| (Some(changes), response))
+                decide(ctx).map(|(changes, response)| (Some(changes), response))
             }
         }
     };
     let is_change = matches!(handler, Handler::Change(_));
-    let response = change::run(service, call, requester, &fresh, is_change, operation).await?;
+    let response = change::run(service, call, requester, &generated, is_change, operation).await?;
     if call.action == "GetAccessKeyLastUsed" {
         return keys::with_last_use(service.backend(), call, response).await;
     }
@@ -83,13 +83,13 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
 
 /// Authorizes the call against the caller's own policies. Root is allowed implicitly; other
 /// principals need an explicit allow.
-fn authorize(view: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
-    let action = format!("iam:{}", view.call.action);
+fn authorize(ctx: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
+    let action = format!("iam:{}", ctx.call.action);
     caller::authorize(
-        view.call,
-        view.identity,
+        ctx.call,
+        ctx.identity,
         &action,
         resource,
-        &view.context(target),
+        &ctx.context(target),
     )
 }

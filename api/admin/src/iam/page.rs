@@ -11,12 +11,12 @@ const ITEMS_MAX: usize = 1000;
 /// Renders one page of a list. Items are sorted by name, and the marker is the last name on the
 /// page.
 pub fn page<T>(
-    view: &CallContext<'_>,
+    ctx: &CallContext<'_>,
     list: &str,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
     render: impl Fn(T) -> Xml,
 ) -> Result<Xml, ApiError> {
-    let (items, end) = paginate(view, items)?;
+    let (items, end) = paginate(ctx, items)?;
     Ok(Xml::default()
         .members(list, items.into_iter().map(render))
         .append(end))
@@ -24,10 +24,10 @@ pub fn page<T>(
 
 /// Returns the items of one page, and its `IsTruncated` and `Marker` elements.
 pub fn paginate<T>(
-    view: &CallContext<'_>,
+    ctx: &CallContext<'_>,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
 ) -> Result<(Vec<T>, Xml), ApiError> {
-    let max_items = match view.get("MaxItems").map(str::parse) {
+    let max_items = match ctx.get("MaxItems").map(str::parse) {
         None => ITEMS_DEFAULT,
         Some(Ok(items)) if (1..=ITEMS_MAX).contains(&items) => items,
         Some(_) => {
@@ -37,7 +37,7 @@ pub fn paginate<T>(
             return Err(ApiError::new("ValidationError", 400, text));
         }
     };
-    let after = view.get("Marker").map(str::to_ascii_lowercase);
+    let after = ctx.get("Marker").map(str::to_ascii_lowercase);
     let items = items
         .into_iter()
         .map(|(name, item)| (name.as_ref().to_ascii_lowercase(), item));

@@ -9,31 +9,28 @@ use tenfour_access::directory::PolicyHolder;
 
 /// Returns the targeted user, group or role. The kind follows from the operation name, such as
 /// `PutGroupPolicy`.
-fn holder<'a>(view: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
-    let is_of = |kind: &str| view.call.action.contains(kind);
-    Ok(if is_of("User") {
-        PolicyHolder::User(view.required("UserName")?)
-    } else if is_of("Group") {
-        PolicyHolder::Group(view.required("GroupName")?)
+fn holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
+    let targets = |kind: &str| ctx.call.action.contains(kind);
+    Ok(if targets("User") {
+        PolicyHolder::User(ctx.required("UserName")?)
+    } else if targets("Group") {
+        PolicyHolder::Group(ctx.required("GroupName")?)
     } else {
-        PolicyHolder::Role(view.required("RoleName")?)
+        PolicyHolder::Role(ctx.required("RoleName")?)
     })
 }
 
-pub(super) fn put(view: &CallContext<'_>) -> ChangeResult {
-    let (name, text) = (
-        view.required("PolicyName")?,
-        view.required("PolicyDocument")?,
-    );
+pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
+    let (name, text) = (ctx.required("PolicyName")?, ctx.required("PolicyDocument")?);
     Ok((
-        view.directory.put_inline(holder(view)?, name, text)?,
+        ctx.directory.put_inline(holder(ctx)?, name, text)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (holder, name) = (holder(view)?, view.required("PolicyName")?);
-    let text = view.directory.inline_policy(holder, name)?;
+pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let (holder, name) = (holder(ctx)?, ctx.required("PolicyName")?);
+    let text = ctx.directory.inline_policy(holder, name)?;
     let (kind, holder_name) = match holder {
         PolicyHolder::User(name) => ("UserName", name),
         PolicyHolder::Group(name) => ("GroupName", name),
@@ -45,44 +42,44 @@ pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(response.text("PolicyDocument", render::document(text)))
 }
 
-pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
-    let name = view.required("PolicyName")?;
+pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
+    let name = ctx.required("PolicyName")?;
     Ok((
-        view.directory.delete_inline(holder(view)?, name)?,
+        ctx.directory.delete_inline(holder(ctx)?, name)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let names = view.directory.permissions(holder(view)?)?.inline.keys();
+pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let names = ctx.directory.permissions(holder(ctx)?)?.inline.keys();
     page(
-        view,
+        ctx,
         "PolicyNames",
         names.map(|name| (name.as_str(), name)),
         |name| Xml::plain(name),
     )
 }
 
-pub(super) fn attach(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn attach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory
-            .attach(holder(view)?, view.required("PolicyArn")?)?,
+        ctx.directory
+            .attach(holder(ctx)?, ctx.required("PolicyArn")?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn detach(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn detach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory
-            .detach(holder(view)?, view.required("PolicyArn")?)?,
+        ctx.directory
+            .detach(holder(ctx)?, ctx.required("PolicyArn")?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn attached(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let arns = view.directory.permissions(holder(view)?)?.attached.iter();
+pub(super) fn attached(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let arns = ctx.directory.permissions(holder(ctx)?)?.attached.iter();
     page(
-        view,
+        ctx,
         "AttachedPolicies",
         arns.map(|arn| (arn.as_str(), arn)),
         |arn| render::attached(arn),

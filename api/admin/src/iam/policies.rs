@@ -7,34 +7,34 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version};
 
-fn policy<'a>(view: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
-    Ok(view.directory.managed(view.required("PolicyArn")?)?)
+fn policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
+    Ok(ctx.directory.managed(ctx.required("PolicyArn")?)?)
 }
 
-pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
-    let (text, description) = (view.required("PolicyDocument")?, view.get("Description"));
-    let naming = view.entity_spec("PolicyName")?;
+pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
+    let (text, description) = (ctx.required("PolicyDocument")?, ctx.get("Description"));
+    let spec = ctx.entity_spec("PolicyName")?;
     let (changes, policy) =
-        view.directory
-            .create_policy(naming, description, text, &view.generated.creation)?;
+        ctx.directory
+            .create_policy(spec, description, text, &ctx.generated.creation)?;
     Ok((
         changes,
-        Xml::default().element("Policy", render::policy_details(view.directory, &policy)),
+        Xml::default().element("Policy", render::policy_details(ctx.directory, &policy)),
     ))
 }
 
-pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element(
         "Policy",
-        render::policy_details(view.directory, policy(view)?),
+        render::policy_details(ctx.directory, policy(ctx)?),
     ))
 }
 
-pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = view.get("PathPrefix").unwrap_or("/");
-    let scope = view.get("Scope").unwrap_or("All");
-    let is_attached = view.get("OnlyAttached") == Some("true");
-    let policies = view.directory.all_managed().filter(|policy| {
+pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+    let scope = ctx.get("Scope").unwrap_or("All");
+    let is_attached = ctx.get("OnlyAttached") == Some("true");
+    let policies = ctx.directory.all_managed().filter(|policy| {
         let is_in_scope = match scope {
             "AWS" => policy.is_builtin,
             "Local" => !policy.is_builtin,
@@ -42,25 +42,25 @@ pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         };
         is_in_scope
             && policy.path().starts_with(prefix)
-            && (!is_attached || view.directory.usage_counts(&policy.arn()).0 > 0)
+            && (!is_attached || ctx.directory.usage_counts(&policy.arn()).0 > 0)
     });
     // Paginate by ARN, because a customer policy may have the same name as an AWS managed one.
     let policies = policies.map(|policy| (policy.arn(), policy));
-    page(view, "Policies", policies, |policy| {
-        render::policy(view.directory, policy)
+    page(ctx, "Policies", policies, |policy| {
+        render::policy(ctx.directory, policy)
     })
 }
 
-pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory.delete_policy(view.required("PolicyArn")?)?,
+        ctx.directory.delete_policy(ctx.required("PolicyArn")?)?,
         Xml::default(),
     ))
 }
 
 /// Parses the `VersionId` parameter.
-fn version_number(view: &CallContext<'_>) -> Result<u32, ApiError> {
-    let text = view.required("VersionId")?;
+fn version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
+    let text = ctx.required("VersionId")?;
     text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
         let text = format!(
             "Value '{text}' at 'versionId' failed to satisfy constraint: expected a version such \
@@ -70,24 +70,21 @@ fn version_number(view: &CallContext<'_>) -> Result<u32, ApiError> {
     })
 }
 
-pub(super) fn create_version(view: &CallContext<'_>) -> ChangeResult {
-    let (arn, text) = (
-        view.required("PolicyArn")?,
-        view.required("PolicyDocument")?,
-    );
-    let is_default = view.get("SetAsDefault") == Some("true");
+pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
+    let (arn, text) = (ctx.required("PolicyArn")?, ctx.required("PolicyDocument")?);
+    let is_default = ctx.get("SetAsDefault") == Some("true");
     let (changes, version_number) =
-        view.directory
-            .add_version(arn, text, is_default, &view.generated.creation)?;
+        ctx.directory
+            .add_version(arn, text, is_default, &ctx.generated.creation)?;
     let xml = Xml::default()
         .text("VersionId", render::version(version_number))
         .text("IsDefaultVersion", is_default.to_string())
-        .text("CreateDate", render::date(view.generated.creation.now_s));
+        .text("CreateDate", render::date(ctx.generated.creation.now_s));
     Ok((changes, Xml::default().element("PolicyVersion", xml)))
 }
 
-pub(super) fn get_version(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (policy, number) = (policy(view)?, version_number(view)?);
+pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let (policy, number) = (policy(ctx)?, version_number(ctx)?);
     let found = policy
         .versions
         .get(&number)
@@ -99,8 +96,8 @@ pub(super) fn get_version(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     ))
 }
 
-pub(super) fn versions(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let policy = policy(view)?;
+pub(super) fn versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let policy = policy(ctx)?;
     // Newest first. All versions always fit on one page.
     let versions = policy.versions.iter().rev();
     let xml = versions
@@ -110,45 +107,46 @@ pub(super) fn versions(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         .text("IsTruncated", "false"))
 }
 
-pub(super) fn set_default_version(view: &CallContext<'_>) -> ChangeResult {
-    let arn = view.required("PolicyArn")?;
+pub(super) fn set_default_version(ctx: &CallContext<'_>) -> ChangeResult {
+    let arn = ctx.required("PolicyArn")?;
     Ok((
-        view.directory
-            .set_default_version(arn, version_number(view)?, &view.generated.creation)?,
+        ctx.directory
+            .set_default_version(arn, version_number(ctx)?, &ctx.generated.creation)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn delete_version(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete_version(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory
-            .delete_version(view.required("PolicyArn")?, version_number(view)?)?,
+        ctx.directory
+            .delete_version(ctx.required("PolicyArn")?, version_number(ctx)?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
-    let tags = view.tags()?;
-    let arn = view.required("PolicyArn")?;
+pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.tags()?;
+    let arn = ctx.required("PolicyArn")?;
     Ok((
-        view.directory.tag_policy(arn, |known| known.extend(tags))?,
+        ctx.directory
+            .tag_policy(arn, |existing| existing.extend(tags))?,
         Xml::default(),
     ))
 }
 
-pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
-    let keys = view.call.parameters.list("TagKeys");
-    let arn = view.required("PolicyArn")?;
-    let changes = view.directory.tag_policy(arn, |known| {
-        known.retain(|key, _| !keys.contains(&key.as_str()));
+pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+    let keys = ctx.call.parameters.list("TagKeys");
+    let arn = ctx.required("PolicyArn")?;
+    let changes = ctx.directory.tag_policy(arn, |existing| {
+        existing.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tags(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = policy(view)?.entity.tags.iter();
+pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let tags = policy(ctx)?.entity.tags.iter();
     page(
-        view,
+        ctx,
         "Tags",
         tags.map(|tag| (tag.0.as_str(), tag)),
         render::tag,
@@ -156,11 +154,11 @@ pub(super) fn tags(view: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 /// `ListEntitiesForPolicy`: lists the users, groups and roles that use a policy.
-pub(super) fn entities(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (directory, arn) = (view.directory, policy(view)?.arn());
-    let by_boundary = view.get("PolicyUsageFilter") == Some("PermissionsBoundary");
-    let requested = |kind: &str| view.get("EntityFilter").is_none_or(|filter| filter == kind);
-    let has = |attached: &std::collections::BTreeSet<String>, boundary: Option<&String>| {
+pub(super) fn entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let (directory, arn) = (ctx.directory, policy(ctx)?.arn());
+    let by_boundary = ctx.get("PolicyUsageFilter") == Some("PermissionsBoundary");
+    let is_requested = |kind: &str| ctx.get("EntityFilter").is_none_or(|filter| filter == kind);
+    let uses_policy = |attached: &std::collections::BTreeSet<String>, boundary: Option<&String>| {
         if by_boundary {
             boundary == Some(&arn)
         } else {
@@ -174,13 +172,13 @@ pub(super) fn entities(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     };
     let groups = directory
         .groups()
-        .filter(|group| requested("Group") && has(&group.rights.attached, None));
-    let users = directory
-        .users()
-        .filter(|user| requested("User") && has(&user.rights.attached, user.boundary.as_ref()));
-    let roles = directory
-        .roles()
-        .filter(|role| requested("Role") && has(&role.rights.attached, role.boundary.as_ref()));
+        .filter(|group| is_requested("Group") && uses_policy(&group.rights.attached, None));
+    let users = directory.users().filter(|user| {
+        is_requested("User") && uses_policy(&user.rights.attached, user.boundary.as_ref())
+    });
+    let roles = directory.roles().filter(|role| {
+        is_requested("Role") && uses_policy(&role.rights.attached, role.boundary.as_ref())
+    });
     Ok(Xml::default()
         .members(
             "PolicyGroups",

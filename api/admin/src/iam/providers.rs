@@ -8,12 +8,12 @@ use crate::response::{ApiError, Xml};
 use std::collections::BTreeSet;
 use tenfour_access::directory::{Document as _, OidcProvider};
 
-fn arn<'a>(view: &CallContext<'a>) -> Result<&'a str, ApiError> {
-    view.required("OpenIDConnectProviderArn")
+fn arn<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
+    ctx.required("OpenIDConnectProviderArn")
 }
 
-fn list_as_set(view: &CallContext<'_>, list: &str) -> BTreeSet<String> {
-    view.call
+fn list_as_set(ctx: &CallContext<'_>, list: &str) -> BTreeSet<String> {
+    ctx.call
         .parameters
         .list(list)
         .into_iter()
@@ -21,20 +21,20 @@ fn list_as_set(view: &CallContext<'_>, list: &str) -> BTreeSet<String> {
         .collect()
 }
 
-fn digests(view: &CallContext<'_>) -> BTreeSet<String> {
-    list_as_set(view, "ThumbprintList")
+fn requested_thumbprints(ctx: &CallContext<'_>) -> BTreeSet<String> {
+    list_as_set(ctx, "ThumbprintList")
         .into_iter()
         .map(|digest| digest.to_ascii_lowercase())
         .collect()
 }
 
-pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
-    let (changes, provider) = view.directory.create_provider(
-        view.required("Url")?,
-        list_as_set(view, "ClientIDList"),
-        digests(view),
-        view.tags()?,
-        &view.generated.creation,
+pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
+    let (changes, provider) = ctx.directory.create_provider(
+        ctx.required("Url")?,
+        list_as_set(ctx, "ClientIDList"),
+        requested_thumbprints(ctx),
+        ctx.tags()?,
+        &ctx.generated.creation,
     )?;
     let response = Xml::default().text("OpenIDConnectProviderArn", provider.arn());
     let tags = render::tags(&provider.tags).collect::<Vec<_>>();
@@ -48,8 +48,8 @@ pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let provider = view.directory.provider(arn(view)?)?;
+pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let provider = ctx.directory.provider(arn(ctx)?)?;
     Ok(Xml::default()
         .text("Url", &provider.name)
         .texts("ClientIDList", &provider.client_ids)
@@ -58,51 +58,53 @@ pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         .members("Tags", render::tags(&provider.tags)))
 }
 
-pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let arns = view
+pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let arns = ctx
         .directory
         .providers()
         .map(|provider| Xml::default().text("Arn", provider.arn()));
     Ok(Xml::default().members("OpenIDConnectProviderList", arns))
 }
 
-pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
-    Ok((view.directory.delete_provider(arn(view)?)?, Xml::default()))
+pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
+    Ok((ctx.directory.delete_provider(arn(ctx)?)?, Xml::default()))
 }
 
-fn update(view: &CallContext<'_>, change: impl FnOnce(&mut OidcProvider)) -> ChangeResult {
+fn update(ctx: &CallContext<'_>, change: impl FnOnce(&mut OidcProvider)) -> ChangeResult {
     Ok((
-        view.directory.update_provider(arn(view)?, change)?,
+        ctx.directory.update_provider(arn(ctx)?, change)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn thumbprints(view: &CallContext<'_>) -> ChangeResult {
-    update(view, |provider| provider.thumbprints = digests(view))
+pub(super) fn update_thumbprints(ctx: &CallContext<'_>) -> ChangeResult {
+    update(ctx, |provider| {
+        provider.thumbprints = requested_thumbprints(ctx)
+    })
 }
 
-pub(super) fn add_client(view: &CallContext<'_>) -> ChangeResult {
-    let client = view.required("ClientID")?;
-    update(view, |provider| {
+pub(super) fn add_client(ctx: &CallContext<'_>) -> ChangeResult {
+    let client = ctx.required("ClientID")?;
+    update(ctx, |provider| {
         provider.client_ids.extend([client.to_owned()]);
     })
 }
 
-pub(super) fn remove_client(view: &CallContext<'_>) -> ChangeResult {
-    let client = view.required("ClientID")?;
-    update(view, |provider| {
+pub(super) fn remove_client(ctx: &CallContext<'_>) -> ChangeResult {
+    let client = ctx.required("ClientID")?;
+    update(ctx, |provider| {
         provider.client_ids.retain(|known| known != client);
     })
 }
 
-pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
-    let tags = view.tags()?;
-    update(view, |provider| provider.tags.extend(tags))
+pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.tags()?;
+    update(ctx, |provider| provider.tags.extend(tags))
 }
 
-pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
-    let keys = view.call.parameters.list("TagKeys");
-    update(view, |provider| {
+pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+    let keys = ctx.call.parameters.list("TagKeys");
+    update(ctx, |provider| {
         provider.tags.retain(|key, _| !keys.contains(&key.as_str()));
     })
 }

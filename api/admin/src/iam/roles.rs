@@ -7,12 +7,12 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Role, RoleUpdate};
 
-fn role<'a>(view: &CallContext<'a>) -> Result<&'a Role, ApiError> {
-    Ok(view.directory.role(view.required("RoleName")?)?)
+fn role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
+    Ok(ctx.directory.role(ctx.required("RoleName")?)?)
 }
 
-fn max_session_seconds(view: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
-    let seconds = view.get("MaxSessionDuration").map(str::parse).transpose();
+fn max_session_seconds(ctx: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
+    let seconds = ctx.get("MaxSessionDuration").map(str::parse).transpose();
     seconds.map_err(|_| {
         ApiError::new(
             "ValidationError",
@@ -22,26 +22,26 @@ fn max_session_seconds(view: &CallContext<'_>) -> Result<Option<u32>, ApiError> 
     })
 }
 
-pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let settings = RoleUpdate {
-        trust: Some(view.required("AssumeRolePolicyDocument")?),
-        description: view.get("Description"),
-        session_s_max: max_session_seconds(view)?,
+        trust: Some(ctx.required("AssumeRolePolicyDocument")?),
+        description: ctx.get("Description"),
+        session_s_max: max_session_seconds(ctx)?,
     };
-    let boundary = view.get("PermissionsBoundary");
-    let naming = view.entity_spec("RoleName")?;
+    let boundary = ctx.get("PermissionsBoundary");
+    let spec = ctx.entity_spec("RoleName")?;
     let (changes, role) =
-        view.directory
-            .create_role(naming, boundary, settings, &view.generated.creation)?;
+        ctx.directory
+            .create_role(spec, boundary, settings, &ctx.generated.creation)?;
     Ok((
         changes,
         Xml::default().element("Role", render::role_details(&role)),
     ))
 }
 
-pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let role = role(view)?;
-    let trust = view
+pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let role = role(ctx)?;
+    let trust = ctx
         .directory
         .with_current_principals(&role.trust, &role.trust_ids);
     Ok(Xml::default().element(
@@ -53,45 +53,45 @@ pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     ))
 }
 
-pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = view.get("PathPrefix").unwrap_or("/");
-    let roles = view
+pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+    let roles = ctx
         .directory
         .roles()
         .filter(|role| role.path().starts_with(prefix));
     page(
-        view,
+        ctx,
         "Roles",
         roles.map(|role| (role.entity.name.as_str(), role)),
         render::role,
     )
 }
 
-pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
-    let description = view.call.parameters.get_raw("Description");
+pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
+    let description = ctx.call.parameters.get_raw("Description");
     let settings = RoleUpdate {
         description,
-        session_s_max: max_session_seconds(view)?,
+        session_s_max: max_session_seconds(ctx)?,
         ..RoleUpdate::default()
     };
     Ok((
-        view.directory
-            .update_role(view.required("RoleName")?, settings)?,
+        ctx.directory
+            .update_role(ctx.required("RoleName")?, settings)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn update_description(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
     let (name, description) = (
-        view.required("RoleName")?,
-        view.call.parameters.get_raw("Description"),
+        ctx.required("RoleName")?,
+        ctx.call.parameters.get_raw("Description"),
     );
-    let mut role = view.directory.role(name)?.clone();
+    let mut role = ctx.directory.role(name)?.clone();
     let settings = RoleUpdate {
         description,
         ..RoleUpdate::default()
     };
-    let changes = view.directory.update_role(name, settings)?;
+    let changes = ctx.directory.update_role(name, settings)?;
     role.description = description
         .filter(|text| !text.is_empty())
         .map(str::to_owned);
@@ -101,74 +101,74 @@ pub(super) fn update_description(view: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn update_trust_policy(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn update_trust_policy(ctx: &CallContext<'_>) -> ChangeResult {
     let settings = RoleUpdate {
-        trust: Some(view.required("PolicyDocument")?),
+        trust: Some(ctx.required("PolicyDocument")?),
         ..RoleUpdate::default()
     };
     Ok((
-        view.directory
-            .update_role(view.required("RoleName")?, settings)?,
+        ctx.directory
+            .update_role(ctx.required("RoleName")?, settings)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory.delete_role(view.required("RoleName")?)?,
+        ctx.directory.delete_role(ctx.required("RoleName")?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
-    let tags = view.tags()?;
+pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.tags()?;
     Ok((
-        view.directory
-            .tag_role(view.required("RoleName")?, |known| known.extend(tags))?,
+        ctx.directory
+            .tag_role(ctx.required("RoleName")?, |existing| existing.extend(tags))?,
         Xml::default(),
     ))
 }
 
-pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
-    let keys = view.call.parameters.list("TagKeys");
-    let name = view.required("RoleName")?;
-    let changes = view.directory.tag_role(name, |known| {
-        known.retain(|key, _| !keys.contains(&key.as_str()));
+pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+    let keys = ctx.call.parameters.list("TagKeys");
+    let name = ctx.required("RoleName")?;
+    let changes = ctx.directory.tag_role(name, |existing| {
+        existing.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tags(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = role(view)?.entity.tags.iter();
+pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let tags = role(ctx)?.entity.tags.iter();
     page(
-        view,
+        ctx,
         "Tags",
         tags.map(|tag| (tag.0.as_str(), tag)),
         render::tag,
     )
 }
 
-pub(super) fn put_boundary(view: &CallContext<'_>) -> ChangeResult {
-    let boundary = Some(view.required("PermissionsBoundary")?);
+pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
+    let boundary = Some(ctx.required("PermissionsBoundary")?);
     Ok((
-        view.directory
-            .set_role_boundary(view.required("RoleName")?, boundary)?,
+        ctx.directory
+            .set_role_boundary(ctx.required("RoleName")?, boundary)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn delete_boundary(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory
-            .set_role_boundary(view.required("RoleName")?, None)?,
+        ctx.directory
+            .set_role_boundary(ctx.required("RoleName")?, None)?,
         Xml::default(),
     ))
 }
 
 /// Always empty, since there are no compute instances that could assume a role.
-pub(super) fn instance_profiles(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    if view.get("RoleName").is_some() {
-        role(view)?;
+pub(super) fn instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    if ctx.get("RoleName").is_some() {
+        role(ctx)?;
     }
     Ok(Xml::default()
         .members("InstanceProfiles", [])

@@ -10,11 +10,11 @@ use tenfour_access::{
 /// Maximum number of action and resource combinations per call.
 const EVALUATIONS_MAX: usize = 1_000;
 
-pub(super) fn principal(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let identity = view
+pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let identity = ctx
         .directory
-        .identity(policy_source(view.required("PolicySourceArn")?))?;
-    let parameters = &view.call.parameters;
+        .identity(policy_source(ctx.required("PolicySourceArn")?))?;
+    let parameters = &ctx.call.parameters;
     let actions = parameters.list("ActionNames");
     let mut resources = parameters.list("ResourceArns");
     if resources.is_empty() {
@@ -29,7 +29,7 @@ pub(super) fn principal(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let mut context = Context::default();
     for index in 1_usize.. {
         let entry = format!("ContextEntries.member.{index}");
-        let Some(key) = view.get(&format!("{entry}.ContextKeyName")) else {
+        let Some(key) = ctx.get(&format!("{entry}.ContextKeyName")) else {
             break;
         };
         for value in parameters.list(&format!("{entry}.ContextKeyValues")) {

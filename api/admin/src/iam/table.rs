@@ -155,7 +155,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     (
         "SimulatePrincipalPolicy",
         PolicySource,
-        Read(simulation::principal),
+        Read(simulation::simulate_principal_policy),
     ),
     (
         "CreateOpenIDConnectProvider",
@@ -172,7 +172,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     (
         "UpdateOpenIDConnectProviderThumbprint",
         Provider,
-        Change(providers::thumbprints),
+        Change(providers::update_thumbprints),
     ),
     (
         "AddClientIDToOpenIDConnectProvider",
@@ -190,7 +190,11 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
         Provider,
         Change(providers::untag),
     ),
-    ("GetAccountAuthorizationDetails", All, Read(details::all)),
+    (
+        "GetAccountAuthorizationDetails",
+        All,
+        Read(details::authorization_details),
+    ),
     ("GetAccountSummary", All, Read(accounts::summary)),
     ("ListAccountAliases", All, Read(accounts::aliases)),
     ("CreateAccountAlias", All, Change(accounts::create_alias)),

@@ -8,12 +8,12 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, User};
 use tenfour_ops::policy_check::unbound_deny;
 
-pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
-    let boundary = view.get("PermissionsBoundary");
-    let (changes, user) = view.directory.create_user(
-        view.entity_spec("UserName")?,
+pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
+    let boundary = ctx.get("PermissionsBoundary");
+    let (changes, user) = ctx.directory.create_user(
+        ctx.entity_spec("UserName")?,
         boundary,
-        &view.generated.creation,
+        &ctx.generated.creation,
     )?;
     Ok((
         changes,
@@ -21,46 +21,46 @@ pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    if view.is_about_root() {
+pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    if ctx.targets_root() {
         let root = Xml::default()
             .text("Path", "/")
             .text("UserName", "root")
             .text("UserId", tenfour_access::ACCOUNT)
-            .text("Arn", &view.identity.principal.arn)
+            .text("Arn", &ctx.identity.principal.arn)
             .text("CreateDate", render::date(0));
         return Ok(Xml::default().element("User", root));
     }
-    Ok(Xml::default().element("User", render::user_details(user(view)?)))
+    Ok(Xml::default().element("User", render::user_details(user(ctx)?)))
 }
 
 /// Returns the user that the call targets.
-pub(super) fn user<'a>(view: &CallContext<'a>) -> Result<&'a User, ApiError> {
-    Ok(view.directory.user(view.user_name()?)?)
+pub(super) fn user<'a>(ctx: &CallContext<'a>) -> Result<&'a User, ApiError> {
+    Ok(ctx.directory.user(ctx.user_name()?)?)
 }
 
-pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = view.get("PathPrefix").unwrap_or("/");
-    let users = view
+pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+    let users = ctx
         .directory
         .users()
         .filter(|user| user.path().starts_with(prefix));
     page(
-        view,
+        ctx,
         "Users",
         users.map(|user| (user.entity.name.as_str(), user)),
         render::user,
     )
 }
 
-pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
-    let name = view.required("UserName")?;
-    let changes = view
+pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
+    let name = ctx.required("UserName")?;
+    let changes = ctx
         .directory
-        .update_user(name, view.get("NewUserName"), view.get("NewPath"))?;
-    let arn = view.directory.user(name)?.arn();
-    if view.renamed_arn().is_some_and(|new| new != arn)
-        && let Some(policy) = unbound_deny(view.config, &arn)
+        .update_user(name, ctx.get("NewUserName"), ctx.get("NewPath"))?;
+    let arn = ctx.directory.user(name)?.arn();
+    if ctx.renamed_arn().is_some_and(|new| new != arn)
+        && let Some(policy) = unbound_deny(ctx.config, &arn)
     {
         let text = format!(
             "Renaming {arn} would end a Deny in the {policy}, which matches it by name. Store \
@@ -71,11 +71,11 @@ pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
-    let name = view.required("UserName")?;
-    let changes = view.directory.delete_user(name)?;
-    if let Some(owner) = &view.directory.user(name)?.owner
-        && view
+pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
+    let name = ctx.required("UserName")?;
+    let changes = ctx.directory.delete_user(name)?;
+    if let Some(owner) = &ctx.directory.user(name)?.owner
+        && ctx
             .config
             .buckets
             .values()
@@ -88,55 +88,55 @@ pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
-    let tags = view.tags()?;
+pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
+    let tags = ctx.tags()?;
     Ok((
-        view.directory
-            .tag_user(view.required("UserName")?, |known| known.extend(tags))?,
+        ctx.directory
+            .tag_user(ctx.required("UserName")?, |existing| existing.extend(tags))?,
         Xml::default(),
     ))
 }
 
-pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
-    let keys = view.call.parameters.list("TagKeys");
-    let name = view.required("UserName")?;
-    let changes = view.directory.tag_user(name, |known| {
-        known.retain(|key, _| !keys.contains(&key.as_str()));
+pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
+    let keys = ctx.call.parameters.list("TagKeys");
+    let name = ctx.required("UserName")?;
+    let changes = ctx.directory.tag_user(name, |existing| {
+        existing.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tags(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = user(view)?.entity.tags.iter();
+pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let tags = user(ctx)?.entity.tags.iter();
     page(
-        view,
+        ctx,
         "Tags",
         tags.map(|tag| (tag.0.as_str(), tag)),
         render::tag,
     )
 }
 
-pub(super) fn put_boundary(view: &CallContext<'_>) -> ChangeResult {
-    let boundary = Some(view.required("PermissionsBoundary")?);
+pub(super) fn put_boundary(ctx: &CallContext<'_>) -> ChangeResult {
+    let boundary = Some(ctx.required("PermissionsBoundary")?);
     Ok((
-        view.directory
-            .set_user_boundary(view.required("UserName")?, boundary)?,
+        ctx.directory
+            .set_user_boundary(ctx.required("UserName")?, boundary)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn delete_boundary(view: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
-        view.directory
-            .set_user_boundary(view.required("UserName")?, None)?,
+        ctx.directory
+            .set_user_boundary(ctx.required("UserName")?, None)?,
         Xml::default(),
     ))
 }
 
 /// Returns an empty list for an unsupported user feature. Tools query these before deleting a user.
-fn empty_user_list(view: &CallContext<'_>, list: &str) -> Result<Xml, ApiError> {
-    if !view.is_about_root() {
-        user(view)?;
+fn empty_user_list(ctx: &CallContext<'_>, list: &str) -> Result<Xml, ApiError> {
+    if !ctx.targets_root() {
+        user(ctx)?;
     }
     Ok(empty_list(list))
 }
@@ -147,38 +147,38 @@ fn empty_list(list: &str) -> Xml {
         .text("IsTruncated", "false")
 }
 
-pub(super) fn mfa_devices(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(view, "MFADevices")
+pub(super) fn mfa_devices(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    empty_user_list(ctx, "MFADevices")
 }
 
-pub(super) fn certificates(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(view, "Certificates")
+pub(super) fn certificates(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    empty_user_list(ctx, "Certificates")
 }
 
-pub(super) fn ssh_keys(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(view, "SSHPublicKeys")
+pub(super) fn ssh_keys(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    empty_user_list(ctx, "SSHPublicKeys")
 }
 
-pub(super) fn service_credentials(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(view, "ServiceSpecificCredentials")
+pub(super) fn service_credentials(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    empty_user_list(ctx, "ServiceSpecificCredentials")
 }
 
 pub(super) fn virtual_mfa_devices(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(empty_list("VirtualMFADevices"))
 }
 
-pub(super) fn login_profile(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    Err(no_login_profile(view)?)
+pub(super) fn login_profile(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    Err(no_login_profile(ctx)?)
 }
 
-pub(super) fn delete_login_profile(view: &CallContext<'_>) -> ChangeResult {
-    Err(no_login_profile(view)?)
+pub(super) fn delete_login_profile(ctx: &CallContext<'_>) -> ChangeResult {
+    Err(no_login_profile(ctx)?)
 }
 
-fn no_login_profile(view: &CallContext<'_>) -> Result<ApiError, ApiError> {
+fn no_login_profile(ctx: &CallContext<'_>) -> Result<ApiError, ApiError> {
     let text = format!(
         "Login Profile for User {} cannot be found.",
-        user(view)?.entity.name
+        user(ctx)?.entity.name
     );
     Ok(ApiError::new("NoSuchEntity", 404, text))
 }

@@ -28,12 +28,12 @@ pub struct GeneratedValues {
 
 impl GeneratedValues {
     pub fn new() -> Self {
-        let birth = CreationInfo {
+        let creation = CreationInfo {
             now_s: now_ms() / 1000,
             id: random(ID_ALPHABET, 17),
         };
         Self {
-            creation: birth,
+            creation,
             access_key: format!("AKIA{}", random(ID_ALPHABET, 16)),
             secret_key: random(SECRET_ALPHABET, 40),
         }
@@ -109,7 +109,7 @@ impl<'a> CallContext<'a> {
     }
 
     /// Whether the caller is root, and the call names no other user.
-    pub fn is_about_root(&self) -> bool {
+    pub fn targets_root(&self) -> bool {
         self.get("UserName").is_none() && self.identity.principal.kind == PrincipalKind::Root
     }
 
@@ -151,24 +151,24 @@ impl<'a> CallContext<'a> {
         };
         match target {
             Target::All => "*".to_owned(),
-            Target::User if self.is_about_root() => self.identity.principal.arn.clone(),
+            Target::User if self.targets_root() => self.identity.principal.arn.clone(),
             Target::User => {
                 let name = self.user_name().ok();
-                let known = name.and_then(|name| directory.user(name).ok());
-                known.map_or_else(|| arn_for("user", name), Document::arn)
+                let existing = name.and_then(|name| directory.user(name).ok());
+                existing.map_or_else(|| arn_for("user", name), Document::arn)
             }
             Target::KeyHolder | Target::PolicySource => self
                 .entity(target)
                 .map_or_else(|| "*".to_owned(), |(arn, _)| arn),
             Target::Group => {
                 let name = self.get("GroupName");
-                let known = name.and_then(|name| directory.group(name).ok());
-                known.map_or_else(|| arn_for("group", name), Document::arn)
+                let existing = name.and_then(|name| directory.group(name).ok());
+                existing.map_or_else(|| arn_for("group", name), Document::arn)
             }
             Target::Role => {
                 let name = self.get("RoleName");
-                let known = name.and_then(|name| directory.role(name).ok());
-                known.map_or_else(|| arn_for("role", name), Document::arn)
+                let existing = name.and_then(|name| directory.role(name).ok());
+                existing.map_or_else(|| arn_for("role", name), Document::arn)
             }
             Target::Policy => {
                 let arn = self.known_arn("PolicyArn");
@@ -294,8 +294,8 @@ impl<'a> CallContext<'a> {
         if let Some(arn) = self.boundary() {
             context.add("iam:PermissionsBoundary", arn);
         }
-        let is_attached = action.starts_with("Attach") || action.starts_with("Detach");
-        if let Some(arn) = self.get("PolicyArn").filter(|_| is_attached) {
+        let is_attach_or_detach = action.starts_with("Attach") || action.starts_with("Detach");
+        if let Some(arn) = self.get("PolicyArn").filter(|_| is_attach_or_detach) {
             context.add("iam:PolicyARN", arn);
         }
         if action.starts_with("Create") || action.starts_with("Tag") {

@@ -184,8 +184,8 @@ impl RoleCaller<'_> {
         let session_id = format!("{id}:{name}");
         let requested = CredentialsRequest {
             subject: SessionSubject::Role { role, id, name },
-            seconds: self.seconds(request.parameters, max_seconds)?,
-            policies: policies(config, request.parameters)?,
+            seconds: self.session_duration_seconds(request.parameters, max_seconds)?,
+            policies: session_policies(config, request.parameters)?,
             context,
         };
         let issued = issue::issue(config, keys, requested)?;
@@ -198,7 +198,11 @@ impl RoleCaller<'_> {
         })
     }
 
-    fn seconds(&self, parameters: &Parameters, max_seconds: u64) -> Result<u64, ApiError> {
+    fn session_duration_seconds(
+        &self,
+        parameters: &Parameters,
+        max_seconds: u64,
+    ) -> Result<u64, ApiError> {
         let seconds = params::seconds(parameters, SECONDS_DEFAULT, SECONDS_MIN..=43_200)?;
         let reject = |text: &'static str| Err(ApiError::new("ValidationError", 400, text));
         if self.is_chained && seconds > CHAINED_SECONDS_MAX {
@@ -219,12 +223,12 @@ impl RoleCaller<'_> {
     fn check_allowed(&self, action: &str, role: &str, trust: &NamedPolicy) -> Result<(), ApiError> {
         let Identity {
             principal,
-            policies,
+            policies: session_policies,
             boundary,
             session,
             ..
         } = self.identity;
-        let (identity, boundary) = (policies.as_slice(), boundary.as_deref());
+        let (identity, boundary) = (session_policies.as_slice(), boundary.as_deref());
         let rules = ApplicablePolicies {
             identity,
             boundary,
@@ -263,7 +267,7 @@ impl RoleCaller<'_> {
     fn audit(&self, action: &str, resource: &str, decision: Decision) {
         let principal = self.identity.principal.arn.clone();
         let (action, resource) = (action.to_owned(), resource.to_owned());
-        self.call.arrival.record_verdict(Verdict {
+        self.call.request_context.record_verdict(Verdict {
             principal,
             action,
             resource,
@@ -273,7 +277,7 @@ impl RoleCaller<'_> {
 }
 
 /// Returns the session policies: the inline one, and the current text of the managed ones.
-pub fn policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
+pub fn session_policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
     let directory = directory(config);
     let managed = |arn: &str| {
         let stored = directory

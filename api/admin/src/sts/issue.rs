@@ -83,13 +83,11 @@ pub fn issue(
     context.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
     let access_key = access_key(rand::random());
     let CredentialsRequest {
-        subject: of,
-        policies,
-        ..
+        subject, policies, ..
     } = request;
     let session = Session {
         access_key,
-        of,
+        of: subject,
         policies,
         context,
         issued_s,

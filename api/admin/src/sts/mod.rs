@@ -17,9 +17,9 @@ pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         "AssumeRole" => assume::assume_role(api, call).await,
         "AssumeRoleWithWebIdentity" => web_identity::assume_role(api, call).await,
         "GetCallerIdentity" => user::get_caller_identity(call),
-        "GetSessionToken" => user::session(api, call).await,
+        "GetSessionToken" => user::get_session_token(api, call).await,
         "GetFederationToken" => user::get_federation_token(api, call).await,
-        "GetAccessKeyInfo" => user::access_key_info(call),
+        "GetAccessKeyInfo" => user::get_access_key_info(call),
         action => {
             let text = format!("Could not find operation {action} for version 2011-06-15");
             Err(ApiError::new("InvalidAction", 400, text))

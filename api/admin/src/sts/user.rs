@@ -5,7 +5,7 @@ use super::super::Api;
 use super::super::call::Call;
 use super::super::caller;
 use super::super::response::{ApiError, Xml};
-use super::assume::policies;
+use super::assume::session_policies;
 use super::issue::{self, CredentialsRequest};
 use super::params::{self, SessionTags};
 use tenfour_access::session::{SessionSubject, UNAUTHORIZED_NAME};
@@ -30,7 +30,7 @@ pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
 }
 
 /// `GetAccessKeyInfo`. All keys belong to the single account.
-pub fn access_key_info(call: &Call) -> Result<Xml, ApiError> {
+pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
     call.signer()?;
     call.parameters.required("AccessKeyId")?;
     Ok(Xml::default().text("Account", ACCOUNT))
@@ -56,7 +56,7 @@ fn seconds(call: &Call) -> Result<u64, ApiError> {
 }
 
 /// `GetSessionToken`: temporary credentials for the same user.
-pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     let seconds = seconds(call)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
@@ -65,12 +65,12 @@ pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     }
     let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
     let secret_digest = keys.digest(requester.secret_key());
-    let of = SessionSubject::User {
+    let subject = SessionSubject::User {
         access_key: requester.access_key.clone(),
         secret_digest,
     };
     let credentials_request = CredentialsRequest {
-        subject: of,
+        subject,
         seconds,
         policies: Vec::new(),
         context: Vec::new(),
@@ -95,13 +95,13 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
         format!("{ACCOUNT}:{name}"),
     );
     let identity = requester.identity(&config).map_err(OpError::from)?;
-    let mut request = caller::context(call, &directory(&config), &identity.principal);
-    tags.add_to_context(&mut request);
+    let mut request_context = caller::context(call, &directory(&config), &identity.principal);
+    tags.add_to_context(&mut request_context);
     let (policies, mut context) = (
-        policies(&config, &call.parameters)?,
+        session_policies(&config, &call.parameters)?,
         tags.session_tags(&[])?,
     );
-    if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &request) {
+    if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &request_context) {
         // A user that can own buckets needs no policy to delegate part of its own rights. It
         // chooses the name, so the name must not grant any more.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
@@ -111,10 +111,10 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     }
     // Session tags override the user's own, so they always need a policy.
     if !tags.all.is_empty() {
-        caller::authorize(call, &identity, "sts:TagSession", &arn, &request)?;
+        caller::authorize(call, &identity, "sts:TagSession", &arn, &request_context)?;
     }
     let secret_digest = keys.digest(requester.secret_key());
-    let of = SessionSubject::Federated {
+    let subject = SessionSubject::Federated {
         access_key: requester.access_key.clone(),
         secret_digest,
         name: name.to_owned(),
@@ -123,7 +123,7 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
         &config,
         &keys,
         CredentialsRequest {
-            subject: of,
+            subject,
             seconds,
             policies,
             context,

@@ -67,10 +67,10 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     };
     // The session keeps these claims, so that the role's policies can use them in conditions and
     // policy variables.
-    let kept = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
+    let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
     request.inherited = condition_keys
         .into_iter()
-        .filter(|(key, _)| kept.contains(key))
+        .filter(|(key, _)| session_claim_keys.contains(key))
         .collect();
     request
         .inherited

@@ -182,8 +182,8 @@ mod tests {
             line.ends_with("}\n") && line.matches('\n').count() == 1,
             "{line}"
         );
-        let read: serde_json::Value = serde_json::from_str(&line).unwrap();
-        let text = |name: &str| read[name].as_str().unwrap_or_default().to_owned();
+        let parsed: serde_json::Value = serde_json::from_str(&line).unwrap();
+        let text = |name: &str| parsed[name].as_str().unwrap_or_default().to_owned();
         assert_eq!(text("time"), "1994-11-06T08:49:37.123Z");
         assert_eq!(
             (text("source"), text("decision")),
@@ -195,19 +195,19 @@ mod tests {
         );
         assert!(text("reason").ends_with("é…") && text("reason").len() <= SHORT_TEXT_MAX + 3);
         assert_eq!(
-            (read["status"].as_u64(), read["duration_ms"].as_f64()),
+            (parsed["status"].as_u64(), parsed["duration_ms"].as_f64()),
             (Some(403), Some(1.5))
         );
-        assert!(read.get("bytes_in").is_none());
-        let without = Record {
+        assert!(parsed.get("bytes_in").is_none());
+        let minimal = Record {
             verdict: None,
             status: None,
             access_key: None,
             ..record
         };
-        let read: serde_json::Value = serde_json::from_str(&without.line()).unwrap();
-        assert!(read["status"].is_null() && read.get("principal").is_none());
-        assert_eq!(read["path"], "/photos/a%0A%22b%22");
+        let parsed: serde_json::Value = serde_json::from_str(&minimal.line()).unwrap();
+        assert!(parsed["status"].is_null() && parsed.get("principal").is_none());
+        assert_eq!(parsed["path"], "/photos/a%0A%22b%22");
     }
 
     #[test]

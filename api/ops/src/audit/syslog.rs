@@ -160,14 +160,14 @@ mod tests {
         for text in ["/dev/log", "udp://10.0.0.9:514", "tcp://logs.lan:601"] {
             assert_eq!(text.parse::<SyslogAddress>().unwrap().to_string(), text);
         }
-        for wrong in [
+        for invalid in [
             "",
             "dev/log",
             "10.0.0.9:514",
             "udp://10.0.0.9",
             "http://h:1",
         ] {
-            assert!(wrong.parse::<SyslogAddress>().is_err(), "{wrong}");
+            assert!(invalid.parse::<SyslogAddress>().is_err(), "{invalid}");
         }
     }
 

@@ -39,21 +39,21 @@ impl WebhookSink {
     /// Sends one batch from the start of `lines`.
     pub(super) async fn send(&mut self, lines: &[u8]) -> Result<WriteOutcome, SendError> {
         loop {
-            let first = first_lines(lines, self.max_bytes);
-            let error = match self.webhook.send(json_array(first)).await {
+            let batch = first_lines(lines, self.max_bytes);
+            let error = match self.webhook.send(json_array(batch)).await {
                 Ok(()) => {
                     self.max_bytes = (self.max_bytes + self.max_bytes / 8 + 1).min(POST_BYTES_MAX);
-                    return Ok(WriteOutcome::Written(first.len()));
+                    return Ok(WriteOutcome::Written(batch.len()));
                 }
                 Err(error) if !error.is_rejection() => return Err(error),
                 Err(error) => error,
             };
-            if first.iter().filter(|&&byte| byte == b'\n').count() > 1 {
-                self.max_bytes = first.len() / 2;
+            if batch.iter().filter(|&&byte| byte == b'\n').count() > 1 {
+                self.max_bytes = batch.len() / 2;
             } else {
                 let accepts_empty = self.webhook.send(json_array(&[])).await.is_ok();
                 return if accepts_empty {
-                    Ok(WriteOutcome::Rejected(first.len()))
+                    Ok(WriteOutcome::Rejected(batch.len()))
                 } else {
                     Err(error)
                 };

@@ -21,7 +21,7 @@ pub struct NamedCounters<T> {
     /// Serializes insertions.
     insert_lock: Mutex<()>,
     /// Misses on a full map since the last insertion.
-    rejected: AtomicUsize,
+    misses: AtomicUsize,
 }
 
 impl<T> Default for NamedCounters<T> {
@@ -29,7 +29,7 @@ impl<T> Default for NamedCounters<T> {
         Self {
             counters: ArcSwap::default(),
             insert_lock: Mutex::default(),
-            rejected: AtomicUsize::new(0),
+            misses: AtomicUsize::new(0),
         }
     }
 }
@@ -51,14 +51,14 @@ impl<T: Default> NamedCounters<T> {
             let is_full = counters.len() >= limit;
             if is_full
                 && !self
-                    .rejected
+                    .misses
                     .fetch_add(1, Ordering::Relaxed)
                     .is_multiple_of(EVICTION_CHECK_EVERY)
             {
                 return None;
             }
         }
-        let _adding = self.insert_lock.lock();
+        let _guard = self.insert_lock.lock();
         let mut counters = CounterMap::clone(&self.counters.load());
         if let Some(found) = counters.get(name) {
             return Some(found.clone());
@@ -72,7 +72,7 @@ impl<T: Default> NamedCounters<T> {
         let added = Arc::<T>::default();
         counters.insert(name.into(), added.clone());
         self.counters.store(Arc::new(counters));
-        self.rejected.store(0, Ordering::Relaxed);
+        self.misses.store(0, Ordering::Relaxed);
         Some(added)
     }
 

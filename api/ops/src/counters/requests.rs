@@ -39,7 +39,7 @@ pub struct RequestCounters {
     /// Latency by operation, status class and transport.
     latencies: Box<[Histogram]>,
     /// Traffic by operation and transport.
-    flows: Box<[TrafficCounters]>,
+    traffic: Box<[TrafficCounters]>,
     errors: NamedCounters<AtomicU64>,
     buckets: NamedCounters<BucketCounters>,
     /// Maximum number of buckets with their own counters; 0 by default.
@@ -91,7 +91,7 @@ impl Default for RequestCounters {
             latencies: (0..operations * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
                 .map(|_| Histogram::default())
                 .collect(),
-            flows: (0..operations * TRANSPORT_NAMES.len())
+            traffic: (0..operations * TRANSPORT_NAMES.len())
                 .map(|_| TrafficCounters::default())
                 .collect(),
             errors: NamedCounters::default(),
@@ -137,7 +137,7 @@ impl RequestCounters {
             times.record(completed.duration);
         }
         if let Some(flow) = self
-            .flows
+            .traffic
             .get(operation * TRANSPORT_NAMES.len() + transport)
         {
             completed
@@ -195,7 +195,7 @@ impl RequestCounters {
                 });
             }
         }
-        for (index, flow) in self.flows.iter().enumerate() {
+        for (index, flow) in self.traffic.iter().enumerate() {
             let (first_byte, received, sent) = (
                 flow.first_byte.snapshot(),
                 load(&flow.received),
@@ -219,14 +219,14 @@ impl RequestCounters {
             .map(|(code, count)| (code.to_string(), load(count)))
             .collect();
         let buckets = self.buckets.all();
-        for (name, counted) in buckets.iter() {
+        for (name, counters) in buckets.iter() {
             let (errors, received, sent) = (
-                load(&counted.errors),
-                load(&counted.received),
-                load(&counted.sent),
+                load(&counters.errors),
+                load(&counters.received),
+                load(&counters.sent),
             );
             let bucket = BucketMetrics {
-                times: counted.times.snapshot(),
+                times: counters.times.snapshot(),
                 errors,
                 received,
                 sent,
@@ -319,11 +319,11 @@ impl RequestMetrics {
     /// Aggregates the metrics by operation.
     pub fn by_operation(&self) -> BTreeMap<String, OperationMetrics> {
         let mut all = BTreeMap::<String, OperationMetrics>::new();
-        for completed in &self.requests {
-            let sum = all.entry(completed.operation.clone()).or_default();
-            sum.times.add(&completed.times);
-            if ["4xx", "5xx"].contains(&completed.status.as_str()) {
-                sum.errors += completed.times.count();
+        for latency in &self.requests {
+            let sum = all.entry(latency.operation.clone()).or_default();
+            sum.times.add(&latency.times);
+            if ["4xx", "5xx"].contains(&latency.status.as_str()) {
+                sum.errors += latency.times.count();
             }
         }
         for flow in &self.flows {

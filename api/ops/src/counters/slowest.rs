@@ -75,12 +75,12 @@ impl SlowRequestLog {
         let position = current.partition_point(|other| other.seconds >= request.seconds);
         current.insert(position, request);
         current.truncate(KEPT_PER_MINUTE);
-        let threshold_micros = current
+        let threshold_seconds = current
             .last()
             .filter(|_| current.len() == KEPT_PER_MINUTE)
             .map_or(0.0, |last| last.seconds);
         self.threshold_micros
-            .store((threshold_micros * 1e6) as u64, Ordering::Relaxed);
+            .store((threshold_seconds * 1e6) as u64, Ordering::Relaxed);
     }
 
     fn all_at(&self, now: Duration) -> Vec<SlowRequest> {

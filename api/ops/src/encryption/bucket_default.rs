@@ -36,8 +36,8 @@ impl Rule {
     /// unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
         let text = settings.documents.get(DOCUMENT)?;
-        let read = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));
-        settings.memo.get_or_init(read).0.clone()
+        let parse = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));
+        settings.memo.get_or_init(parse).0.clone()
     }
 
     /// Like `from_settings`, by bucket name.
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn bucket_default_round_trips() {
-        let with = |text: &str| {
+        let parse = |text: &str| {
             let documents = [(DOCUMENT.to_owned(), text.to_owned())]
                 .into_iter()
                 .collect();
@@ -86,8 +86,8 @@ mod tests {
             bucket_key: true,
             ..Rule::default()
         };
-        assert_eq!(with(&rule.to_text()), Some(rule));
-        assert_eq!(with("odd"), Some(Rule::default()));
+        assert_eq!(parse(&rule.to_text()), Some(rule));
+        assert_eq!(parse("odd"), Some(Rule::default()));
         assert_eq!(Rule::from_settings(&BucketSettings::default()), None);
         assert!(matches!(
             Rule::default().to_request(),

@@ -36,14 +36,14 @@ pub struct EncryptionRules {
     /// Use SSE-S3 when neither the request nor the bucket specifies encryption.
     pub by_default: bool,
     /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them.
-    pub customer_keys_in_plain: bool,
+    pub allow_sse_c_over_http: bool,
 }
 
 /// The encryption of one write. The default value means plaintext.
 #[derive(Default)]
 pub struct WriteEncryption {
     data_key: Option<(DataKey, Encryption)>,
-    customer: Option<CustomerKey>,
+    customer_key: Option<CustomerKey>,
     /// The SSE-KMS key as the client named it. The object stores the resolved id.
     key_name: Option<String>,
     /// The bucket rule that this write relies on, if it relies on one. The write fails if the rule
@@ -114,7 +114,7 @@ impl WriteEncryption {
         };
         Ok(Self {
             data_key: Some(data_key),
-            customer,
+            customer_key: customer,
             key_name,
             applied_default,
             key_use: None,
@@ -170,7 +170,7 @@ impl WriteEncryption {
                 };
                 Ok(Self {
                     data_key: Some((key, encryption)),
-                    customer,
+                    customer_key: customer,
                     key_use,
                     ..Self::default()
                 })
@@ -217,7 +217,7 @@ impl WriteEncryption {
     /// Returns the encryption headers of the response.
     pub fn response_headers(&self) -> Vec<(&'static str, String)> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
-        let headers = response_headers::for_object(encryption, self.customer.as_ref());
+        let headers = response_headers::for_object(encryption, self.customer_key.as_ref());
         headers
             .into_iter()
             .chain(encryption.and_then(response_headers::context))
@@ -256,11 +256,13 @@ impl WriteEncryption {
         &self,
         backend: &dyn Backend,
         authorizer: &dyn Authorize,
-        to: Destination,
+        destination: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         let authorizer = self.guard(authorizer);
-        let stored = backend.put(&authorizer, to, &mut self.seal(source)).await;
+        let stored = backend
+            .put(&authorizer, destination, &mut self.seal(source))
+            .await;
         stored.map_err(|error| {
             if authorizer.has_changed() {
                 WriteError::EncryptionChanged

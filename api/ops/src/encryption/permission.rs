@@ -29,7 +29,7 @@ pub(super) async fn admit(
     let decide = |config: &Config| decide(&keys, requester, config, encryption, actions);
     match decide(&backend.config()) {
         Err(_) if !requester.is_anonymous() => Ok(decide(&*backend.refresh_config().await?)?),
-        decided => Ok(decided?),
+        result => Ok(result?),
     }
 }
 

@@ -122,26 +122,28 @@ pub fn customer_key<T: AsRef<str>>(
     if algorithm.is_none() && key.is_none() && md5.is_none() {
         return Ok(None);
     }
-    let must = |what: &str| {
+    let requirement_error = |requirement: &str| {
         invalid(format!(
-            "Requests specifying Server Side Encryption with Customer provided keys must {what}."
+            "Requests specifying Server Side Encryption with Customer provided keys must {requirement}."
         ))
     };
     if !is_secure {
         return Err(Rejection::new(
             "InvalidRequest",
-            must("be made over a secure connection")
+            requirement_error("be made over a secure connection")
                 .message()
                 .to_owned(),
         ));
     }
-    let key = key.ok_or_else(|| must("provide an appropriate secret key"))?;
-    let algorithm = algorithm.ok_or_else(|| must("provide a valid encryption algorithm"))?;
+    let key = key.ok_or_else(|| requirement_error("provide an appropriate secret key"))?;
+    let algorithm =
+        algorithm.ok_or_else(|| requirement_error("provide a valid encryption algorithm"))?;
     if algorithm.as_ref() != AES256 {
         let text = "The Encryption request you specified is not valid. Supported value: AES256.";
         return Err(Rejection::new("InvalidEncryptionAlgorithmError", text).with_status(400));
     }
-    let md5 = md5.ok_or_else(|| must("provide the client calculated MD5 of the secret key"))?;
+    let md5 = md5
+        .ok_or_else(|| requirement_error("provide the client calculated MD5 of the secret key"))?;
     let bytes = BASE64
         .decode(key.as_ref())
         .ok()
@@ -169,8 +171,9 @@ fn parse_context(text: &str) -> Result<String, Rejection> {
         .decode(text)
         .ok()
         .and_then(|bytes| String::from_utf8(bytes).ok());
-    let pairs = json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
-    let json = pairs.ok_or_else(|| {
+    let valid_json =
+        json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
+    let json = valid_json.ok_or_else(|| {
         invalid(format!(
             "{CONTEXT} must be a base64-encoded JSON object with string values, such as \
              {{\"project\":\"a\"}}."
@@ -257,8 +260,12 @@ mod tests {
             "requires HTTP header",
         );
         assert_rejected(&[(KEY_ID, "k")], "InvalidArgument", "requires HTTP header");
-        for odd in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
-            assert_rejected(&[(METHOD, KMS), (CONTEXT, odd)], "InvalidArgument", "JSON");
+        for malformed in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
+            assert_rejected(
+                &[(METHOD, KMS), (CONTEXT, malformed)],
+                "InvalidArgument",
+                "JSON",
+            );
         }
         let long = BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
         assert_rejected(

@@ -52,8 +52,8 @@ impl Source for KeyedSource<'_> {
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
-        self.source.finish(digested).await
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+        self.source.finish(digests).await
     }
 }
 
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn write_is_rejected_if_key_is_disabled_meanwhile() {
+    fn write_is_rejected_if_key_is_disabled_before_commit() {
         let inner = Requester::new("alice", "secret");
         let key_use = KeyUse {
             keys: Arc::default(),

@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn rules_are_reparsed_only_after_a_change() {
-        let with = |id: &str| {
+        let settings_with = |id: &str| {
             let rules = vec![Rule {
                 id: id.into(),
                 ..Rule::default()
@@ -67,11 +67,11 @@ mod tests {
             })
         };
         let (cache, bucket) = (RulesCache::default(), BucketId(1));
-        let first = cache.get(bucket, &with("a")).expect("rules");
-        let same = cache.get(bucket, &with("a")).expect("rules");
+        let first = cache.get(bucket, &settings_with("a")).expect("rules");
+        let same = cache.get(bucket, &settings_with("a")).expect("rules");
         assert!(Arc::ptr_eq(&first, &same));
         assert_eq!(
-            cache.get(bucket, &with("b")).expect("rules").rules[0].id,
+            cache.get(bucket, &settings_with("b")).expect("rules").rules[0].id,
             "b"
         );
         assert!(cache.get(bucket, &Arc::default()).is_none());

@@ -47,17 +47,17 @@ impl Filter {
 }
 
 /// Returns the first midnight that is at least `days` days after `moment_ms`.
-fn midnight_after(moment_ms: u64, days: u32, day: Duration) -> u64 {
+fn midnight_after(time_ms: u64, days: u32, day: Duration) -> u64 {
     let day = day_ms(day);
-    moment_ms
+    time_ms
         .saturating_add(day.saturating_mul(days.into()))
         .div_ceil(day)
         .saturating_mul(day)
 }
 
 /// Rounds down to midnight.
-pub fn midnight_before(moment_ms: u64, day: Duration) -> u64 {
-    moment_ms - moment_ms % day_ms(day)
+pub fn midnight_before(time_ms: u64, day: Duration) -> u64 {
+    time_ms - time_ms % day_ms(day)
 }
 
 fn day_ms(day: Duration) -> u64 {
@@ -225,15 +225,15 @@ mod tests {
                 .map(|name| ((*name).to_owned(), "1".to_owned()))
                 .collect::<Vec<_>>()
         };
-        let filter = |prefix: &str, requested: &[&str], larger_than, smaller_than| Filter {
+        let filter = |prefix: &str, tag_names: &[&str], larger_than, smaller_than| Filter {
             prefix: Some(prefix.into()),
-            tags: tags(requested),
+            tags: tags(tag_names),
             larger_than,
             smaller_than,
             ..Filter::default()
         };
         let (none, some) = (tags(&[]), tags(&["a", "b"]));
-        for (filter, subject, has) in [
+        for (filter, subject, expected) in [
             (filter("", &[], None, None), subject("k", 0, &none), true),
             (
                 filter("logs/", &[], None, None),
@@ -284,7 +284,7 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(filter.matches(&subject), has, "{filter:?} {subject:?}");
+            assert_eq!(filter.matches(&subject), expected, "{filter:?} {subject:?}");
         }
     }
 
@@ -300,17 +300,20 @@ mod tests {
                 ..rule(id, "")
             }
         };
-        let off = Rule {
+        let disabled = Rule {
             is_enabled: false,
             ..days("off", "", 1)
         };
         for (rules, expected) in [
             (vec![], None),
-            (vec![off.clone()], None),
+            (vec![disabled.clone()], None),
             (vec![days("a", "x", 1)], None),
             (vec![days("a", "", 3), days("b", "", 2)], Some((13, "b"))),
             (vec![days("a", "", 2), days("b", "k", 2)], Some((13, "a"))),
-            (vec![days("a", "", 2), date("b", 5), off], Some((5, "b"))),
+            (
+                vec![days("a", "", 2), date("b", 5), disabled],
+                Some((5, "b")),
+            ),
         ] {
             let lifecycle = lifecycle_with(&rules);
             let due = lifecycle.object_expiry(&subject("k", 1, &[]), DAY);
@@ -343,12 +346,12 @@ mod tests {
         assert_eq!(at(&markers), Some(NOON));
         assert_eq!(at(&lifecycle_with(&[days("a", "", 2)])), Some(13 * DAY_MS));
         assert_eq!(at(&lifecycle_with(&[])), None);
-        let only = Lifecycle {
+        let marker_rule_only = Lifecycle {
             rules: markers.rules[1..].to_vec(),
             ..markers
         };
         assert_eq!(
-            only.object_expiry(&subject("k", 0, &[]), DAY),
+            marker_rule_only.object_expiry(&subject("k", 0, &[]), DAY),
             None,
             "objects stay"
         );

@@ -174,9 +174,9 @@ mod tests {
             transition_minimum: None,
         };
         assert_eq!(Lifecycle::from_text(&lifecycle.to_text()), Some(lifecycle));
-        let least = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
+        let minimal = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
         assert!(
-            Lifecycle::from_text(least).is_some(),
+            Lifecycle::from_text(minimal).is_some(),
             "missing fields must default to empty"
         );
         assert_eq!(Lifecycle::from_text("<LifecycleConfiguration/>"), None);

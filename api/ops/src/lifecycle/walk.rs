@@ -38,7 +38,7 @@ impl ExpiryScan {
         (now_ms, day): (u64, Duration),
     ) -> [Option<Expired>; 2] {
         let is_next_key = entry.is_latest || entry.key != self.key;
-        let before = if is_next_key { self.finish() } else { None };
+        let previous_marker = if is_next_key { self.finish() } else { None };
         let (modified_ms, is_marker) = (entry.modified_ms, entry.attributes.is_marker);
         let subject = Subject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
         let is_due = |due: Option<super::Expiry<'_>>| due.is_some_and(|due| due.at_ms <= now_ms);
@@ -60,7 +60,7 @@ impl ExpiryScan {
             self.marker = None;
             // `replaced_ms` is not recorded for markers, or for versions whose successor was
             // deleted.
-            let replaced_ms = Some(entry.attributes.replaced_ms).filter(|moment| *moment > 0);
+            let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time| *time > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.newer_ms);
             let is_due = is_due(rules.noncurrent_expiry(
                 &subject,
@@ -73,7 +73,7 @@ impl ExpiryScan {
                 .then_some(Expired::Version(entry))
         };
         self.newer_ms = modified_ms;
-        [before, expired]
+        [previous_marker, expired]
     }
 
     /// Ends the current key, and returns its pending marker, if any.
@@ -96,8 +96,8 @@ mod tests {
         let mut last = String::new();
         let entry = |word: &str| {
             let (is_marker, legal_hold) = (word.ends_with('-'), word.ends_with('!'));
-            let (key, moment) = word.trim_end_matches(['-', '!']).split_at(1);
-            let modified_ms = moment.parse().expect("a timestamp");
+            let (key, time) = word.trim_end_matches(['-', '!']).split_at(1);
+            let modified_ms = time.parse().expect("a timestamp");
             VersionEntry {
                 is_latest: std::mem::replace(&mut last, key.to_owned()) != key,
                 key: key.to_owned(),
@@ -131,12 +131,12 @@ mod tests {
             rules: vec![rule.clone()],
             transition_minimum: None,
         };
-        let mut walk = ExpiryScan::default();
+        let mut scan = ExpiryScan::default();
         let entries = entries(text).into_iter();
         let mut found: Vec<_> = entries
-            .flat_map(|entry| walk.next(entry, &rules, (now_ms, DAY)))
+            .flat_map(|entry| scan.next(entry, &rules, (now_ms, DAY)))
             .collect();
-        found.push(walk.finish());
+        found.push(scan.finish());
         let word = |(kind, entry): (&str, VersionEntry)| {
             format!("{kind}:{}{}", entry.key, entry.modified_ms)
         };
@@ -170,14 +170,14 @@ mod tests {
             }),
             None,
         );
-        let old = rule(
+        let by_age = rule(
             None,
             Some(Noncurrent {
                 days: 1,
                 newer: None,
             }),
         );
-        let few = rule(
+        let keep_one = rule(
             None,
             Some(Noncurrent {
                 days: 1,
@@ -191,11 +191,11 @@ mod tests {
             (&days, 20, "a5- a1 b5-", "marker:b5"),
             (&days, 20, "a5- b5- c15-", "marker:a5 marker:b5"),
             (&marker, 5, "a5- a1 b5- c5 d5-", "marker:b5 marker:d5"),
-            (&old, 30, "a15 a5 a1", "version:a5 version:a1"),
-            (&old, 20, "a15 a5 a1", "version:a1"),
-            (&old, 30, "a15- a5! a1 b1", "version:a1"),
-            (&old, 30, "a15 a5- a1", "version:a5 version:a1"),
-            (&few, 30, "a15 a5 a1 b9 b8", "version:a1"),
+            (&by_age, 30, "a15 a5 a1", "version:a5 version:a1"),
+            (&by_age, 20, "a15 a5 a1", "version:a1"),
+            (&by_age, 30, "a15- a5! a1 b1", "version:a1"),
+            (&by_age, 30, "a15 a5- a1", "version:a5 version:a1"),
+            (&keep_one, 30, "a15 a5 a1 b9 b8", "version:a1"),
         ] {
             assert_eq!(expired(rule, now_ms, text), labels, "{text} at {now_ms}");
         }

@@ -87,9 +87,9 @@ impl AccessRequest {
     }
 
     /// Attaches the request's context.
-    pub fn with_arrival(self, arrival: Option<&RequestContext>) -> Self {
+    pub fn with_request_context(self, request_context: Option<&RequestContext>) -> Self {
         Self {
-            requester: self.requester.with_request_context(arrival),
+            requester: self.requester.with_request_context(request_context),
             ..self
         }
     }
@@ -97,8 +97,8 @@ impl AccessRequest {
     /// Returns a copy for another object of the request, which gets its own line in the audit log.
     pub fn logged_separately(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
-        if let Some(arrival) = &mut request.requester.arrival {
-            arrival.trail = arrival.trail.branch(version_id);
+        if let Some(request_context) = &mut request.requester.request_context {
+            request_context.trail = request_context.trail.branch(version_id);
         }
         request
     }
@@ -231,7 +231,7 @@ impl AccessRequest {
             Err(_) if !self.requester.is_anonymous() => {
                 Ok(self.check(&*backend.refresh_config().await?)?)
             }
-            decided => Ok(decided?),
+            result => Ok(result?),
         }
     }
 
@@ -334,7 +334,7 @@ impl AccessRequest {
         let owns = identity.owner.as_ref() == Some(&bucket.owner);
         let settings = config.settings.get(&bucket.id).map(|settings| &**settings);
         let is_root = identity.principal.kind == PrincipalKind::Root;
-        let rejected = |reason: &str| Decision {
+        let denial = |reason: &str| Decision {
             is_allowed: false,
             reason: reason.to_owned(),
         };
@@ -349,12 +349,12 @@ impl AccessRequest {
                 || self.requester.record(
                     identity,
                     query(""),
-                    rejected("only the bucket owner and root may do this"),
+                    denial("only the bucket owner and root may do this"),
                 );
         }
         if !is_root && self.needs_object_state(config, settings) {
-            let cause = rejected("policies depend on the object's tags, which were not read");
-            return self.requester.record(identity, query(""), cause);
+            let decision = denial("policies depend on the object's tags, which were not read");
+            return self.requester.record(identity, query(""), decision);
         }
         let policies =
             settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
@@ -365,7 +365,7 @@ impl AccessRequest {
             return self.requester.record(
                 identity,
                 query(""),
-                rejected("the bucket's policy cannot be parsed"),
+                denial("the bucket's policy cannot be parsed"),
             );
         }
         self.details.actions.iter().all(|action| {
@@ -468,13 +468,15 @@ fn identity_policies_use_tags(config: &Config) -> bool {
     struct TagPolicyCount(usize);
     let count =
         |text: Option<&String>| usize::from(text.is_some_and(|text| uses_object_tags(text)));
-    let update = |known: &Arc<TagPolicyCount>, other: &Config| {
-        let changes = other
+    let update = |previous: &Arc<TagPolicyCount>, previous_config: &Config| {
+        let changes = previous_config
             .identities
             .documents
             .diff(&config.identities.documents);
         Arc::new(TagPolicyCount(
-            changes.fold(known.0, |sum, (_, old, new)| sum + count(new) - count(old)),
+            changes.fold(previous.0, |sum, (_, old, new)| {
+                sum + count(new) - count(old)
+            }),
         ))
     };
     config.derive(update).0 > 0
@@ -507,8 +509,8 @@ impl Authorize for AccessRequest {
     }
 
     fn event_origin(&self) -> EventOrigin {
-        let arrival = self.requester.arrival.as_ref();
-        let address = arrival.and_then(|arrival| arrival.address);
+        let request_context = self.requester.request_context.as_ref();
+        let address = request_context.and_then(|request_context| request_context.address);
         let user = if self.requester.is_anonymous() {
             "anonymous"
         } else {
@@ -519,8 +521,8 @@ impl Authorize for AccessRequest {
             address: address
                 .map(|address| address.to_canonical().to_string())
                 .unwrap_or_default(),
-            request: arrival
-                .map(|arrival| arrival.id.to_string())
+            request: request_context
+                .map(|request_context| request_context.id.to_string())
                 .unwrap_or_default(),
             event_kind: self.event_kind,
         }
@@ -538,7 +540,7 @@ impl LookupAccess<'_> {
             Err(_) if !self.0.requester.is_anonymous() => {
                 Ok(self.check(&*backend.refresh_config().await?)?)
             }
-            decided => Ok(decided?),
+            result => Ok(result?),
         }
     }
 }

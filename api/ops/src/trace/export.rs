@@ -18,7 +18,7 @@ use tokio::time::timeout;
 /// Maximum number of queued spans; further ones are dropped.
 const QUEUED_SPANS_MAX: usize = 20_000;
 /// Maximum number of spans per message.
-const MESSAGE_SPANS: usize = 1000;
+const BATCH_SPANS_MAX: usize = 1000;
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -79,9 +79,9 @@ impl Tracer {
             sent: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
         });
-        let sending = Arc::downgrade(&shared);
+        let weak = Arc::downgrade(&shared);
         tokio::spawn(async move {
-            while let Some(shared) = sending.upgrade() {
+            while let Some(shared) = weak.upgrade() {
                 let _ = timeout(EXPORT_INTERVAL, shared.batch_ready.notified()).await;
                 shared.send(&collector).await;
             }
@@ -112,7 +112,7 @@ impl Tracer {
             return;
         }
         queue.extend(spans);
-        if queue.len() >= MESSAGE_SPANS {
+        if queue.len() >= BATCH_SPANS_MAX {
             shared.batch_ready.notify_one();
         }
     }
@@ -135,7 +135,7 @@ impl Shared {
         loop {
             let batch: Vec<Value> = {
                 let mut queue = self.queue.lock();
-                let count = queue.len().min(MESSAGE_SPANS);
+                let count = queue.len().min(BATCH_SPANS_MAX);
                 queue.drain(..count).collect()
             };
             if batch.is_empty() {

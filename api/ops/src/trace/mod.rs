@@ -110,7 +110,7 @@ pub async fn timed<F: Future>(name: &'static str, work: F) -> F::Output {
         return work.await;
     };
     let started = Instant::now();
-    let done = work.await;
+    let output = work.await;
     trace.record(ChildSpan {
         name,
         started,
@@ -118,7 +118,7 @@ pub async fn timed<F: Future>(name: &'static str, work: F) -> F::Output {
         shard: None,
         error: None,
     });
-    done
+    output
 }
 
 /// Records a span for a shard operation that finished or was abandoned.

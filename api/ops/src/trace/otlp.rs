@@ -45,9 +45,9 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
     let span = |(span, parent): (u64, Option<u64>),
                 name: &str,
                 kind: u8,
-                from: Duration,
+                offset: Duration,
                 duration: Duration| {
-        let begin = u128::from(trace.started_nanos) + from.as_nanos();
+        let begin = u128::from(trace.started_nanos) + offset.as_nanos();
         json!({
             "traceId": id,
             "spanId": format!("{span:016x}"),
@@ -87,21 +87,21 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
         request["status"] = json!({"code": ERROR, "message": reason});
     }
     let children = trace.children.lock();
-    let child_spans = children.iter().map(|wait| {
+    let child_spans = children.iter().map(|child_span| {
         let ChildSpan {
             name,
             started,
             duration,
             shard,
             error,
-        } = wait;
+        } = child_span;
         let kind = if shard.is_some() { CLIENT } else { INTERNAL };
-        let from = started.saturating_duration_since(trace.started);
+        let offset = started.saturating_duration_since(trace.started);
         let mut child = span(
             (rand::random(), Some(trace.span)),
             name,
             kind,
-            from,
+            offset,
             *duration,
         );
         if let Some(shard) = shard {
@@ -168,8 +168,8 @@ mod tests {
             status: Some(200),
             duration: Duration::from_millis(210),
         };
-        let child = spans(&trace, &finished);
-        let message: Value = serde_json::from_slice(&message("gateway-1", &child)).unwrap();
+        let encoded = spans(&trace, &finished);
+        let message: Value = serde_json::from_slice(&message("gateway-1", &encoded)).unwrap();
         let spans = &message["resourceSpans"][0]["scopeSpans"][0]["spans"];
         let (request, disk) = (&spans[0], &spans[1]);
         assert_eq!(request["traceId"], "000000000000000000000000000000ab");

@@ -206,18 +206,18 @@ impl Source for TokenSource {
             }
         };
         let bytes = copy_chunk(current, into);
-        let arrived = into.get(..bytes).unwrap_or_default();
-        if arrived.is_empty() {
+        let data = into.get(..bytes).unwrap_or_default();
+        if data.is_empty() {
             return Err(SourceError::Truncated);
         }
-        self.bytes_read += arrived.len() as u64;
+        self.bytes_read += data.len() as u64;
         if let Some(hashers) = &mut self.hashers {
-            hashers.update(arrived);
+            hashers.update(data);
         }
         if let Some(check) = &mut self.transient {
-            check.update(arrived);
+            check.update(data);
         }
-        Ok(arrived.len())
+        Ok(data.len())
     }
 
     fn wants_md5(&self) -> bool {
@@ -228,7 +228,7 @@ impl Source for TokenSource {
         self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
         let hashers = self
             .hashers
             .take()
@@ -236,8 +236,8 @@ impl Source for TokenSource {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        let checksums = hashers.finish(&digested);
-        if self.checks.md5.is_some() && self.checks.md5 != digested.md5 {
+        let checksums = hashers.finish(&digests);
+        if self.checks.md5.is_some() && self.checks.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some(check) = self.transient.take() {
@@ -252,7 +252,7 @@ impl Source for TokenSource {
                 Err(SourceError::ChecksumMismatch(name(declared.kind)))
             }
             _ => Ok(Summary {
-                etag: digested.etag,
+                etag: digests.etag,
                 checksums,
             }),
         }

@@ -21,7 +21,7 @@ pub struct NegotiatedTransfer {
     pub(super) staging: Option<(Exposed<Buffer>, Permit)>,
     pub(super) pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
-    pub(super) from: RemoteAddress,
+    pub(super) client_buffer: RemoteAddress,
     pub(super) write_timeout: Duration,
     pub(super) permits: SessionPermits,
 }

@@ -23,14 +23,14 @@ pub enum DeliverError {
     Read(#[from] ReadError),
     /// The RDMA transfer failed.
     #[error(transparent)]
-    Token(#[from] TransferError),
+    Transfer(#[from] TransferError),
 }
 
 impl From<DeliverError> for Rejection {
     fn from(error: DeliverError) -> Self {
         match error {
             DeliverError::Read(error) => error.into(),
-            DeliverError::Token(rejection) => rejection.into(),
+            DeliverError::Transfer(rejection) => rejection.into(),
         }
     }
 }

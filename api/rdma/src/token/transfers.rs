@@ -65,18 +65,18 @@ impl TokenService {
             staging,
             pair,
             allocator,
-            from: RemoteAddress { address: 0, key: 0 },
+            client_buffer: RemoteAddress { address: 0, key: 0 },
             write_timeout: self.config.write_timeout.scaled(),
             permits: SessionPermits {
                 _user_connection: user_connection,
                 _permit: session_permit,
             },
         };
-        let until = Instant::now() + self.config.ready_timeout.scaled();
+        let expires_at = Instant::now() + self.config.ready_timeout.scaled();
         let session = self.sessions.add_transfer(PendingTransfer {
             owner: owner.to_owned(),
             negotiated,
-            expires_at: until,
+            expires_at,
         });
         Ok(Connected {
             session,
@@ -106,7 +106,7 @@ impl TokenService {
             .pair
             .connect(peer(&prepare.queue_pair, number, prepare.psn)?)
             .await?;
-        negotiated.from = RemoteAddress {
+        negotiated.client_buffer = RemoteAddress {
             address: ready.address,
             key: ready.key,
         };
@@ -163,7 +163,7 @@ impl NegotiatedTransfer {
         outgoing::deliver(
             sink,
             bytes,
-            (&self.pair, self.from),
+            (&self.pair, self.client_buffer),
             &self.allocator,
             cookie,
         )

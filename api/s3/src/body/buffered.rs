@@ -8,7 +8,7 @@
 //! shared `BodyState`, from which the response is built. That state also holds the body's memory
 //! reservation until the response has been produced.
 
-use super::expected::{ExpectedDigests, trailer_checksum, trailing_transient};
+use super::expected::{ExpectedDigests, trailer_checksum, transient_trailer_checksum};
 use super::memory::MemoryBudget;
 use super::progress::BodyProgress;
 use bytes::Bytes;
@@ -212,7 +212,7 @@ pub fn verify(
     };
     let mut check = TransientCheck::new(declared);
     check.update(bytes);
-    check.finish(|kind| trailing_transient(kind, trailers))
+    check.finish(|kind| transient_trailer_checksum(kind, trailers))
 }
 
 #[cfg(test)]

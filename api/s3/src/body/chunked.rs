@@ -160,12 +160,12 @@ impl Decoder {
         let (size, extension) = text
             .split_once(';')
             .map_or((text, None), |(size, rest)| (size, Some(rest)));
-        let digits = !size.is_empty()
+        let is_hex = !size.is_empty()
             && size.len() <= 16
             && size.bytes().all(|byte| byte.is_ascii_hexdigit());
         let size = u64::from_str_radix(size, 16)
             .ok()
-            .filter(|_| digits)
+            .filter(|_| is_hex)
             .ok_or(malformed)?;
         if let Some(signer) = &mut self.signer {
             let signature =
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documented_signed_chunks_are_verified() {
+    fn aws_example_signed_chunks_are_verified() {
         let (signer, body) = aws_example();
         let (data, trailers) = decode(
             Decoder::new(Some(signer), false),

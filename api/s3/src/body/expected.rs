@@ -63,7 +63,7 @@ impl ExpectedDigests {
             named_algorithm(headers)?,
         );
         if given.is_some() && trailer.is_some() {
-            return Err(too_many());
+            return Err(multiple_checksums_error());
         }
         match (named, given.as_ref().map(|(kind, _)| *kind).or(trailer)) {
             (Some(named), Some(kind)) if named != kind => {
@@ -157,7 +157,7 @@ pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
     }
 }
 
-fn too_many() -> Rejection {
+fn multiple_checksums_error() -> Rejection {
     invalid("Expecting a single x-amz-checksum- header. Multiple checksum Types are not allowed.")
 }
 
@@ -183,10 +183,10 @@ fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
 
 /// Returns the headers that carry a checksum, with the prefix removed.
 fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
-    let kinds = headers
+    let prefixed = headers
         .iter()
         .filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
-    kinds.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
+    prefixed.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
 }
 
 fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejection> {
@@ -195,7 +195,7 @@ fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejec
         return Ok(None);
     };
     if values.next().is_some() {
-        return Err(too_many());
+        return Err(multiple_checksums_error());
     }
     let kind = Kind::parse(name).ok_or_else(|| {
         invalid(format!(
@@ -286,7 +286,7 @@ pub fn trailer_checksum(
 }
 
 /// Parses the trailer of a checksum that is not stored with objects.
-pub fn trailing_transient(
+pub fn transient_trailer_checksum(
     kind: TransientKind,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {

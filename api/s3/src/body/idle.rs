@@ -28,8 +28,8 @@ impl IdleConnections {
     }
 
     /// Removes a connection that is no longer idle.
-    pub fn remove(&mut self, since: IdleKey) {
-        self.connections.remove(&since);
+    pub fn remove(&mut self, key: IdleKey) {
+        self.connections.remove(&key);
     }
 
     /// Removes and returns the longest idle connection, if any counts as idle yet.
@@ -64,11 +64,8 @@ impl IdleSenders {
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace).await;
         let eviction = Arc::<Notify>::default();
-        let since = self.senders.lock().insert(Instant::now(), eviction.clone());
-        let _guard = IdleGuard {
-            senders: self,
-            since,
-        };
+        let key = self.senders.lock().insert(Instant::now(), eviction.clone());
+        let _guard = IdleGuard { senders: self, key };
         eviction.notified().await;
     }
 
@@ -81,11 +78,11 @@ impl IdleSenders {
 /// Counts a sender as idle until dropped.
 struct IdleGuard<'a> {
     senders: &'a IdleSenders,
-    since: IdleKey,
+    key: IdleKey,
 }
 
 impl Drop for IdleGuard<'_> {
     fn drop(&mut self) {
-        self.senders.senders.lock().remove(self.since);
+        self.senders.senders.lock().remove(self.key);
     }
 }

@@ -55,11 +55,11 @@ impl MemoryBudget {
     /// Reserves memory for a body, or returns `None` on timeout.
     pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).ok()?;
-        let free = self.shortage.track_wait(
+        let acquiring = self.shortage.track_wait(
             SHORTAGE_AFTER.scaled(),
             self.free.clone().acquire_many_owned(units),
         );
-        timeout(self.acquire_timeout, free).await.ok()?.ok()
+        timeout(self.acquire_timeout, acquiring).await.ok()?.ok()
     }
 }
 

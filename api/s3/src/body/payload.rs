@@ -7,7 +7,7 @@
 
 use super::chunk_signer::{ChunkSigner, Seed};
 use super::chunked::{Decoder, FramingError, Step};
-use super::expected::{ExpectedDigests, trailer_checksum, trailing_transient};
+use super::expected::{ExpectedDigests, trailer_checksum, transient_trailer_checksum};
 use super::form_file::FileScanner;
 use super::progress::BodyProgress;
 use aws_lc_rs::digest::{Context as DigestContext, SHA256};
@@ -278,7 +278,7 @@ where
             compare(&trailer_checksum(kind, trailers)?, &checksums)?;
         }
         if let Some(check) = self.transient.take() {
-            check.finish(|kind| trailing_transient(kind, trailers))?;
+            check.finish(|kind| transient_trailer_checksum(kind, trailers))?;
         }
         Ok(Summary {
             etag: digested.etag,
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chunks_that_hold_more_or_less_than_announced_are_rejected() {
+    async fn chunked_length_mismatch_is_rejected() {
         let run = |text: &str, size| {
             drain(BodySource::new(
                 body(&[text]),

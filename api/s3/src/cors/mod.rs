@@ -68,9 +68,9 @@ impl Cors {
 
     /// Handles a preflight request, which is never signed.
     pub async fn preflight(&self, parts: &Parts) -> Result<HttpResponse, Rejection> {
-        let insufficient = |text: String| custom("BadRequest", 400, text);
+        let bad_request = |text: String| custom("BadRequest", 400, text);
         let Some(origin) = parts.headers.get(ORIGIN) else {
-            return Err(insufficient(
+            return Err(bad_request(
                 "Insufficient information. Origin request header needed.".to_owned(),
             ));
         };
@@ -80,7 +80,7 @@ impl Cors {
                 "Invalid Access-Control-Request-Method: {}",
                 method.unwrap_or("null")
             );
-            return Err(insufficient(text));
+            return Err(bad_request(text));
         }
         let (method, requested) = (
             method.unwrap_or_default(),

@@ -48,8 +48,8 @@ impl CorsRules {
 
     /// A document that cannot be parsed allows nothing.
     fn parse(text: &str) -> Self {
-        let read = CORSConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()));
-        let rules = read.map(|read| read.cors_rules).unwrap_or_default();
+        let config = CORSConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()));
+        let rules = config.map(|config| config.cors_rules).unwrap_or_default();
         Self(rules.into_iter().map(Rule::new).collect())
     }
 

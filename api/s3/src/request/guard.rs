@@ -85,7 +85,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
     let signature = signature_kind(parts, &query, rules)?;
     hoisted::merge(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
-    if let Some(arrival) = parts.extensions.get::<RequestContext>() {
+    if let Some(context) = parts.extensions.get::<RequestContext>() {
         // Policies must see the same values as the operation.
         let canonical = normalize::canonical(&parts.headers).map(|headers| {
             let mut canonical = parts.clone();
@@ -93,10 +93,10 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
             canonical
         });
         let seen = canonical.as_ref().unwrap_or(parts);
-        arrival.set_condition_source(HttpConditions::new(
+        context.set_condition_source(HttpConditions::new(
             seen,
             &signature,
-            arrival.is_tls,
+            context.is_tls,
             is_control(parts, rules),
         ));
     }
@@ -255,13 +255,13 @@ fn payload(
     length: Option<u64>,
 ) -> Result<Payload, Rejection> {
     let (framing, sha256) = framing(headers)?;
-    let is_bound = match signature {
+    let allows_chunks = match signature {
         SignatureKind::Header(_) => true,
         // Nothing is signed, so unsigned chunks bypass no signature.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };
-    if framing != Framing::Plain && !is_bound {
+    if framing != Framing::Plain && !allows_chunks {
         let text = "Chunked payloads must be authenticated by the Authorization header.";
         return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
     }

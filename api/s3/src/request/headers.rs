@@ -83,14 +83,14 @@ pub fn requested_acl(headers: &HeaderMap) -> Result<RequestedAcl, Rejection> {
     let acl_headers = headers
         .iter()
         .filter(|(name, _)| is_acl_header(name.as_str()));
-    let mut read = Vec::new();
+    let mut pairs = Vec::new();
     for (name, value) in acl_headers {
-        read.push((
+        pairs.push((
             name.as_str(),
             std::str::from_utf8(value.as_bytes()).map_err(|_| AclError::Format)?,
         ));
     }
-    Ok(RequestedAcl::from_headers(read.into_iter())?)
+    Ok(RequestedAcl::from_headers(pairs.into_iter())?)
 }
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn only_standard_headers_and_metadata_are_stored() {
-        let kept = stored_headers(&map(&[
+        let stored = stored_headers(&map(&[
             ("content-type", "text/plain"),
             ("content-encoding", "aws-chunked, gzip"),
             ("content-length", "5"),
@@ -122,11 +122,11 @@ mod tests {
             ("expires", "Thu, 01 Dec 1994 16:00:00 GMT"),
         ]))
         .unwrap();
-        let text = |name: &str| kept.get(name).map(str::to_owned);
+        let text = |name: &str| stored.get(name).map(str::to_owned);
         assert_eq!(text("content-encoding").as_deref(), Some("gzip"));
         assert_eq!(text("x-amz-meta-a").as_deref(), Some("1,2"));
         assert_eq!(text("x-amz-meta-empty").as_deref(), Some(""));
-        assert_eq!(kept.0.len(), 5);
+        assert_eq!(stored.0.len(), 5);
         assert_eq!(
             super::stored_headers(&map(&[("content-encoding", "aws-chunked")]))
                 .unwrap()
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn metadata_is_decoded_and_other_headers_are_verbatim() {
-        let kept = stored_headers(&map(&[
+        let stored = stored_headers(&map(&[
             ("x-amz-meta-a", "ä"),
             ("x-amz-meta-b", "=?UTF-8?B?w6Q=?="),
             ("x-amz-meta-b", "=?UTF-8?Q?=C3=B6?="),
@@ -147,11 +147,11 @@ mod tests {
                 "attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\"",
             ),
         ]));
-        let kept = kept.unwrap();
-        assert_eq!(kept.get("x-amz-meta-a"), Some("ä"));
-        assert_eq!(kept.get("x-amz-meta-b"), Some("ä,ö"));
+        let stored = stored.unwrap();
+        assert_eq!(stored.get("x-amz-meta-a"), Some("ä"));
+        assert_eq!(stored.get("x-amz-meta-b"), Some("ä,ö"));
         assert_eq!(
-            kept.get("content-disposition"),
+            stored.get("content-disposition"),
             Some("attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\"")
         );
     }
@@ -185,13 +185,17 @@ mod tests {
             ("cache-control", "a"),
             ("cache-control", "b"),
         ]);
-        let kept = stored_headers(&headers).unwrap();
+        let stored = stored_headers(&headers).unwrap();
         for name in [
             "x-amz-tagging",
             "x-amz-object-lock-legal-hold",
             "cache-control",
         ] {
-            assert_eq!(joined(&headers, name).as_deref(), kept.get(name), "{name}");
+            assert_eq!(
+                joined(&headers, name).as_deref(),
+                stored.get(name),
+                "{name}"
+            );
         }
         let mut headers = HeaderMap::new();
         headers.insert("x-amz-tagging", HeaderValue::from_bytes(b"a=\xff").unwrap());
@@ -227,11 +231,11 @@ mod tests {
                 .err()
                 .map(|error| error.code().to_owned())
         };
-        let is = |name, value, expected: &str| {
+        let assert_code = |name, value, expected: &str| {
             assert_eq!(code(name, value).as_deref(), Some(expected), "{name}");
         };
-        is("x-amz-website-redirect-location", "/", "NotImplemented");
-        is("x-amz-write-offset-bytes", "1", "NotImplemented");
+        assert_code("x-amz-website-redirect-location", "/", "NotImplemented");
+        assert_code("x-amz-write-offset-bytes", "1", "NotImplemented");
         assert_eq!(code("x-amz-acl", "public-read"), None);
     }
 }

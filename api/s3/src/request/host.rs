@@ -67,7 +67,7 @@ fn host_name(host: &str) -> Option<&str> {
 }
 
 /// Returns the bucket name that precedes `domain` in `host`.
-fn bucket_below(domain: &str, host: &str) -> Option<String> {
+fn bucket_from_host(domain: &str, host: &str) -> Option<String> {
     let (domain, host) = (host_name(domain)?, host_name(host)?);
     let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len() + 1)?)?;
     let is_below = rest
@@ -77,11 +77,11 @@ fn bucket_below(domain: &str, host: &str) -> Option<String> {
 }
 
 /// Returns whether `host` is `domain` or a subdomain of it.
-fn is_at_or_below(domain: &str, host: &str) -> bool {
+fn is_within_domain(domain: &str, host: &str) -> bool {
     let is_domain = host_name(domain)
         .zip(host_name(host))
         .is_some_and(|(domain, host)| domain.eq_ignore_ascii_case(host));
-    is_domain || bucket_below(domain, host).is_some()
+    is_domain || bucket_from_host(domain, host).is_some()
 }
 
 /// Returns whether the request names its bucket in the host.
@@ -89,7 +89,7 @@ pub fn is_virtual_hosted(headers: &HeaderMap, rules: &RequestRules) -> bool {
     rules
         .domain
         .as_ref()
-        .is_some_and(|domain| bucket_below(domain, host_header(headers)).is_some())
+        .is_some_and(|domain| bucket_from_host(domain, host_header(headers)).is_some())
 }
 
 /// Returns whether the request addresses an object rather than a bucket.
@@ -109,7 +109,7 @@ pub fn bucket_and_path<'a>(
     domain: Option<&str>,
 ) -> Option<(BucketName, &'a str)> {
     let path = uri.path().strip_prefix('/').unwrap_or_default();
-    if let Some(bucket) = domain.and_then(|domain| bucket_below(domain, host_header(headers))) {
+    if let Some(bucket) = domain.and_then(|domain| bucket_from_host(domain, host_header(headers))) {
         return Some((BucketName::new(&bucket).ok()?, path));
     }
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
@@ -123,7 +123,7 @@ pub struct VirtualHostDomain(pub String);
 impl S3Host for VirtualHostDomain {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let virtual_host = VirtualHost::new(host);
-        Ok(match bucket_below(&self.0, host) {
+        Ok(match bucket_from_host(&self.0, host) {
             Some(bucket) => virtual_host.with_bucket(bucket),
             None => virtual_host,
         })
@@ -167,7 +167,7 @@ pub fn check_host_conflict(
 ) -> Result<(), Rejection> {
     let host = host_header(headers);
     let Some(name) =
-        host_name(host).filter(|_| !domain.is_some_and(|domain| is_at_or_below(domain, host)))
+        host_name(host).filter(|_| !domain.is_some_and(|domain| is_within_domain(domain, host)))
     else {
         return Ok(());
     };
@@ -196,7 +196,7 @@ impl HostBucket {
     /// Finds an existing bucket whose name prefixes `host`, if the host is outside the domain.
     /// Bucket names may contain dots.
     fn find(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
-        if domain.is_some_and(|domain| is_at_or_below(domain, host)) {
+        if domain.is_some_and(|domain| is_within_domain(domain, host)) {
             return None;
         }
         let host = host_name(host)?.to_ascii_lowercase();
@@ -268,7 +268,7 @@ impl MisaddressedRequests {
             .buckets
             .domain
             .as_deref()
-            .is_some_and(|domain| is_at_or_below(domain, host));
+            .is_some_and(|domain| is_within_domain(domain, host));
         if is_below || !may_name_bucket(host) {
             return Ok(None);
         }
@@ -373,7 +373,7 @@ mod tests {
     use tenfour_types::BucketId;
 
     #[test]
-    fn only_names_below_the_domain_name_a_bucket() {
+    fn only_subdomains_name_a_bucket() {
         for domain in ["s3.example:9000", "S3.Example", "s3.example."] {
             let below = VirtualHostDomain(domain.into());
             let bucket = |host: &str| {

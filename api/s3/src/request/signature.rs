@@ -104,16 +104,16 @@ pub fn signed_by(parts: &Parts, query: &Query) -> Option<String> {
         .headers
         .get(header::AUTHORIZATION)
         .and_then(|value| value.to_str().ok());
-    let of_v4 = |credential: &str| Some(split_credential(credential)?.0.to_owned());
+    let v4_access_key = |credential: &str| Some(split_credential(credential)?.0.to_owned());
     match authorization {
         Some(text) => match text.strip_prefix("AWS ") {
             Some(v2) => v2
                 .rsplit_once(':')
                 .map(|(access_key, _)| access_key.to_owned()),
-            None => of_v4(credential(text)?),
+            None => v4_access_key(credential(text)?),
         },
         None => match query.get("X-Amz-Credential") {
-            Some(credential) => of_v4(credential),
+            Some(credential) => v4_access_key(credential),
             None => query.get("AWSAccessKeyId").map(str::to_owned),
         },
     }
@@ -626,15 +626,15 @@ mod tests {
 
     #[test]
     fn sigv2_dates_are_parsed() {
-        let day = |text: &str| dates::parse(text).map(OffsetDateTime::unix_timestamp);
+        let timestamp = |text: &str| dates::parse(text).map(OffsetDateTime::unix_timestamp);
         for text in [
             "Sun, 06 Nov 1994 08:49:37 GMT",
             "Sun, 06 Nov 1994 08:49:37 +0000",
             "19941106T084937Z",
         ] {
-            assert_eq!(day(text), Some(784_111_777), "{text}");
+            assert_eq!(timestamp(text), Some(784_111_777), "{text}");
         }
-        assert_eq!(day(""), None);
+        assert_eq!(timestamp(""), None);
     }
 
     #[test]

@@ -252,9 +252,9 @@ async fn serve(
         );
         let peer = client.clone();
         Box::pin(async move {
-            let (mut response, watch) = handler.answer(request, &peer, progress).await?;
+            let (mut response, tracker) = handler.answer(request, &peer, progress).await?;
             *response.extensions_mut() = header_case_map.clone();
-            Ok::<_, HttpError>(response.map(|body| busy.wrap_body(body, watch)))
+            Ok::<_, HttpError>(response.map(|body| busy.wrap_body(body, tracker)))
         })
     });
     let mut connection = http1::Builder::new()

@@ -126,9 +126,9 @@ impl ConnectionPermit {
     }
 
     fn leave_idle(&self) {
-        let since = self.idle.lock().take();
-        if let Some(since) = since {
-            self.limiter.idle.lock().remove(since);
+        let key = self.idle.lock().take();
+        if let Some(key) = key {
+            self.limiter.idle.lock().remove(key);
         }
     }
 }

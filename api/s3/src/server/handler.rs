@@ -156,13 +156,13 @@ impl Handler {
     }
 
     /// Stores bucket access logs every `interval` until `end` resolves, and then flushes the rest.
-    pub async fn store_logs(&self, interval: Duration, end: impl Future<Output = ()>) {
+    pub async fn store_logs(&self, interval: Duration, shutdown: impl Future<Output = ()>) {
         let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
         let stopping = Notify::new();
         let mut delivering = pin!(deliver(backend, logs, region, interval, &stopping));
         tokio::select! {
             () = &mut delivering => return,
-            () = end => stopping.notify_one(),
+            () = shutdown => stopping.notify_one(),
         }
         // A delivery in progress finishes before the final flush.
         let ended = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivering).await;
@@ -187,11 +187,11 @@ impl Handler {
                 READY_PATH => self.backend.readiness().await,
                 _ => Ok(()),
             };
-            let error_body = match readiness {
+            let reply = match readiness {
                 Ok(()) => ready(),
                 Err(reason) => not_ready(&reason.to_string()),
             };
-            return Ok((error_body, None));
+            return Ok((reply, None));
         }
         let started = Instant::now();
         let id = self.request_id();
@@ -199,8 +199,8 @@ impl Handler {
         let client = self
             .proxies
             .client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
-        let arrival = RequestContext::new(client.address, &id).with_tls(client.is_tls);
-        let arrival = arrival.with_endpoint(
+        let request_context = RequestContext::new(client.address, &id).with_tls(client.is_tls);
+        let request_context = request_context.with_endpoint(
             &self.rules.region,
             peer.tls.as_ref().map(|(version, _)| *version),
         );
@@ -212,15 +212,15 @@ impl Handler {
         }
         let log_record = self
             .logs
-            .start_record(&parts, &arrival, peer, &progress, context);
+            .start_record(&parts, &request_context, peer, &progress, context);
         let mut tracker = self.metrics.track(
             &parts,
-            &arrival.id,
+            &request_context.id,
             log_record,
             (&self.rules, context.0),
             started,
         );
-        parts.extensions.insert(arrival);
+        parts.extensions.insert(request_context);
         let method = parts.method.clone();
         let summary = RequestSummary::new(&parts, &id, self.rules.domain.as_deref());
         let reads_bucket = matches!(method, Method::GET | Method::HEAD)
@@ -261,12 +261,12 @@ impl Handler {
         response::complete(&mut response, &summary);
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
-            let error_body = response.body().bytes().unwrap_or_default();
+            let reply = response.body().bytes().unwrap_or_default();
             warn!(
                 %method,
                 path = tracker.path(),
                 id,
-                answer = %String::from_utf8_lossy(&error_body),
+                answer = %String::from_utf8_lossy(&reply),
                 "request failed"
             );
         }
@@ -371,11 +371,11 @@ impl Handler {
         else {
             return;
         };
-        let mut trial = parts.clone();
-        trial.uri = uri.clone();
+        let mut with_slash = parts.clone();
+        with_slash.uri = uri.clone();
         let verified = self
             .verifier
-            .call(Request::from_parts(trial, Body::empty()))
+            .call(Request::from_parts(with_slash, Body::empty()))
             .await;
         if verified.is_ok_and(|response| response.status().is_success()) {
             parts.uri = uri;
@@ -451,7 +451,7 @@ impl Handler {
             tags_max: XML_TAGS_MAX,
             budget: budget.clone(),
         };
-        let (body, slot) = match verified_body(&parts, body, limits, progress) {
+        let (body, body_state) = match verified_body(&parts, body, limits, progress) {
             Ok(checked) => checked,
             Err(rejection) => return reject(rejection),
         };
@@ -467,7 +467,7 @@ impl Handler {
         } else {
             service.call(request).await?
         };
-        match slot.and_then(|slot| slot.error().cloned()) {
+        match body_state.and_then(|body_state| body_state.error().cloned()) {
             Some(error) => reject(error),
             None => Ok(response),
         }
@@ -504,14 +504,14 @@ fn verified_body(
         return Ok((Body::empty(), None));
     }
     let expected = ExpectedDigests::for_document(&parts.headers, parts.uri.query())?;
-    let (body, slot) = buffered::verified_body(
+    let (body, body_state) = buffered::verified_body(
         body,
         limits,
         expected,
         buffered::is_aws_chunked(&parts.headers),
         progress.clone(),
     );
-    Ok((body, Some(slot)))
+    Ok((body, Some(body_state)))
 }
 
 fn reject(rejection: impl Into<Rejection>) -> Result<HttpResponse, HttpError> {

@@ -36,12 +36,15 @@ impl Proxies {
     /// Trusts the given addresses and networks. With `terminates_tls`, their clients are assumed to
     /// use TLS unless `X-Forwarded-Proto` says otherwise.
     pub fn new<T: AsRef<str>>(trusted: &[T], terminates_tls: bool) -> Result<Self, ProxiesError> {
-        let read = |text: &T| {
+        let parse_network = |text: &T| {
             let text = text.as_ref();
             Network::parse(text).ok_or_else(|| ProxiesError(text.to_owned()))
         };
         Ok(Self {
-            trusted: trusted.iter().map(read).collect::<Result<_, _>>()?,
+            trusted: trusted
+                .iter()
+                .map(parse_network)
+                .collect::<Result<_, _>>()?,
             terminates_tls,
         })
     }
@@ -58,12 +61,12 @@ impl Proxies {
                 is_tls,
             };
         }
-        let is_plain =
-            list(headers, FORWARDED_PROTO).any(|scheme| !scheme.eq_ignore_ascii_case("https"));
+        let is_plain = header_values_reversed(headers, FORWARDED_PROTO)
+            .any(|scheme| !scheme.eq_ignore_ascii_case("https"));
         // Walk from the last entry, and stop at the first untrusted address: earlier entries may be
         // forged.
         let mut address = Some(peer);
-        for text in list(headers, FORWARDED_FOR) {
+        for text in header_values_reversed(headers, FORWARDED_FOR) {
             address = parse_address(text);
             if address.is_none_or(|address| !self.is_trusted(address)) {
                 break;
@@ -77,7 +80,7 @@ impl Proxies {
 }
 
 /// Returns the values of a list header in reverse order.
-fn list<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
+fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     let lines: Vec<_> = headers.get_all(name).iter().collect();
     // A non-text value is treated as an invalid address.
     lines
@@ -107,7 +110,7 @@ mod tests {
         proxies.client(peer.parse().unwrap(), false, &headers.collect())
     }
 
-    fn from(peer: &str, forwarded: &[&str]) -> String {
+    fn client_address(peer: &str, forwarded: &[&str]) -> String {
         let proxies = Proxies::new(&["10.0.0.2", "10.1.0.0/16", "fd00::/8"], true).unwrap();
         let mut headers = HeaderMap::new();
         for line in forwarded {
@@ -121,25 +124,44 @@ mod tests {
 
     #[test]
     fn forwarded_for_is_honoured_only_from_trusted_proxies() {
-        assert_eq!(from("192.0.2.1", &["203.0.113.9"]), "192.0.2.1");
-        assert_eq!(from("10.0.0.2", &["203.0.113.9"]), "203.0.113.9");
-        assert_eq!(from("::ffff:10.0.0.2", &["203.0.113.9"]), "203.0.113.9");
-        assert_eq!(from("10.0.0.2", &[]), "10.0.0.2");
-        // Entries supplied by the client itself come first.
-        assert_eq!(from("10.0.0.2", &["127.0.0.1, 203.0.113.9"]), "203.0.113.9");
+        assert_eq!(client_address("192.0.2.1", &["203.0.113.9"]), "192.0.2.1");
+        assert_eq!(client_address("10.0.0.2", &["203.0.113.9"]), "203.0.113.9");
         assert_eq!(
-            from("10.0.0.2", &["127.0.0.1", "203.0.113.9,10.1.2.3"]),
+            client_address("::ffff:10.0.0.2", &["203.0.113.9"]),
             "203.0.113.9"
         );
-        assert_eq!(from("10.0.0.2", &["10.1.9.9, 10.1.2.3"]), "10.1.9.9");
-        assert_eq!(from("10.0.0.2", &["203.0.113.9:5123"]), "203.0.113.9");
+        assert_eq!(client_address("10.0.0.2", &[]), "10.0.0.2");
+        // Entries supplied by the client itself come first.
         assert_eq!(
-            from("10.0.0.2", &["[2001:db8::1]:443, fd00::1"]),
+            client_address("10.0.0.2", &["127.0.0.1, 203.0.113.9"]),
+            "203.0.113.9"
+        );
+        assert_eq!(
+            client_address("10.0.0.2", &["127.0.0.1", "203.0.113.9,10.1.2.3"]),
+            "203.0.113.9"
+        );
+        assert_eq!(
+            client_address("10.0.0.2", &["10.1.9.9, 10.1.2.3"]),
+            "10.1.9.9"
+        );
+        assert_eq!(
+            client_address("10.0.0.2", &["203.0.113.9:5123"]),
+            "203.0.113.9"
+        );
+        assert_eq!(
+            client_address("10.0.0.2", &["[2001:db8::1]:443, fd00::1"]),
             "2001:db8::1"
         );
-        assert_eq!(from("10.0.0.2", &["[2001:db8::1]"]), "2001:db8::1");
+        assert_eq!(
+            client_address("10.0.0.2", &["[2001:db8::1]"]),
+            "2001:db8::1"
+        );
         for unknown in ["unknown", "", "203.0.113.9,", "203.0.113.9 192.0.2.1"] {
-            assert_eq!(from("10.0.0.2", &[unknown]), "nobody", "{unknown:?}");
+            assert_eq!(
+                client_address("10.0.0.2", &[unknown]),
+                "nobody",
+                "{unknown:?}"
+            );
         }
     }
 

@@ -53,17 +53,18 @@ impl Peer {
 }
 
 /// Converts a cipher suite name to the OpenSSL form used in Amazon's logs.
-fn cipher(name: &str) -> String {
-    if let Some(rest) = name.strip_prefix("TLS13_") {
+fn cipher(suite: &str) -> String {
+    if let Some(rest) = suite.strip_prefix("TLS13_") {
         return format!("TLS_{rest}");
     }
-    let name = name
+    let suite = suite
         .trim_start_matches("TLS_")
         .replace("_WITH_", "-")
         .replace("AES_", "AES")
         .replace('_', "-");
-    name.strip_suffix("POLY1305-SHA256")
-        .map_or_else(|| name.clone(), |rest| format!("{rest}POLY1305"))
+    suite
+        .strip_suffix("POLY1305-SHA256")
+        .map_or_else(|| suite.clone(), |rest| format!("{rest}POLY1305"))
 }
 
 /// The destinations of request logs.
@@ -81,7 +82,7 @@ pub struct RequestRecord {
     log: Option<BucketLog>,
     time_ms: u64,
     started: Instant,
-    arrival: RequestContext,
+    context: RequestContext,
     tls: Option<(&'static str, String)>,
     progress: BodyProgress,
     request: LoggedRequest,
@@ -115,7 +116,7 @@ struct LoggedResponse {
     first_byte_ms: u64,
 }
 
-fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
+fn header_u64(headers: &HeaderMap, name: &str) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
@@ -128,7 +129,7 @@ impl Logs {
     pub fn start_record(
         &self,
         parts: &Parts,
-        arrival: &RequestContext,
+        context: &RequestContext,
         peer: &Peer,
         progress: &BodyProgress,
         (config, domain): (&Config, Option<&str>),
@@ -144,7 +145,7 @@ impl Logs {
             return None;
         }
         let (headers, path) = (&parts.headers, parts.uri.path());
-        let bytes = number(headers, CONTENT_LENGTH.as_str());
+        let bytes = header_u64(headers, CONTENT_LENGTH.as_str());
         let request = LoggedRequest {
             method: parts.method.clone(),
             uri: parts.uri.clone(),
@@ -153,7 +154,7 @@ impl Logs {
                 .is_some_and(|(_, key)| key.len() + 1 == path.len()),
             is_copy: headers.contains_key("x-amz-copy-source"),
             bytes,
-            object_bytes: number(headers, "x-amz-decoded-content-length").or(bytes),
+            object_bytes: header_u64(headers, "x-amz-decoded-content-length").or(bytes),
             authorization: headers.get(AUTHORIZATION).cloned(),
             host: headers.get(HOST).cloned(),
             referer: headers.get(REFERER).cloned(),
@@ -164,7 +165,7 @@ impl Logs {
             log,
             time_ms: now_ms(),
             started: Instant::now(),
-            arrival: arrival.clone(),
+            context: context.clone(),
             tls: peer.tls.clone(),
             progress: progress.clone(),
             request,
@@ -193,7 +194,7 @@ impl RequestRecord {
         let size = if is_put {
             self.request.object_bytes
         } else {
-            number(headers, CONTENT_LENGTH.as_str())
+            header_u64(headers, CONTENT_LENGTH.as_str())
         };
         self.response = Some(LoggedResponse {
             status: status.as_u16(),
@@ -229,8 +230,8 @@ impl RequestRecord {
         let record = Record {
             entry: 0,
             time_ms: self.time_ms,
-            request_id: &self.arrival.id,
-            source: self.arrival.address,
+            request_id: &self.context.id,
+            source: self.context.address,
             transport: if transport.is_empty() {
                 "http"
             } else {
@@ -250,7 +251,7 @@ impl RequestRecord {
             is_shed: response.is_some_and(|response| response.audit_unavailable),
         };
         self.audit
-            .write_entries(&record, &self.arrival.trail().entries());
+            .write_entries(&record, &self.context.trail().entries());
     }
 
     fn log(&self, log: &BucketLog) {
@@ -262,19 +263,19 @@ impl RequestRecord {
             path.split_once('/').map_or("", |(_, key)| key)
         };
         let (method, query) = (request.method.as_str(), request.uri.query());
-        let verdict = self.arrival.verdict();
+        let verdict = self.context.verdict();
         let principal = verdict.as_ref().map(|verdict| verdict.principal.as_str());
         let (signature, authentication) = request.signature();
         let object_size = response
             .and_then(|response| response.object_size)
             .filter(|_| !key.is_empty());
         let public_key = response.and_then(|response| response.access_key.as_deref());
-        let url = without_secrets(&request.uri.to_string(), public_key);
+        let url = redact_secrets(&request.uri.to_string(), public_key);
         log.write(&buckets::AccessLogEntry {
             time_ms: self.time_ms,
-            source: self.arrival.address,
+            source: self.context.address,
             requester: principal.or(public_key),
-            request_id: &self.arrival.id,
+            request_id: &self.context.id,
             operation: &buckets::operation(method, !key.is_empty(), query, request.is_copy),
             key: Some(key),
             request: (method, &url, &format!("{:?}", request.version)),
@@ -288,7 +289,7 @@ impl RequestRecord {
                 .map(|response| response.first_byte_ms)
                 .filter(|_| request.bytes.unwrap_or(0) == 0),
             referer: text(request.referer.as_ref())
-                .map(|text| without_secrets(&text, public_key))
+                .map(|text| redact_secrets(&text, public_key))
                 .as_deref(),
             user_agent: text(request.user_agent.as_ref()).as_deref(),
             version_id: text(response.and_then(|response| response.version_id.as_ref())).as_deref(),
@@ -326,9 +327,8 @@ impl LoggedRequest {
             Some(text) => {
                 key_from_credential(text.split_once("Credential=")?.1.split([',', ' ']).next()?)
             }
-            None => {
-                pairs(self.uri.query()?).find_map(|(name, value)| key_from_parameter(&name, value))
-            }
+            None => query_pairs(self.uri.query()?)
+                .find_map(|(name, value)| key_from_parameter(&name, value)),
         }
     }
 
@@ -340,7 +340,7 @@ impl LoggedRequest {
                 Some("AuthHeader"),
             );
         }
-        let mut names = pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
+        let mut names = query_pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
         let found = names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
         found.map_or((None, None), |name| {
             (version(name == "Signature"), Some("QueryString"))
@@ -376,7 +376,7 @@ fn is_public(key: &str, config: &Config) -> bool {
 }
 
 /// Splits a query into decoded names and raw values.
-fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
+fn query_pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     query.split('&').map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         (
@@ -387,7 +387,7 @@ fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
 }
 
 /// Redacts signatures, tokens and all access keys other than `public_key` from a URL's query.
-fn without_secrets(url: &str, public_key: Option<&str>) -> String {
+fn redact_secrets(url: &str, public_key: Option<&str>) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
     };
@@ -411,7 +411,7 @@ fn without_secrets(url: &str, public_key: Option<&str>) -> String {
     };
     let redacted = query
         .split('&')
-        .zip(pairs(query))
+        .zip(query_pairs(query))
         .map(|(pair, (name, value))| {
             if value.is_empty() || !is_secret(&name, value) {
                 Cow::Borrowed(pair)
@@ -459,8 +459,8 @@ mod tests {
     fn query_secrets_are_redacted() {
         let url = "/b/k?x-id=GetObject&X-Amz-Signature=ab&X%2DAmz%2DSecurity%2DToken=cd&Signature=e&acl&continuation-token=f";
         let redacted = "/b/k?x-id=GetObject&X-Amz-Signature=HIDDEN&X-Amz-Security-Token=HIDDEN&Signature=HIDDEN&acl&continuation-token=f";
-        assert_eq!(without_secrets(url, None), redacted);
-        assert_eq!(without_secrets("/b/k", None), "/b/k");
+        assert_eq!(redact_secrets(url, None), redacted);
+        assert_eq!(redact_secrets("/b/k", None), "/b/k");
     }
 
     #[test]
@@ -470,7 +470,7 @@ mod tests {
         };
         let v2 = |key: &str| format!("/b/k?AWSAccessKeyId={key}");
         for url in [v4("ALICE"), v2("ALICE")] {
-            assert_eq!(without_secrets(&url, Some("ALICE")), url);
+            assert_eq!(redact_secrets(&url, Some("ALICE")), url);
         }
         let scope = "/b/k?X-Amz-Credential=alice-secret".to_owned();
         for (url, public) in [
@@ -479,7 +479,7 @@ mod tests {
             (v2("secret"), None),
             (scope, None),
         ] {
-            let redacted = without_secrets(&url, public);
+            let redacted = redact_secrets(&url, public);
             assert!(redacted.ends_with("=HIDDEN"), "{redacted}");
         }
     }

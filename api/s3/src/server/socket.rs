@@ -83,12 +83,12 @@ impl Socket {
         let now = Instant::now();
         let since = *self.blocked_since.get_or_insert(now);
         let waited = self.blocked + now.duration_since(since);
-        let is_late = waited >= self.window;
-        if is_late && (self.shortage.is_active() || waited >= self.pause_max) {
+        let is_stalled = waited >= self.window;
+        if is_stalled && (self.shortage.is_active() || waited >= self.pause_max) {
             let text = "the client stopped reading the response";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
         }
-        let next_check = if is_late {
+        let next_check = if is_stalled {
             self.window / CHECKS_PER_WINDOW
         } else {
             self.window - waited
@@ -171,13 +171,13 @@ impl AsyncWrite for Socket {
 /// Shuts down the sending side, and discards input until the client closes or the linger time
 /// passes.
 pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let end = async {
+    let drain = async {
         stream.shutdown().await?;
         let mut discarded = [0; 16 << 10];
         while stream.read(&mut discarded).await? > 0 {}
         io::Result::Ok(())
     };
-    let _ = tokio::time::timeout(LINGER.scaled(), end).await;
+    let _ = tokio::time::timeout(LINGER.scaled(), drain).await;
 }
 
 #[cfg(test)]
@@ -277,16 +277,16 @@ mod tests {
             pause_max: Duration::from_millis(600),
             ..socket
         };
-        let ended = async {
+        let result = async {
             loop {
                 // Small enough for TLS to buffer it even when the socket is full.
                 socket.write_all(&[7; 1 << 10]).await?;
                 socket.flush().await?;
             }
         };
-        let ended: io::Result<()> = timeout(Duration::from_secs(120), ended)
+        let result: io::Result<()> = timeout(Duration::from_secs(120), result)
             .await
             .expect("the flush never timed out");
-        assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

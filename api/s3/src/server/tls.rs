@@ -341,9 +341,9 @@ pub mod tests {
             assert!(serves(&tls, &certificate).await);
             let _ = sender.send(());
         };
-        let (renewed, ()) = tokio::join!(tls.reload(), client);
+        let (reloaded, ()) = tokio::join!(tls.reload(), client);
         assert!(
-            renewed
+            reloaded
                 .unwrap_err()
                 .to_string()
                 .contains("contains no PEM-encoded certificate")

@@ -192,32 +192,34 @@ impl RequestTracker {
 
 impl Drop for RequestTracker {
     fn drop(&mut self) {
-        let (response, took) = (self.response.as_ref(), self.started.elapsed());
-        let ended = CompletedRequest {
+        let (response, elapsed) = (self.response.as_ref(), self.started.elapsed());
+        let completed = CompletedRequest {
             operation: self.operation,
             transport: response.map_or(RequestTransport::Http, |response| response.transport),
             status: response.map(|response| response.status),
             error: response.and_then(|response| response.error.as_deref()),
             first_byte: response.map(|response| response.first_byte),
-            duration: took,
+            duration: elapsed,
             received: response.map_or(0, |response| response.received),
             sent: self.sent,
             bucket: self.bucket.as_deref(),
         };
-        self.telemetry.requests.latencies(&ended, || SlowRequest {
-            time_ms: now_ms().saturating_sub(took.as_millis() as u64),
-            id: self.id.to_string(),
-            path: self.path.clone(),
-            ..SlowRequest::default()
-        });
+        self.telemetry
+            .requests
+            .latencies(&completed, || SlowRequest {
+                time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
+                id: self.id.to_string(),
+                path: self.path.clone(),
+                ..SlowRequest::default()
+            });
         if let Some(trace) = &self.trace {
             let finished = FinishedRequest {
                 operation: self.operation.name(),
                 request_id: self.id.to_string(),
                 method: self.method.to_string(),
                 path: self.path.clone(),
-                status: ended.status,
-                duration: took,
+                status: completed.status,
+                duration: elapsed,
             };
             self.telemetry.tracer.end(trace, &finished);
         }

@@ -99,7 +99,7 @@ impl Operations {
             .map_err(s3)?;
         check_owner_unchanged(named_owner.as_deref(), &acl).map_err(s3)?;
         let change = AttributeChange::Grants(acl.to_text());
-        amend::version(&*self.backend, &access, &key, version, change)
+        amend::change_attributes(&*self.backend, &access, &key, version, change)
             .await
             .map_err(s3)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
@@ -109,10 +109,10 @@ impl Operations {
     pub(super) async fn apply_acl(
         &self,
         access: &AccessRequest,
-        sent: &HeaderMap,
+        request_headers: &HeaderMap,
         headers: &mut Headers,
     ) -> S3Result<()> {
-        let requested = requested_acl(sent).map_err(s3)?;
+        let requested = requested_acl(request_headers).map_err(s3)?;
         acls::admit(&*self.backend, access, &requested, headers)
             .await
             .map_err(s3)

@@ -46,7 +46,7 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
     Ok(settings)
 }
 
-fn arn(bucket: &str) -> HeaderMap {
+fn arn_header(bucket: &str) -> HeaderMap {
     to_header_map(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
@@ -99,9 +99,9 @@ impl Operations {
                     && bucket.name.as_str() > after.as_str()
             })
             .collect();
-        let more = listed.len() > limit;
+        let is_truncated = listed.len() > limit;
         listed.truncate(limit);
-        let continuation_token = if more {
+        let continuation_token = if is_truncated {
             listed.last().map(|bucket| bucket.name.to_string())
         } else {
             None
@@ -142,7 +142,7 @@ impl Operations {
         check_host_conflict(&name, &request.headers, self.domain.as_deref()).map_err(s3)?;
         let location = Some(format!("/{name}"));
         let mut settings = initial_settings(&request).map_err(s3)?;
-        let is_plain = settings.object_lock.is_none();
+        let without_object_lock = settings.object_lock.is_none();
         let caller =
             requester(&request)?.with_condition_keys(condition_keys(&request).map_err(s3)?);
         let acl_request = requested_acl(&request.headers).map_err(s3)?;
@@ -167,7 +167,7 @@ impl Operations {
             // In us-east-1, recreating one's own bucket succeeds. Not with Object Lock, though,
             // which would silently stay off.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
-                if is_plain && &*self.region == DEFAULT_REGION =>
+                if without_object_lock && &*self.region == DEFAULT_REGION =>
             {
                 let access = caller
                     .access_request(name.clone(), None)
@@ -178,7 +178,7 @@ impl Operations {
         }
         Ok(S3Response::with_headers(
             CreateBucketOutput { location },
-            arn(name.as_str()),
+            arn_header(name.as_str()),
         ))
     }
 
@@ -220,7 +220,10 @@ impl Operations {
             access_point_alias: Some(false),
             ..Default::default()
         };
-        Ok(S3Response::with_headers(output, arn(&request.input.bucket)))
+        Ok(S3Response::with_headers(
+            output,
+            arn_header(&request.input.bucket),
+        ))
     }
 
     pub(super) async fn on_delete_bucket(

@@ -43,7 +43,7 @@ impl Operations {
             let text = "The CORS configuration is larger than 64 KiB.";
             return Err(s3(custom("InvalidRequest", 400, text)));
         }
-        self.set(&access, DOCUMENT, text).await?;
+        self.set_setting(&access, DOCUMENT, text).await?;
         self.refresh_config().await;
         Ok(S3Response::new(PutBucketCorsOutput::default()))
     }

@@ -38,8 +38,8 @@ impl Operations {
     fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
         let is_tls = extensions
             .get::<RequestContext>()
-            .is_some_and(|arrival| arrival.is_tls);
-        is_tls || self.backend.encryption_rules().customer_keys_in_plain
+            .is_some_and(|context| context.is_tls);
+        is_tls || self.backend.encryption_rules().allow_sse_c_over_http
     }
 
     /// Parses the encryption that the headers request for a new object.
@@ -150,7 +150,7 @@ impl Operations {
             return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
         }
         validate_default(&*self.backend, &rule).await.map_err(s3)?;
-        self.set(&access, DOCUMENT, rule.to_text()).await?;
+        self.set_setting(&access, DOCUMENT, rule.to_text()).await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
     }
 

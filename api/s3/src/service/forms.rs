@@ -53,8 +53,8 @@ impl Operations {
             )));
         }
         let sizes = form_policy::admit(&fields, bucket).map_err(s3)?;
-        let sent = form_headers(&fields).map_err(s3)?;
-        let access = upload_access(&access_request(&request, bucket)?, key, &sent)
+        let request_headers = form_headers(&fields).map_err(s3)?;
+        let access = upload_access(&access_request(&request, bucket)?, key, &request_headers)
             .with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
             // Authorize from the cache, so that anonymous forms cannot put load on the metadata
@@ -62,49 +62,51 @@ impl Operations {
             access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         }
         let _permit = self.upload_permit(&access)?;
-        let expected = ExpectedDigests::from_headers(&sent).map_err(s3)?;
-        let mut headers = stored_headers(&sent).map_err(s3)?;
+        let expected = ExpectedDigests::from_headers(&request_headers).map_err(s3)?;
+        let mut headers = stored_headers(&request_headers).map_err(s3)?;
         retention::admit(&*self.backend, &access, &headers)
             .await
             .map_err(s3)?;
-        self.apply_acl(&access, &sent, &mut headers).await?;
-        let requested_encryption = self.requested_encryption(&request.extensions, &sent)?;
+        self.apply_acl(&access, &request_headers, &mut headers)
+            .await?;
+        let requested_encryption =
+            self.requested_encryption(&request.extensions, &request_headers)?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(s3)?;
         encryption.add_to_headers(&mut headers);
-        let object = translate::key(key).map_err(s3)?;
+        let object_key = translate::key(key).map_err(s3)?;
         let destination = Destination::Object {
-            key: object.clone(),
+            key: object_key.clone(),
             headers,
             precondition: Precondition::None,
         };
-        let kinds = if expected.kind().is_some() {
+        let checksum_kinds = if expected.kind().is_some() {
             &[][..]
         } else {
             &[DEFAULT_CHECKSUM]
         };
-        let mut source = BodySource::from_form(file, &sizes, expected, kinds);
+        let mut source = BodySource::from_form(file, &sizes, expected, checksum_kinds);
         let stored = encryption
             .store(&*self.backend, &access, destination, &mut source)
             .await;
         let stored = stored.map_err(|error| s3(upload_error(error, &source, &sizes)))?;
 
-        let mut encryption_headers = encryption.response_headers();
-        encryption_headers.extend(
+        let mut response_headers = encryption.response_headers();
+        response_headers.extend(
             stored
                 .version_id
                 .map(|id| ("x-amz-version-id", id.to_string())),
         );
         for sum in &stored.summary.checksums {
-            encryption_headers.extend([
+            response_headers.extend([
                 (checksum::header(sum.kind), to_header_value(sum)),
                 ("x-amz-checksum-type", "FULL_OBJECT".into()),
             ]);
         }
         let mut headers = headers::transport(stored.transports);
-        headers.extend(to_header_map(encryption_headers));
-        headers.extend(self.expiration_headers(&access, &object).await);
+        headers.extend(to_header_map(response_headers));
+        headers.extend(self.expiration_headers(&access, &object_key).await);
         let mut response = S3Response::with_headers(PostObjectOutput::default(), headers);
         response.extensions.insert(PostedObject {
             url: self.url(&request),

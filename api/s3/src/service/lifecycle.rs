@@ -152,10 +152,10 @@ impl Operations {
         } else {
             None
         };
-        let due = rules
+        let expiry = rules
             .as_ref()
             .and_then(|rules| rules.object_expiry(subject, self.backend.lifecycle_day()));
-        if let Some(value) = due.and_then(expiration) {
+        if let Some(value) = expiry.and_then(expiration) {
             headers.insert(EXPIRATION, value);
         }
     }
@@ -171,13 +171,13 @@ impl Operations {
         if self.lifecycle_rules(access).is_none() {
             return;
         }
-        let body = request
+        let body_size = request
             .extensions
             .get::<RawBody>()
-            .map_or(0, |body| body.payload().size);
+            .map_or(0, |body_size| body_size.payload().size);
         let size = match body_transport(&request.headers) {
-            Ok(BodyTransport::Rdma(memory)) if body == 0 => memory.bytes,
-            _ => body,
+            Ok(BodyTransport::Rdma(memory)) if body_size == 0 => memory.bytes,
+            _ => body_size,
         };
         let attributes = stored_headers(as_sent(request))
             .map(|headers| attributes::split(headers).1)
@@ -220,16 +220,16 @@ impl Operations {
         created_ms: u64,
     ) -> Option<(Timestamp, Option<String>)> {
         let rules = self.lifecycle_rules(access)?;
-        let due = rules.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
-        let rule = HeaderValue::from_bytes(due.rule.as_bytes())
+        let expiry = rules.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
+        let rule = HeaderValue::from_bytes(expiry.rule.as_bytes())
             .is_ok()
-            .then(|| due.rule.to_owned());
-        Some((timestamp(due.at_ms), rule))
+            .then(|| expiry.rule.to_owned());
+        Some((timestamp(expiry.at_ms), rule))
     }
 }
 
 /// Formats the `x-amz-expiration` value, with the rule id percent-encoded as in S3.
-fn expiration(due: Expiry<'_>) -> Option<HeaderValue> {
-    let (date, rule) = (http_date(due.at_ms), percent_encode(due.rule));
+fn expiration(expiry: Expiry<'_>) -> Option<HeaderValue> {
+    let (date, rule) = (http_date(expiry.at_ms), percent_encode(expiry.rule));
     HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule}\"")).ok()
 }

@@ -125,7 +125,7 @@ fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
             .transpose()?,
         abort_days: input
             .abort_incomplete_multipart_upload
-            .map(|input| abort_days(&input, &filter))
+            .map(|input| parse_abort_days(&input, &filter))
             .transpose()?,
         filter,
     };
@@ -253,7 +253,7 @@ fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn positive(input: i32, name: &str, action: &str) -> Result<u32, Rejection> {
+fn parse_positive(input: i32, name: &str, action: &str) -> Result<u32, Rejection> {
     let number = u32::try_from(input).ok().filter(|number| *number > 0);
     number.ok_or_else(|| {
         invalid_argument(format!(
@@ -279,16 +279,16 @@ fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration
         require_prefix_only(filter, "ExpiredObjectDeleteMarker")?;
     }
     let days = days
-        .map(|days| positive(days, "Days", "Expiration"))
+        .map(|days| parse_positive(days, "Days", "Expiration"))
         .transpose()?;
     Ok(Expiration {
         days,
-        date_ms: date.clone().map(midnight).transpose()?,
+        date_ms: date.clone().map(parse_midnight_ms).transpose()?,
         marker: *marker,
     })
 }
 
-fn midnight(date: Timestamp) -> Result<u64, Rejection> {
+fn parse_midnight_ms(date: Timestamp) -> Result<u64, Rejection> {
     let date = OffsetDateTime::from(date);
     let seconds = date.unix_timestamp();
     let is_midnight = seconds.rem_euclid(DAY_SECONDS) == 0 && date.nanosecond() == 0;
@@ -311,20 +311,23 @@ fn noncurrent(
     }
     let newer = input.newer_noncurrent_versions;
     Ok(Noncurrent {
-        days: positive(days, "NoncurrentDays", ACTION)?,
+        days: parse_positive(days, "NoncurrentDays", ACTION)?,
         newer: newer
-            .map(|newer| positive(newer, "NewerNoncurrentVersions", ACTION))
+            .map(|newer| parse_positive(newer, "NewerNoncurrentVersions", ACTION))
             .transpose()?,
     })
 }
 
-fn abort_days(input: &AbortIncompleteMultipartUpload, filter: &Filter) -> Result<u32, Rejection> {
+fn parse_abort_days(
+    input: &AbortIncompleteMultipartUpload,
+    filter: &Filter,
+) -> Result<u32, Rejection> {
     const ACTION: &str = "AbortIncompleteMultipartUpload";
     require_prefix_only(filter, ACTION)?;
     let days = input.days_after_initiation;
     let days = days
         .ok_or_else(|| malformed("AbortIncompleteMultipartUpload must have DaysAfterInitiation"))?;
-    positive(days, "DaysAfterInitiation", ACTION)
+    parse_positive(days, "DaysAfterInitiation", ACTION)
 }
 
 /// Checks that legacy (V1) rules are not mixed with filter rules, and that no two legacy rules
@@ -352,8 +355,10 @@ fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
             rule.abort_days.is_some()
         }),
     ];
-    for (action, has) in actions {
-        let rules = rules.iter().filter(|rule| rule.is_enabled && has(rule));
+    for (action, has_action) in actions {
+        let rules = rules
+            .iter()
+            .filter(|rule| rule.is_enabled && has_action(rule));
         let mut prefixes: Vec<&str> = rules
             .filter_map(|rule| rule.filter.prefix.as_deref())
             .collect();

@@ -35,7 +35,7 @@ impl KeyEncoding {
         }
     }
 
-    pub(super) fn text(self, text: &str) -> String {
+    pub(super) fn encode(self, text: &str) -> String {
         if self.encoded {
             percent_encode(text)
         } else {
@@ -43,8 +43,8 @@ impl KeyEncoding {
         }
     }
 
-    pub(super) fn optional(self, text: Option<&String>) -> Option<String> {
-        text.map(|text| self.text(text))
+    pub(super) fn encode_optional(self, text: Option<&String>) -> Option<String> {
+        text.map(|text| self.encode(text))
     }
 }
 
@@ -82,13 +82,13 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
             } => (key, size, etag, modified_ms, checksums, Some(class)),
             ListEntry::CommonPrefix(prefix) => {
                 rendered.prefixes.push(CommonPrefix {
-                    prefix: Some(key_encoding.text(&prefix)),
+                    prefix: Some(key_encoding.encode(&prefix)),
                 });
                 continue;
             }
         };
         rendered.contents.push(Object {
-            key: Some(key_encoding.text(&key)),
+            key: Some(key_encoding.encode(&key)),
             size: i64::try_from(size).ok(),
             e_tag: Some(etag(tag)),
             last_modified: Some(timestamp(modified_ms)),
@@ -134,14 +134,14 @@ impl Operations {
         let rendered = render_page(found, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket),
-            prefix: Some(key_encoding.text(&page.prefix)),
-            marker: Some(key_encoding.text(input.marker.as_deref().unwrap_or_default())),
+            prefix: Some(key_encoding.encode(&page.prefix)),
+            marker: Some(key_encoding.encode(input.marker.as_deref().unwrap_or_default())),
             max_keys: i32::try_from(limit).ok(),
             is_truncated: Some(rendered.next.is_some()),
-            next_marker: key_encoding.optional(rendered.next.as_ref()),
+            next_marker: key_encoding.encode_optional(rendered.next.as_ref()),
             contents: non_empty(rendered.contents),
             common_prefixes: non_empty(rendered.prefixes),
-            delimiter: key_encoding.optional(input.delimiter.as_ref()),
+            delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             request_charged: None,
         }))
@@ -181,7 +181,7 @@ impl Operations {
         let rendered = render_page(found, key_encoding, owner.as_ref());
         Ok(S3Response::new(ListObjectsV2Output {
             name: Some(input.bucket),
-            prefix: Some(key_encoding.text(&page.prefix)),
+            prefix: Some(key_encoding.encode(&page.prefix)),
             max_keys: i32::try_from(limit).ok(),
             key_count: i32::try_from(rendered.contents.len() + rendered.prefixes.len()).ok(),
             continuation_token: input.continuation_token,
@@ -189,9 +189,9 @@ impl Operations {
             next_continuation_token: rendered.next.as_deref().map(listing::token),
             contents: non_empty(rendered.contents),
             common_prefixes: non_empty(rendered.prefixes),
-            delimiter: key_encoding.optional(input.delimiter.as_ref()),
+            delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
-            start_after: key_encoding.optional(input.start_after.as_ref()),
+            start_after: key_encoding.encode_optional(input.start_after.as_ref()),
             request_charged: None,
         }))
     }
@@ -257,7 +257,7 @@ impl Operations {
             .into_iter()
             .map(|upload| (self.uploader(&access, &upload, &owner), upload));
         let uploads = uploads.map(|(owner, upload)| MultipartUpload {
-            key: Some(key_encoding.text(&upload.key)),
+            key: Some(key_encoding.encode(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp(upload.created_ms)),
             initiator: Some(self.initiator(&upload.headers, &owner)),
@@ -275,7 +275,7 @@ impl Operations {
                 .map(|(_, full_object)| checksum_type(full_object)),
         });
         let prefixes = found.prefixes.iter().map(|prefix| CommonPrefix {
-            prefix: Some(key_encoding.text(prefix)),
+            prefix: Some(key_encoding.encode(prefix)),
         });
         let next = found.next.as_ref();
         Ok(S3Response::new(ListMultipartUploadsOutput {
@@ -283,13 +283,13 @@ impl Operations {
             uploads: non_empty(uploads.collect()),
             common_prefixes: non_empty(prefixes.collect()),
             is_truncated: Some(next.is_some()),
-            next_key_marker: next.map(|(key, _)| key_encoding.text(key)),
+            next_key_marker: next.map(|(key, _)| key_encoding.encode(key)),
             next_upload_id_marker: next
                 .and_then(|(_, upload)| upload.map(|upload| upload.to_string())),
-            key_marker: key_encoding.optional(input.key_marker.as_ref()),
+            key_marker: key_encoding.encode_optional(input.key_marker.as_ref()),
             upload_id_marker: input.upload_id_marker,
-            prefix: key_encoding.optional(input.prefix.as_ref()),
-            delimiter: key_encoding.optional(input.delimiter.as_ref()),
+            prefix: key_encoding.encode_optional(input.prefix.as_ref()),
+            delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             max_uploads: i32::try_from(limit).ok(),
             request_charged: None,

@@ -49,19 +49,18 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         buckets::find(&*self.backend, &access).await.map_err(s3)?;
         let input = request.input;
-        let notification_rules =
-            parse_rules_from_dto(input.notification_configuration).map_err(s3)?;
+        let notification_rules = parse_rules(input.notification_configuration).map_err(s3)?;
         notification_rules
             .check()
             .map_err(|error| s3(invalid(error.to_string())))?;
         let names = self.targets(&notification_rules).map_err(s3)?;
         if input.skip_destination_validation != Some(true) {
-            let id = request
+            let request_id = request
                 .extensions
                 .get::<RequestContext>()
-                .map_or("", |arrival| &*arrival.id);
+                .map_or("", |context| &*context.id);
             for name in &names {
-                self.send_test_event(name, &input.bucket, id)
+                self.send_test_event(name, &input.bucket, request_id)
                     .await
                     .map_err(s3)?;
             }
@@ -100,13 +99,18 @@ impl Operations {
         notification_rules.0.iter().map(target).collect()
     }
 
-    async fn send_test_event(&self, target: &str, bucket: &str, id: &str) -> Result<(), Rejection> {
+    async fn send_test_event(
+        &self,
+        target: &str,
+        bucket: &str,
+        request_id: &str,
+    ) -> Result<(), Rejection> {
         let event = json!({
             "Service": "Amazon S3",
             "Event": "s3:TestEvent",
             "Time": iso_date(now_ms()),
             "Bucket": bucket,
-            "RequestId": id,
+            "RequestId": request_id,
             "HostId": "",
         });
         let sent = self
@@ -130,15 +134,15 @@ fn destination_error(target: &str, reason: &str) -> Rejection {
     ))
 }
 
-fn parse_rules_from_dto(input: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
-    let is_other = input
+fn parse_rules(input: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
+    let has_unsupported_destination = input
         .topic_configurations
         .is_some_and(|list| !list.is_empty())
         || input
             .lambda_function_configurations
             .is_some_and(|list| !list.is_empty())
         || input.event_bridge_configuration.is_some();
-    if is_other {
+    if has_unsupported_destination {
         let text = "Only QueueConfigurations are supported. Use one that names a target configured on \
              the gateways, as arn:tenfour:sqs::NAME:KIND.";
         return Err(invalid(text));

@@ -65,13 +65,13 @@ impl Operations {
             headers,
             precondition,
         };
-        let kinds = if has_checksum_header(&request.headers) {
+        let default_kinds = if has_checksum_header(&request.headers) {
             &[][..]
         } else {
             &[DEFAULT_CHECKSUM]
         };
         let (stored, mut headers) = self
-            .store(&request, &access, (destination, &encryption), kinds)
+            .store(&request, &access, (destination, &encryption), default_kinds)
             .await?;
         headers.extend(to_header_map(encryption.response_headers()));
         self.add_expiration_header_for_put(&mut headers, &access, &request, stored.modified_ms);
@@ -107,7 +107,7 @@ impl Operations {
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let deleted = delete::one(&*self.backend, &access, &deletion)
+        let deleted = delete::delete_one(&*self.backend, &access, &deletion)
             .await
             .map_err(s3)?;
         Ok(S3Response::new(DeleteObjectOutput {
@@ -125,21 +125,24 @@ impl Operations {
         request: S3Request<DeleteObjectsInput>,
     ) -> S3Result<S3Response<DeleteObjectsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let names = request.input.delete.objects;
+        let identifiers = request.input.delete.objects;
         let quiet = request.input.delete.quiet == Some(true);
-        if names.is_empty() || names.len() > LIST_KEYS_MAX {
+        if identifiers.is_empty() || identifiers.len() > LIST_KEYS_MAX {
             let text = "The XML you provided was not well-formed: it must list 1 to 1,000 objects.";
             return Err(s3(errors::rejection(S3ErrorCode::MalformedXML, text)));
         }
         let bypass = request.input.bypass_governance_retention == Some(true);
         let (mut deleted, mut failed, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
-        for name in names {
-            match deletion(&name, bypass) {
-                Ok(_) if access.requester().is_anonymous() && !self.may_delete(&access, &name) => {
-                    failed.push(to_delete_error(&name, AccessError::Denied.into()));
+        for identifier in identifiers {
+            match deletion(&identifier, bypass) {
+                Ok(_)
+                    if access.requester().is_anonymous()
+                        && !self.may_delete(&access, &identifier) =>
+                {
+                    failed.push(to_delete_error(&identifier, AccessError::Denied.into()));
                 }
-                Ok(deletion) => deletions.push((deletion, name)),
-                Err(rejection) => failed.push(to_delete_error(&name, rejection)),
+                Ok(deletion) => deletions.push((deletion, identifier)),
+                Err(rejection) => failed.push(to_delete_error(&identifier, rejection)),
             }
         }
         if access.requester().is_anonymous() && deletions.is_empty() {
@@ -149,12 +152,12 @@ impl Operations {
             .iter()
             .map(|(deletion, _)| deletion.clone())
             .collect();
-        let outcomes = delete::many(&*self.backend, &access, to_delete).await;
-        for ((_, name), outcome) in deletions.into_iter().zip(outcomes) {
+        let outcomes = delete::delete_many(&*self.backend, &access, to_delete).await;
+        for ((_, identifier), outcome) in deletions.into_iter().zip(outcomes) {
             match outcome {
                 Ok(_) if quiet => {}
-                Ok(outcome) => deleted.push(to_deleted_object(name, outcome)),
-                Err(error) => failed.push(to_delete_error(&name, error.into())),
+                Ok(outcome) => deleted.push(to_deleted_object(identifier, outcome)),
+                Err(error) => failed.push(to_delete_error(&identifier, error.into())),
             }
         }
         let non_empty = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
@@ -183,7 +186,7 @@ impl Operations {
         let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
         let origin = CopyOrigin {
             conditions,
-            customer,
+            customer_key: customer,
             ..origin(&request, &input.copy_source)?
         };
         let requested_encryption =
@@ -212,15 +215,15 @@ impl Operations {
                 )));
             }
         };
-        let changes = replaces_metadata
+        let has_changes = replaces_metadata
             || replaces_tags
             || input.storage_class.is_some()
             || origin.version.is_some();
-        let changes =
-            changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
+        let has_changes =
+            has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_in_place = origin.key == key && origin.access.bucket() == access.bucket();
         // As in S3, the bucket's default encryption counts as if the request had specified it.
-        if !changes
+        if !has_changes
             && is_in_place
             && self
                 .setting(&access, bucket_default::DOCUMENT)
@@ -245,24 +248,24 @@ impl Operations {
         let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
             .await
             .map_err(s3)?;
-        let mut sent = stored_headers(as_sent(&request)).map_err(s3)?;
-        retention::admit(&*self.backend, &access, &sent)
+        let mut stored_metadata = stored_headers(as_sent(&request)).map_err(s3)?;
+        retention::admit(&*self.backend, &access, &stored_metadata)
             .await
             .map_err(s3)?;
-        self.apply_acl(&access, as_sent(&request), &mut sent)
+        self.apply_acl(&access, as_sent(&request), &mut stored_metadata)
             .await?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(s3)?;
-        encryption.add_to_headers(&mut sent);
-        let (new_headers, new_attributes) = attributes::split(sent);
+        encryption.add_to_headers(&mut stored_metadata);
+        let (new_headers, new_attributes) = attributes::split(stored_metadata);
         let requested_checksum =
             translate::upload_checksum(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
         let target = |manifest: &Manifest, source_attributes: &Attributes| {
-            let known = manifest.checksums.first().map(|checksum| checksum.kind);
+            let source_kind = manifest.checksums.first().map(|checksum| checksum.kind);
             let kind = requested_checksum
                 .map(|(kind, _)| kind)
-                .or(known)
+                .or(source_kind)
                 .unwrap_or(DEFAULT_CHECKSUM);
             let headers = if replaces_metadata {
                 new_headers
@@ -332,13 +335,15 @@ impl Operations {
     }
 
     /// Returns whether the cached policies allow a deletion. Screens unsigned requests, since each
-    /// denial in [`delete::many`] may query the metadata service.
-    fn may_delete(&self, access: &AccessRequest, name: &ObjectIdentifier) -> bool {
-        let actions =
-            actions::for_operation("DeleteObject", name.version_id.is_some()).unwrap_or_default();
+    /// denial in [`delete::delete_many`] may query the metadata service.
+    fn may_delete(&self, access: &AccessRequest, identifier: &ObjectIdentifier) -> bool {
+        let actions = actions::for_operation("DeleteObject", identifier.version_id.is_some())
+            .unwrap_or_default();
         let access = access
-            .for_actions(actions, Some(&name.key))
-            .with_condition_keys(condition_keys::from_version(name.version_id.as_deref()));
+            .for_actions(actions, Some(&identifier.key))
+            .with_condition_keys(condition_keys::from_version(
+                identifier.version_id.as_deref(),
+            ));
         access.check(&self.backend.config()).is_ok()
     }
 
@@ -387,7 +392,7 @@ pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result
         version: translate::version(version_id.as_deref()).map_err(s3)?,
         range: ReadRange::All,
         conditions: tenfour_ops::conditions::Conditions::default(),
-        customer: None,
+        customer_key: None,
     })
 }
 
@@ -400,20 +405,23 @@ pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
     ExpectedDigests::from_headers(headers).is_ok_and(|expected| expected.kind().is_some())
 }
 
-fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Rejection> {
-    let tag = name
+fn deletion(identifier: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Rejection> {
+    let tag = identifier
         .e_tag
         .as_ref()
         .map(|tag| tenfour_ops::conditions::parse_etag(tag.value()));
     Ok(Deletion {
-        key: translate::key(&name.key)?,
-        version: translate::version(name.version_id.as_deref())?,
+        key: translate::key(&identifier.key)?,
+        version: translate::version(identifier.version_id.as_deref())?,
         conditions: Conditions {
             object: tag.map_or(Precondition::None, |tag| {
                 Precondition::Match(tag.into_iter().collect())
             }),
-            modified_s: name.last_modified_time.clone().map(translate::modified),
-            size: name.size.map(translate::size),
+            modified_s: identifier
+                .last_modified_time
+                .clone()
+                .map(translate::modified),
+            size: identifier.size.map(translate::size),
             ..Conditions::default()
         },
         bypass_governance,
@@ -422,22 +430,22 @@ fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion
 
 /// Builds the response entry for a deleted object.
 fn to_deleted_object(
-    name: ObjectIdentifier,
+    identifier: ObjectIdentifier,
     Deleted {
         version_id,
         is_marker,
     }: Deleted,
 ) -> DeletedObject {
     DeletedObject {
-        key: echoable(&name.key),
-        version_id: name.version_id,
+        key: echoable(&identifier.key),
+        version_id: identifier.version_id,
         delete_marker: is_marker.then_some(true),
         delete_marker_version_id: version_id.filter(|_| is_marker).map(|id| id.to_string()),
     }
 }
 
-fn to_delete_error(name: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error {
-    let key = name.key.as_str();
+fn to_delete_error(identifier: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error {
+    let key = identifier.key.as_str();
     let (echoed_key, message) = (echoable(key), error.message());
     let message_with_key = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
     s3s::dto::Error {
@@ -448,6 +456,6 @@ fn to_delete_error(name: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error
         }),
         key: echoed_key,
         code: Some(error.code().to_owned()),
-        version_id: name.version_id.clone(),
+        version_id: identifier.version_id.clone(),
     }
 }

@@ -174,6 +174,8 @@ pub(super) fn write_error(error: WriteError, has_signed_chunks: bool) -> S3Error
 pub(super) fn owner(id: &str, display_name: &str) -> Owner {
     Owner {
         id: Some(id.to_owned()),
-        display_name: Some(tenfour_access::directory::printable(display_name).into_owned()),
+        display_name: Some(
+            tenfour_access::directory::escape_unprintable(display_name).into_owned(),
+        ),
     }
 }

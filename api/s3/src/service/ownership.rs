@@ -76,7 +76,7 @@ impl Operations {
                 return Err(s3(AclError::Enforced));
             }
         }
-        self.set(&access, OWNERSHIP, requested.name().to_owned())
+        self.set_setting(&access, OWNERSHIP, requested.name().to_owned())
             .await?;
         Ok(S3Response::new(PutBucketOwnershipControlsOutput::default()))
     }
@@ -86,7 +86,8 @@ impl Operations {
         request: S3Request<DeleteBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<DeleteBucketOwnershipControlsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        self.set(&access, OWNERSHIP, REMOVED.to_owned()).await?;
+        self.set_setting(&access, OWNERSHIP, REMOVED.to_owned())
+            .await?;
         Ok(S3Response::new(
             DeleteBucketOwnershipControlsOutput::default(),
         ))

@@ -82,7 +82,7 @@ impl Operations {
             return Err(s3(errors::rejection(S3ErrorCode::AccessDenied, text)));
         }
         let document = StoredPolicy { text: &text, ids }.document(self.backend.level());
-        self.set(&access, POLICY, document).await?;
+        self.set_setting(&access, POLICY, document).await?;
         Ok(S3Response::new(PutBucketPolicyOutput {}))
     }
 

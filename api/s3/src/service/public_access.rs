@@ -17,7 +17,7 @@ impl Operations {
         request: S3Request<GetPublicAccessBlockInput>,
     ) -> S3Result<S3Response<GetPublicAccessBlockOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let known = match self.setting(&access, PUBLIC_ACCESS).await?.as_deref() {
+        let configuration = match self.setting(&access, PUBLIC_ACCESS).await?.as_deref() {
             Some(REMOVED) => {
                 let text = "The public access block configuration was not found";
                 return Err(s3(custom(
@@ -30,7 +30,7 @@ impl Operations {
             None => all_blocked(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput {
-            public_access_block_configuration: Some(known),
+            public_access_block_configuration: Some(configuration),
         }))
     }
 
@@ -47,7 +47,7 @@ impl Operations {
             ignore_public_acls: explicit(configuration.ignore_public_acls),
             restrict_public_buckets: explicit(configuration.restrict_public_buckets),
         };
-        self.set(
+        self.set_setting(
             &access,
             PUBLIC_ACCESS,
             serialize_document(&requested).map_err(s3)?,
@@ -61,7 +61,8 @@ impl Operations {
         request: S3Request<DeletePublicAccessBlockInput>,
     ) -> S3Result<S3Response<DeletePublicAccessBlockOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        self.set(&access, PUBLIC_ACCESS, REMOVED.to_owned()).await?;
+        self.set_setting(&access, PUBLIC_ACCESS, REMOVED.to_owned())
+            .await?;
         Ok(S3Response::new(DeletePublicAccessBlockOutput::default()))
     }
 }

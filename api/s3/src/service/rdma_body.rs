@@ -55,7 +55,7 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
         return Ok(BodyTransport::Http);
     };
     Ok(match parse_descriptor(value) {
-        Ok(carrier) if name == RDMA_INFO || name == META_TOKEN => carrier,
+        Ok(transport) if name == RDMA_INFO || name == META_TOKEN => transport,
         _ => BodyTransport::Declined(format!(
             "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
@@ -139,12 +139,12 @@ impl Operations {
         destination: (Destination, &WriteEncryption),
         default_kinds: &[ChecksumKind],
     ) -> S3Result<(Stored, HeaderMap)> {
-        let carrier = body_transport(as_sent(request))?;
+        let transport = body_transport(as_sent(request))?;
         let is_empty = request
             .extensions
             .get::<RawBody>()
             .is_none_or(|body| body.payload().size == 0);
-        let reason = match carrier {
+        let reason = match transport {
             BodyTransport::Rdma(memory) if is_empty => {
                 return self
                     .store_by_rdma(request, access, destination, (memory, default_kinds))
@@ -244,7 +244,7 @@ impl Operations {
         let owner = requester(request)?.access_key;
         match self.tokens.deliver(&owner, memory, sink, bytes).await {
             Ok(()) => {}
-            Err(DeliverError::Token(TransferError::NotSupported(reason))) => {
+            Err(DeliverError::Transfer(TransferError::NotSupported(reason))) => {
                 return Ok(Some(reason));
             }
             Err(error) => return Err(s3(self.count_error(error))),

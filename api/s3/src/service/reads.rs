@@ -55,7 +55,7 @@ fn build_read_request<T>(
         range: requested,
         conditions,
         if_range,
-        key,
+        customer_key: key,
         checksums: false,
     })
 }
@@ -64,7 +64,7 @@ fn build_read_request<T>(
 fn opened(opened: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
     match opened {
         ReadOutcome::Reading(requested, object) => Ok((requested, object)),
-        ReadOutcome::NotModified(known) => Err(not_modified(&known)),
+        ReadOutcome::NotModified(metadata) => Err(not_modified(&metadata)),
     }
 }
 
@@ -74,7 +74,7 @@ impl Operations {
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let replaced = header_overrides(&request.uri, access.requester())?;
+        let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let conditions = translate::conditions(
@@ -116,8 +116,8 @@ impl Operations {
             parts: input.part_number.and(parts),
             range: response_range(requested, range, manifest.size),
             checksums: input.checksum_mode.is_some(),
-            overrides: &replaced,
-            customer: read_request.key.as_ref(),
+            overrides: &overrides,
+            customer: read_request.customer_key.as_ref(),
         };
         let mut headers = response.headers();
         if response.checksums && matches!(requested, ReadRange::Part(_)) {
@@ -169,7 +169,7 @@ impl Operations {
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let replaced = header_overrides(&request.uri, access.requester())?;
+        let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let conditions = translate::conditions(
@@ -225,8 +225,8 @@ impl Operations {
             parts: input.part_number.and(parts),
             range,
             checksums: read_request.checksums,
-            overrides: &replaced,
-            customer: read_request.key.as_ref(),
+            overrides: &overrides,
+            customer: read_request.customer_key.as_ref(),
         };
         let is_partial = range.is_some();
         let mut headers = reply.headers();
@@ -281,8 +281,8 @@ impl Operations {
             .parts
             .into_iter()
             .flat_map(|part| part.checksums);
-        let of_kind = checksums.filter(|checksum| checksum.kind == composite.kind);
-        let headers = of_kind.flat_map(|sum| {
+        let matching = checksums.filter(|checksum| checksum.kind == composite.kind);
+        let headers = matching.flat_map(|sum| {
             [
                 (checksum::header(sum.kind), to_header_value(&sum)),
                 ("x-amz-checksum-type", "COMPOSITE".to_owned()),

@@ -147,7 +147,7 @@ impl Operations {
         let change = AttributeChange::LegalHold(is_held.ok_or_else(|| s3(malformed()))?);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        amend::version(&*self.backend, &access, &key, version, change)
+        amend::change_attributes(&*self.backend, &access, &key, version, change)
             .await
             .map_err(s3)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
@@ -279,7 +279,7 @@ fn lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
 mod tests {
     use super::*;
 
-    fn configured(
+    fn parse_default_retention(
         days: Option<i32>,
         years: Option<i32>,
         mode: &'static str,
@@ -298,11 +298,13 @@ mod tests {
 
     #[test]
     fn default_retention_needs_days_or_years() {
-        let years = configured(None, Some(2), "COMPLIANCE").unwrap().unwrap();
+        let years = parse_default_retention(None, Some(2), "COMPLIANCE")
+            .unwrap()
+            .unwrap();
         assert_eq!((years.mode, years.days()), (RetentionMode::Compliance, 730));
         assert_eq!(rule(years).default_retention.unwrap().years, Some(2));
         assert_eq!(
-            configured(Some(36_500), None, "GOVERNANCE")
+            parse_default_retention(Some(36_500), None, "GOVERNANCE")
                 .unwrap()
                 .unwrap()
                 .days(),
@@ -318,7 +320,7 @@ mod tests {
             (None, Some(101), "GOVERNANCE", "InvalidRetentionPeriod"),
         ] {
             assert_eq!(
-                configured(days, years, mode).unwrap_err(),
+                parse_default_retention(days, years, mode).unwrap_err(),
                 code,
                 "{days:?} {years:?} {mode}"
             );

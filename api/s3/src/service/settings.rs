@@ -91,7 +91,7 @@ impl Operations {
         Ok(settings.documents.get(name).cloned())
     }
 
-    pub(super) async fn set(
+    pub(super) async fn set_setting(
         &self,
         access: &AccessRequest,
         name: &str,
@@ -145,7 +145,7 @@ impl Operations {
                 )));
             }
         }
-        self.set(
+        self.set_setting(
             &access,
             ACCELERATE,
             serialize_document(&requested).map_err(s3)?,
@@ -184,7 +184,7 @@ impl Operations {
         if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&requested.payer.as_str()) {
             return Err(s3(malformed("the payer must be BucketOwner or Requester")));
         }
-        self.set(
+        self.set_setting(
             &access,
             PAYMENT,
             serialize_document(&requested).map_err(s3)?,
@@ -203,8 +203,8 @@ pub(super) fn malformed(reason: &str) -> Rejection {
 
 /// Parses a stored XML bucket setting.
 pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Rejection> {
-    let read = T::deserialize(&mut Deserializer::new(text.as_bytes()));
-    read.map_err(|error| {
+    let parsed = T::deserialize(&mut Deserializer::new(text.as_bytes()));
+    parsed.map_err(|error| {
         errors::rejection(
             S3ErrorCode::InternalError,
             format!("Failed to parse a stored bucket setting: {error}"),
@@ -215,9 +215,9 @@ pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Resu
 /// Serialises a bucket setting as XML for storage.
 pub(super) fn serialize_document<T: Serialize>(value: &T) -> Result<String, Rejection> {
     let mut xml = Vec::new();
-    let done = value
+    let serialized = value
         .serialize(&mut Serializer::new(&mut xml))
         .map_err(|error| error.to_string());
-    let text = done.and_then(|()| String::from_utf8(xml).map_err(|error| error.to_string()));
+    let text = serialized.and_then(|()| String::from_utf8(xml).map_err(|error| error.to_string()));
     text.map_err(|reason| errors::rejection(S3ErrorCode::InternalError, reason))
 }

@@ -52,7 +52,7 @@ impl Operations {
         let tags = tags(input.tagging, OBJECT_TAGS_MAX).map_err(s3)?;
         let access = access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
         let version_id = self
-            .tag(&access, &input.key, input.version_id.as_deref(), tags)
+            .set_object_tags(&access, &input.key, input.version_id.as_deref(), tags)
             .await?;
         Ok(S3Response::new(PutObjectTaggingOutput { version_id }))
     }
@@ -64,12 +64,12 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let version_id = self
-            .tag(&access, &input.key, input.version_id.as_deref(), Vec::new())
+            .set_object_tags(&access, &input.key, input.version_id.as_deref(), Vec::new())
             .await?;
         Ok(S3Response::new(DeleteObjectTaggingOutput { version_id }))
     }
 
-    async fn tag(
+    async fn set_object_tags(
         &self,
         access: &AccessRequest,
         key: &str,
@@ -78,7 +78,7 @@ impl Operations {
     ) -> S3Result<Option<String>> {
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let changed = amend::version(
+        let changed = amend::change_attributes(
             &*self.backend,
             access,
             &key,

@@ -91,11 +91,11 @@ fn tag(condition: &ETagCondition) -> ETagMatch {
     let Some(listed) = condition.as_etag() else {
         return ETagMatch::Any;
     };
-    let one = |text: &str| {
+    let parse_one = |text: &str| {
         let text = text.trim();
         parse_etag(text.strip_prefix("W/").unwrap_or(text).trim_matches('"'))
     };
-    ETagMatch::OneOf(listed.value().split(',').filter_map(one).collect())
+    ETagMatch::OneOf(listed.value().split(',').filter_map(parse_one).collect())
 }
 
 /// Converts `If-Match` and `If-None-Match` to a write precondition.
@@ -121,15 +121,15 @@ pub fn precondition(
 
 /// Parses a write precondition from the headers, for operations where s3s does not.
 pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Rejection> {
-    let read = |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
+    let condition = |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
         None => Ok(None),
         Some(value) => ETagCondition::parse_http_header(value.as_bytes())
             .map(Some)
             .map_err(|_| invalid(format!("The header {name} must be * or an ETag."))),
     };
     precondition(
-        read(header::IF_MATCH)?.as_ref(),
-        read(header::IF_NONE_MATCH)?.as_ref(),
+        condition(header::IF_MATCH)?.as_ref(),
+        condition(header::IF_NONE_MATCH)?.as_ref(),
     )
 }
 
@@ -160,7 +160,7 @@ pub fn if_range(text: &str) -> IfRange {
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'))
     {
-        Some(tag) => parse_etag(tag).map_or(IfRange::Never, IfRange::Is),
+        Some(tag) => parse_etag(tag).map_or(IfRange::Never, IfRange::ETag),
         None => date().map_or(IfRange::Never, IfRange::Date),
     }
 }
@@ -233,7 +233,7 @@ impl ChecksumFields {
 
     /// Parses the checksums sent by a client. The part count suffix of a composite checksum is
     /// optional.
-    pub fn read(&self) -> Result<Vec<Checksum>, Rejection> {
+    pub fn parse(&self) -> Result<Vec<Checksum>, Rejection> {
         let fields = [
             (ChecksumKind::Crc32, &self.crc32),
             (ChecksumKind::Crc32c, &self.crc32c),
@@ -241,7 +241,7 @@ impl ChecksumFields {
             (ChecksumKind::Sha1, &self.sha1),
             (ChecksumKind::Sha256, &self.sha256),
         ];
-        let mut read = Vec::new();
+        let mut checksums = Vec::new();
         for (kind, text) in fields {
             let Some(text) = text else { continue };
             let value = text
@@ -256,9 +256,9 @@ impl ChecksumFields {
                     ),
                 )
             };
-            read.push(parse(kind, value.as_bytes()).ok_or_else(rejected)?);
+            checksums.push(parse(kind, value.as_bytes()).ok_or_else(rejected)?);
         }
-        Ok(read)
+        Ok(checksums)
     }
 }
 
@@ -313,12 +313,12 @@ pub fn upload_checksum(
         Some(dto::ChecksumType::COMPOSITE) => false,
         Some(_) => return Err(invalid("Value for x-amz-checksum-type header is invalid.")),
     };
-    let possible = if full_object {
+    let is_supported = if full_object {
         checksum::is_combinable(kind)
     } else {
         kind != ChecksumKind::Crc64Nvme
     };
-    if possible {
+    if is_supported {
         return Ok(Some((kind, full_object)));
     }
     let requested_type = if full_object {
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn preconditions_of_writes() {
+    fn write_preconditions_are_parsed() {
         let etag = format!("\"{}\"", "ab".repeat(16));
         assert_eq!(precondition(None, None).unwrap(), Precondition::None);
         assert_eq!(
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_listings() {
+    fn list_limit_is_validated_and_capped() {
         assert_eq!(list_limit(None, "max-keys").unwrap(), 1000);
         assert_eq!(list_limit(Some(0), "max-keys").unwrap(), 0);
         assert_eq!(list_limit(Some(5000), "max-keys").unwrap(), 1000);

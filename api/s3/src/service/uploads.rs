@@ -98,7 +98,7 @@ impl Operations {
         let key = translate::key(&request.input.key).map_err(s3)?;
         let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
         let number = translate::part_number(request.input.part_number).map_err(s3)?;
-        let view = self.upload(&access, &key, upload).await?;
+        let view = self.find_upload(&access, &key, upload).await?;
         let chosen = ExpectedDigests::from_headers(&request.headers)
             .map_err(s3)?
             .kind();
@@ -130,7 +130,7 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    async fn upload(
+    async fn find_upload(
         &self,
         access: &AccessRequest,
         key: &ObjectKey,
@@ -171,10 +171,10 @@ impl Operations {
         let origin = CopyOrigin {
             conditions,
             range: requested,
-            customer,
+            customer_key: customer,
             ..origin(&request, &input.copy_source)?
         };
-        let view = self.upload(&access, &key, upload).await?;
+        let view = self.find_upload(&access, &key, upload).await?;
         let kind = upload::part_checksum_kind(&view, None).map_err(s3)?;
         let customer = self.customer_key_for_read(&request)?;
         let encryption =
@@ -302,7 +302,7 @@ impl Operations {
             .input
             .if_match_initiated_time
             .map(translate::modified)
-            && self.upload(&access, &key, upload).await?.created_ms / 1000 != initiated
+            && self.find_upload(&access, &key, upload).await?.created_ms / 1000 != initiated
         {
             return Err(s3(OpError::PreconditionFailed));
         }
@@ -334,7 +334,7 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
     let full_object = input
         .checksum_type
         .as_ref()
-        .map(|of| of.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
+        .map(|checksum_type| checksum_type.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
     let size = input.mpu_object_size.map(u64::try_from).transpose();
     Ok(Completion {
         parts,
@@ -343,7 +343,7 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
             input.if_none_match.as_ref(),
         )
         .map_err(s3)?,
-        checksum: whole.read().map_err(s3)?.into_iter().next(),
+        checksum: whole.parse().map_err(s3)?.into_iter().next(),
         full_object,
         size: size.map_err(|_| {
             s3(errors::rejection(
@@ -372,7 +372,7 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
     Ok(ListedPart {
         number: translate::part_number(number).map_err(s3)?,
         etag: part.e_tag.as_ref().and_then(|tag| parse_etag(tag.value())),
-        checksums: sums.read().map_err(s3)?,
+        checksums: sums.parse().map_err(s3)?,
     })
 }
 
@@ -382,7 +382,7 @@ fn answer(bucket: String, key: &str, completed: &Completed) -> CompleteMultipart
     let encryption_headers = |name: &str| {
         encryption_headers
             .iter()
-            .find(|(known, _)| *known == name)
+            .find(|(header_name, _)| *header_name == name)
             .map(|(_, value)| value.clone())
     };
     CompleteMultipartUploadOutput {

@@ -120,7 +120,7 @@ impl Operations {
                 }
                 VersionListEntry::CommonPrefix(prefix) => (prefix, None),
             });
-        let next = next.map(|(key, id)| (key_encoding.text(key), id));
+        let next = next.map(|(key, id)| (key_encoding.encode(key), id));
         let is_marker = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
@@ -130,25 +130,25 @@ impl Operations {
         for entry in found.entries {
             match entry {
                 VersionListEntry::Version(entry) if entry.attributes.is_marker => {
-                    markers.push(marker(entry, key_encoding, &owner));
+                    markers.push(marker_to_dto(entry, key_encoding, &owner));
                 }
                 VersionListEntry::Version(entry) => {
                     versions.push(version_to_dto(entry, key_encoding, &owner));
                 }
                 VersionListEntry::CommonPrefix(prefix) => {
                     prefixes.push(CommonPrefix {
-                        prefix: Some(key_encoding.text(&prefix)),
+                        prefix: Some(key_encoding.encode(&prefix)),
                     });
                 }
             }
         }
         let mut response = S3Response::new(ListObjectVersionsOutput {
             name: Some(input.bucket),
-            prefix: Some(key_encoding.text(&page.prefix)),
-            delimiter: key_encoding.optional(input.delimiter.as_ref()),
+            prefix: Some(key_encoding.encode(&page.prefix)),
+            delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             max_keys: i32::try_from(limit).ok(),
-            key_marker: Some(key_encoding.text(input.key_marker.as_deref().unwrap_or_default())),
+            key_marker: Some(key_encoding.encode(input.key_marker.as_deref().unwrap_or_default())),
             version_id_marker: input.version_id_marker,
             is_truncated: Some(next.is_some()),
             next_version_id_marker: next.as_ref().and_then(|(_, id)| id.clone()),
@@ -232,7 +232,7 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         .storage_class
         .unwrap_or_else(|| attributes::STANDARD.to_owned());
     ObjectVersion {
-        key: Some(key_encoding.text(&key)),
+        key: Some(key_encoding.encode(&key)),
         version_id: Some(attributes.id.to_string()),
         is_latest: Some(is_latest),
         size: i64::try_from(size).ok(),
@@ -246,9 +246,13 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
     }
 }
 
-fn marker(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner) -> DeleteMarkerEntry {
+fn marker_to_dto(
+    entry: VersionEntry,
+    key_encoding: KeyEncoding,
+    owner: &Owner,
+) -> DeleteMarkerEntry {
     DeleteMarkerEntry {
-        key: Some(key_encoding.text(&entry.key)),
+        key: Some(key_encoding.encode(&entry.key)),
         version_id: Some(entry.attributes.id.to_string()),
         is_latest: Some(entry.is_latest),
         last_modified: Some(timestamp(entry.modified_ms)),

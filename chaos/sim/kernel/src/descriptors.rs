@@ -81,9 +81,9 @@ impl Descriptors {
 
     /// Allocates a descriptor for the open file `open`.
     pub fn assign_fd(&mut self, open: usize, machine: Machine, is_blocking: bool) -> i32 {
-        if let Some(held) = self.open.get_mut(&open) {
-            held.ref_count += 1;
-            held.is_blocking = is_blocking;
+        if let Some(file) = self.open.get_mut(&open) {
+            file.ref_count += 1;
+            file.is_blocking = is_blocking;
         }
         let free = self
             .fds
@@ -106,13 +106,13 @@ impl Descriptors {
     /// Returns the id of the open file that a descriptor refers to.
     pub fn find(&self, fd: i32) -> Option<usize> {
         let index = usize::try_from(fd - FIRST_FD).ok()?;
-        let held = self
+        let entry = self
             .fds
             .get(index)
             .copied()
             .flatten()
             .filter(|(_, machine)| *machine != DEAD_MACHINE);
-        held.map(|(open, _)| open)
+        entry.map(|(open, _)| open)
     }
 
     /// Looks up an open file by its id (not by descriptor).
@@ -134,15 +134,15 @@ impl Descriptors {
             .open
             .iter()
             .filter(|(_, open)| matches!(open.kind, FileKind::Stream(_)));
-        streams.map(|(name, _)| *name).collect()
+        streams.map(|(id, _)| *id).collect()
     }
 
     /// Returns the descriptors held by a machine's processes.
     pub fn fds_of(&self, machine: Machine) -> Vec<i32> {
-        let held = (FIRST_FD..)
+        let owned = (FIRST_FD..)
             .zip(&self.fds)
             .filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
-        held.map(|(fd, _)| fd).collect()
+        owned.map(|(fd, _)| fd).collect()
     }
 }
 
@@ -156,11 +156,11 @@ impl World {
 
     /// Drops one reference to an open file, and closes the file if it was the last.
     pub fn release(&mut self, open: usize) {
-        let Some(held) = self.descriptors.open.get_mut(&open) else {
+        let Some(file) = self.descriptors.open.get_mut(&open) else {
             return;
         };
-        held.ref_count = held.ref_count.saturating_sub(1);
-        if held.ref_count > 0 {
+        file.ref_count = file.ref_count.saturating_sub(1);
+        if file.ref_count > 0 {
             return;
         }
         let Some(closed) = self.descriptors.open.remove(&open) else {
@@ -220,15 +220,15 @@ impl World {
         let Some(open) = self.descriptors.find(fd) else {
             return -libc::EBADF;
         };
-        let Some(found) = self.epoll_set(set) else {
+        let Some(epoll) = self.epoll_set(set) else {
             return -libc::EINVAL;
         };
-        let is_known = found.interests.contains_key(&fd);
+        let is_known = epoll.interests.contains_key(&fd);
         match (action, event) {
             (libc::EPOLL_CTL_ADD, _) if is_known => return -libc::EEXIST,
             (libc::EPOLL_CTL_MOD | libc::EPOLL_CTL_DEL, _) if !is_known => return -libc::ENOENT,
             (libc::EPOLL_CTL_DEL, _) => {
-                found.interests.remove(&fd);
+                epoll.interests.remove(&fd);
                 if let Some(watched) = self.descriptors.open.get_mut(&open) {
                     watched.watchers.retain(|watcher| *watcher != (set, fd));
                 }
@@ -241,7 +241,7 @@ impl World {
                     data: event.u64,
                     is_queued: false,
                 };
-                found.interests.insert(fd, interest);
+                epoll.interests.insert(fd, interest);
             }
             _ => return -libc::EINVAL,
         }
@@ -261,8 +261,8 @@ impl World {
         set: usize,
         max_events: usize,
     ) -> Option<Vec<libc::epoll_event>> {
-        let (mut found, mut requeue) = (Vec::new(), Vec::new());
-        while found.len() < max_events {
+        let (mut ready_events, mut requeue) = (Vec::new(), Vec::new());
+        while ready_events.len() < max_events {
             let queue = self.epoll_set(set)?;
             let Some(fd) = queue.ready.pop_front() else {
                 break;
@@ -275,7 +275,7 @@ impl World {
             let requested = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
             let events_now = self.readiness(open) & requested;
             if events_now != 0 {
-                found.push(libc::epoll_event {
+                ready_events.push(libc::epoll_event {
                     events: events_now,
                     u64: data,
                 });
@@ -291,7 +291,7 @@ impl World {
                 queue.ready.push_back(fd);
             }
         }
-        Some(found)
+        Some(ready_events)
     }
 
     /// Registers the current thread as waiting on an epoll set.
@@ -313,10 +313,10 @@ impl World {
 
     /// Returns the file's current readiness as an `epoll` event mask.
     pub fn readiness(&mut self, open: usize) -> u32 {
-        let Some(found) = self.descriptors.open.get(&open) else {
+        let Some(file) = self.descriptors.open.get(&open) else {
             return 0;
         };
-        let ready = match &found.kind {
+        let ready = match &file.kind {
             FileKind::Event(0) => libc::EPOLLOUT,
             FileKind::File { .. } | FileKind::Event(_) => libc::EPOLLIN | libc::EPOLLOUT,
             FileKind::Epoll(_) => 0,

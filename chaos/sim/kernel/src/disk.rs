@@ -160,16 +160,16 @@ impl Disks {
 
     /// Atomically updates entries of one directory. `None` removes the entry.
     pub fn update_entries(&mut self, dir: u64, changes: &[(&str, Option<u64>)]) -> Result<(), i32> {
-        let found = self.dir(dir)?;
+        let directory = self.dir(dir)?;
         let mut before = Vec::new();
         for (name, inode) in changes {
             let old = match inode {
-                Some(inode) => found.names.insert((*name).to_owned(), *inode),
-                None => found.names.remove(*name),
+                Some(inode) => directory.names.insert((*name).to_owned(), *inode),
+                None => directory.names.remove(*name),
             };
             before.push(((*name).to_owned(), old));
         }
-        found.undo.push(before);
+        directory.undo.push(before);
         for (_, inode) in changes {
             if let Some(inode) = inode {
                 self.get(*inode)?.parent = dir;
@@ -231,26 +231,26 @@ impl Disks {
 
     /// Simulates a power cut on the tree under `dir`: unflushed changes may be lost.
     pub fn power_cut(&mut self, dir: u64, random: &mut Random) {
-        let Ok(found) = self.dir(dir) else { return };
-        let kept = random.below(found.undo.len() as u64 + 1) as usize;
+        let Ok(directory) = self.dir(dir) else { return };
+        let kept = random.below(directory.undo.len() as u64 + 1) as usize;
         let mut touched = Vec::new();
-        for change in found.undo.drain(..).skip(kept).rev() {
+        for change in directory.undo.drain(..).skip(kept).rev() {
             for (name, old) in change.into_iter().rev() {
                 let new = match old {
-                    Some(old) => found.names.insert(name, old),
-                    None => found.names.remove(&name),
+                    Some(old) => directory.names.insert(name, old),
+                    None => directory.names.remove(&name),
                 };
                 touched.extend(old.into_iter().chain(new));
             }
         }
-        let names: Vec<u64> = found.names.values().copied().collect();
+        let children: Vec<u64> = directory.names.values().copied().collect();
         for inode in touched {
-            let links = names.iter().filter(|name| **name == inode).count() as u64;
+            let links = children.iter().filter(|name| **name == inode).count() as u64;
             if let Some(inode) = self.inodes.get_mut(&inode) {
                 inode.links = links;
             }
         }
-        for inode in names {
+        for inode in children {
             match self.inodes.get_mut(&inode).map(|inode| &mut inode.kind) {
                 Some(InodeKind::File(content)) => content.power_cut(random),
                 Some(InodeKind::Directory(_)) => self.power_cut(inode, random),

@@ -72,8 +72,8 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
             Ok(0)
         }),
         libc::SYS_fallocate => with_inode(descriptor, |world, inode| {
-            let is_longer = world.disks.content(inode)?.bytes < (c + d) as u64;
-            inject_fault(world, is_longer)?;
+            let is_growing = world.disks.content(inode)?.bytes < (c + d) as u64;
+            inject_fault(world, is_growing)?;
             let content = world.disks.content(inode)?;
             if b as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 && content.bytes < (c + d) as u64 {
                 content.resize((c + d) as u64);
@@ -147,12 +147,12 @@ fn with_path(
 ) -> SyscallResult {
     to_syscall_result(with(|world| {
         let from = inode_of(world, from)?;
-        let found = world
+        let inode = world
             .disks
             .resolve(from, user::c_str(path))?
             .inode
             .ok_or(libc::ENOENT)?;
-        work(world, found)
+        work(world, inode)
     }))
 }
 
@@ -186,12 +186,12 @@ fn at_position(
 fn open(from: i32, path: usize, flags: i32) -> SyscallResult {
     to_syscall_result(with(|world| {
         let from = inode_of(world, from)?;
-        let found = world.disks.resolve(from, user::c_str(path))?;
+        let entry = world.disks.resolve(from, user::c_str(path))?;
         let has = |flag: i32| flags & flag == flag;
         if has(libc::O_TMPFILE) {
             return Err(libc::EOPNOTSUPP);
         }
-        let inode = match found.inode {
+        let inode = match entry.inode {
             Some(_) if has(libc::O_CREAT | libc::O_EXCL) => return Err(libc::EEXIST),
             Some(inode) => {
                 if has(libc::O_DIRECTORY) {
@@ -203,10 +203,10 @@ fn open(from: i32, path: usize, flags: i32) -> SyscallResult {
                 inject_fault(world, true)?;
                 let inode = world
                     .disks
-                    .create_inode(disk::InodeKind::File(FileContent::default()), found.dir);
+                    .create_inode(disk::InodeKind::File(FileContent::default()), entry.dir);
                 world
                     .disks
-                    .update_entries(found.dir, &[(found.name, Some(inode))])?;
+                    .update_entries(entry.dir, &[(entry.name, Some(inode))])?;
                 inode
             }
             None => return Err(libc::ENOENT),
@@ -243,8 +243,8 @@ fn read(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Res
 fn write(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Result<usize, i32> {
     let now = world.now;
     let bytes: usize = parts.iter().map(|part| part.1).sum();
-    let is_longer = world.disks.content(inode)?.bytes < at + bytes as u64;
-    inject_fault(world, is_longer)?;
+    let is_growing = world.disks.content(inode)?.bytes < at + bytes as u64;
+    inject_fault(world, is_growing)?;
     world.disks.get(inode)?.modified = now;
     let content = world.disks.content(inode)?;
     let mut done = 0;
@@ -255,7 +255,7 @@ fn write(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Re
     Ok(done)
 }
 
-fn seek(fd: i32, by: i64, whence: i32) -> SyscallResult {
+fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
     to_syscall_result(with(|world| {
         let inode = inode_of(world, fd)?;
         let end = world
@@ -271,7 +271,7 @@ fn seek(fd: i32, by: i64, whence: i32) -> SyscallResult {
                     libc::SEEK_END => end,
                     _ => return Err(libc::EINVAL),
                 };
-                *position = from.checked_add_signed(by).ok_or(libc::EINVAL)?;
+                *position = from.checked_add_signed(offset).ok_or(libc::EINVAL)?;
                 Ok(*position as usize)
             }
             _ => Err(libc::ESPIPE),
@@ -325,35 +325,35 @@ fn lock(fd: i32, action: i32) -> SyscallResult {
 
 /// Returns the inode's mode, size, link count and modification time.
 fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
-    let found = world.disks.get(inode)?;
-    Ok(match &found.kind {
+    let node = world.disks.get(inode)?;
+    Ok(match &node.kind {
         disk::InodeKind::File(content) => (
             libc::S_IFREG | 0o600,
             content.bytes,
-            found.links,
-            found.modified,
+            node.links,
+            node.modified,
         ),
-        disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, found.modified),
+        disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, node.modified),
     })
 }
 
 fn stat(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
-    let (mode, bytes, links, changed) = attributes(world, inode)?;
+    let (mode, bytes, links, modified) = attributes(world, inode)?;
     let mut buf: libc::stat = user::zeroed();
     (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode, mode, links);
     (buf.st_size, buf.st_blksize, buf.st_blocks) = (bytes as i64, 4096, bytes.div_ceil(512) as i64);
-    buf.st_mtime = (changed / 1_000_000_000) as i64;
+    buf.st_mtime = (modified / 1_000_000_000) as i64;
     user::put(into, buf);
     Ok(0)
 }
 
 fn statx(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
-    let (mode, bytes, links, changed) = attributes(world, inode)?;
+    let (mode, bytes, links, modified) = attributes(world, inode)?;
     let mut buf: libc::statx = user::zeroed();
     (buf.stx_mask, buf.stx_dev_minor, buf.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
     (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, links as u32, bytes);
     (buf.stx_blksize, buf.stx_blocks) = (4096, bytes.div_ceil(512));
-    buf.stx_mtime.tv_sec = (changed / 1_000_000_000) as i64;
+    buf.stx_mtime.tv_sec = (modified / 1_000_000_000) as i64;
     user::put(into, buf);
     Ok(0)
 }
@@ -418,17 +418,17 @@ fn getdents(fd: i32, into: usize, capacity: usize) -> SyscallResult {
 fn mkdir(from: i32, path: usize) -> SyscallResult {
     to_syscall_result(with(|world| {
         let from = inode_of(world, from)?;
-        let found = world.disks.resolve(from, user::c_str(path))?;
-        if found.inode.is_some() {
+        let entry = world.disks.resolve(from, user::c_str(path))?;
+        if entry.inode.is_some() {
             return Err(libc::EEXIST);
         }
         let inode = world.disks.create_inode(
             disk::InodeKind::Directory(disk::Directory::default()),
-            found.dir,
+            entry.dir,
         );
         world
             .disks
-            .update_entries(found.dir, &[(found.name, Some(inode))])?;
+            .update_entries(entry.dir, &[(entry.name, Some(inode))])?;
         Ok(0)
     }))
 }
@@ -436,8 +436,8 @@ fn mkdir(from: i32, path: usize) -> SyscallResult {
 fn remove(from: i32, path: usize, is_dir: bool) -> SyscallResult {
     to_syscall_result(with(|world| {
         let from = inode_of(world, from)?;
-        let found = world.disks.resolve(from, user::c_str(path))?;
-        let inode = found.inode.ok_or(libc::ENOENT)?;
+        let entry = world.disks.resolve(from, user::c_str(path))?;
+        let inode = entry.inode.ok_or(libc::ENOENT)?;
         match (world.disks.dir(inode), is_dir) {
             (Ok(dir), true) if !dir.names.is_empty() => return Err(libc::ENOTEMPTY),
             (Ok(_), false) => return Err(libc::EISDIR),
@@ -447,7 +447,7 @@ fn remove(from: i32, path: usize, is_dir: bool) -> SyscallResult {
         world.disks.get(inode)?.links -= 1;
         world
             .disks
-            .update_entries(found.dir, &[(found.name, None)])?;
+            .update_entries(entry.dir, &[(entry.name, None)])?;
         Ok(0)
     }))
 }

@@ -17,12 +17,12 @@ pub fn cut_power(machine: Machine, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
         world.end_processes(machine);
-        let found = world
+        let inode = world
             .disks
             .resolve(super::disk::ROOT, dir)
             .ok()
             .and_then(|entry| entry.inode);
-        if let Some(dir) = found {
+        if let Some(dir) = inode {
             world.disks.power_cut(dir, &mut world.random);
         }
     });
@@ -59,11 +59,11 @@ pub fn delay_segments(machine: Machine, is_delayed: bool) {
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
         for stream in world.descriptors.streams() {
-            let Some(found) = world.descriptors.stream(stream) else {
+            let Some(socket) = world.descriptors.stream(stream) else {
                 continue;
             };
-            let is_outward = found.machine == machine && found.peer_machine != machine;
-            if let Some(peer) = found.peer.filter(|_| is_outward)
+            let is_outward = socket.machine == machine && socket.peer_machine != machine;
+            if let Some(peer) = socket.peer.filter(|_| is_outward)
                 && world.random.once_in(2)
             {
                 world.reset(stream, peer);
@@ -87,12 +87,12 @@ pub fn freeze(machine: Machine, is_frozen: bool) {
 
 /// Sets a machine's wall-clock offset, in nanoseconds, and the rate of its clocks (1024 is the rate
 /// of world time).
-pub fn set_clock(machine: Machine, ahead: i64, rate: u64) {
+pub fn set_clock(machine: Machine, wall_offset: i64, rate: u64) {
     with_world(|world| {
         let now = world.now;
         let clock = world.clocks.entry(machine).or_default();
         clock.since = (now, clock.reading_at(now));
-        (clock.wall_offset, clock.rate) = (ahead, rate);
+        (clock.wall_offset, clock.rate) = (wall_offset, rate);
     });
 }
 
@@ -100,11 +100,11 @@ impl World {
     /// Drops a machine's connections without notifying the peers.
     fn drop_connections_silently(&mut self, machine: Machine) {
         for stream in self.descriptors.streams() {
-            let Some(found) = self.descriptors.stream(stream) else {
+            let Some(socket) = self.descriptors.stream(stream) else {
                 continue;
             };
-            if found.machine == machine {
-                found.mark_dead();
+            if socket.machine == machine {
+                socket.mark_dead();
             }
         }
     }
@@ -112,9 +112,9 @@ impl World {
     /// Kills a machine's threads and closes its descriptors.
     pub(super) fn end_processes(&mut self, machine: Machine) {
         self.threads.kill_machine(machine);
-        for number in self.descriptors.fds_of(machine) {
-            self.close(number);
-            self.descriptors.retire(number);
+        for fd in self.descriptors.fds_of(machine) {
+            self.close(fd);
+            self.descriptors.retire(fd);
         }
     }
 }

@@ -15,9 +15,9 @@ pub fn disable_aslr() -> bool {
 }
 
 /// The CPUs that a process may run on.
-pub struct Processors(Vec<usize>);
+pub struct CpuList(Vec<usize>);
 
-impl Processors {
+impl CpuList {
     /// Returns the CPUs in this process's affinity mask.
     pub fn for_process() -> Self {
         // SAFETY: `cpu_set_t` is plain data, and the size passed is its size.
@@ -55,10 +55,10 @@ impl Processors {
 
 /// Limits this process's CPU time, and restricts malloc to one arena so that allocation does not
 /// depend on the calling thread.
-pub fn set_limits(processor_time: Duration) {
+pub fn set_limits(cpu_time: Duration) {
     let limit = libc::rlimit {
-        rlim_cur: processor_time.as_secs(),
-        rlim_max: processor_time.as_secs(),
+        rlim_cur: cpu_time.as_secs(),
+        rlim_max: cpu_time.as_secs(),
     };
     // SAFETY: plain libc calls with valid arguments.
     unsafe {
@@ -72,8 +72,8 @@ pub fn set_limits(processor_time: Duration) {
 pub fn is_traced() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {
-        let mut found: libc::stat = std::mem::zeroed();
-        libc::fstat(super::trace::TRACE_FILE as i32, &raw mut found) == 0
-            && found.st_mode & libc::S_IFMT == libc::S_IFREG
+        let mut stat: libc::stat = std::mem::zeroed();
+        libc::fstat(super::trace::TRACE_FILE as i32, &raw mut stat) == 0
+            && stat.st_mode & libc::S_IFMT == libc::S_IFREG
     }
 }

@@ -14,23 +14,23 @@ impl World {
     /// Starts probing the stream's silent peer, unless probing is already under way.
     pub(super) fn start_probing(&mut self, stream: usize) {
         let now = self.now;
-        if let Some(found) = self.descriptors.stream(stream)
-            && found.silent_since.is_none()
+        if let Some(socket) = self.descriptors.stream(stream)
+            && socket.silent_since.is_none()
         {
-            found.silent_since = Some(now);
+            socket.silent_since = Some(now);
             self.schedule(now + PROBE_NS, Event::Probe { stream });
         }
     }
 
     pub(super) fn probe(&mut self, stream: usize) {
         let now = self.now;
-        let Some(found) = self.descriptors.stream(stream) else {
+        let Some(socket) = self.descriptors.stream(stream) else {
             return;
         };
-        let (Some(since), Some(peer)) = (found.silent_since, found.peer) else {
+        let (Some(since), Some(peer)) = (socket.silent_since, socket.peer) else {
             return;
         };
-        let (one, other) = (found.machine, found.peer_machine);
+        let (one, other) = (socket.machine, socket.peer_machine);
         if self.network.is_cut(one, other) || self.network.is_cut(other, one) {
             if now - since < TIMEOUT_NS {
                 self.schedule(now + PROBE_NS, Event::Probe { stream });
@@ -42,8 +42,8 @@ impl World {
         // The peer's machine is reachable, but may have lost this connection.
         if self.descriptors.stream(peer).is_none() {
             self.fail_stream(stream, libc::ECONNRESET);
-        } else if let Some(found) = self.descriptors.stream(stream) {
-            found.silent_since = None;
+        } else if let Some(socket) = self.descriptors.stream(stream) {
+            socket.silent_since = None;
         }
     }
 
@@ -51,17 +51,17 @@ impl World {
     /// data in flight, so that they eventually time out.
     pub fn cut_streams(&mut self, from: Machine, to: Machine) {
         for stream in self.descriptors.streams() {
-            let Some(found) = self.descriptors.stream(stream) else {
+            let Some(socket) = self.descriptors.stream(stream) else {
                 continue;
             };
-            let ends = (found.machine, found.peer_machine);
-            let Some(peer) = found
+            let ends = (socket.machine, socket.peer_machine);
+            let Some(peer) = socket
                 .peer
                 .filter(|_| ends == (from, to) || ends == (to, from))
             else {
                 continue;
             };
-            let should_probe = found.keeps_alive
+            let should_probe = socket.keeps_alive
                 || self
                     .descriptors
                     .stream(peer)
@@ -73,10 +73,10 @@ impl World {
     }
 
     pub(super) fn fail_stream(&mut self, stream: usize, error: i32) {
-        if let Some(found) = self.descriptors.stream(stream) {
-            found.error = Some(error);
-            found.is_broken = true;
-            found.is_connecting = false;
+        if let Some(socket) = self.descriptors.stream(stream) {
+            socket.error = Some(error);
+            socket.is_broken = true;
+            socket.is_connecting = false;
             self.notify_watchers(stream);
         }
     }

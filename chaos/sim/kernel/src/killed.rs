@@ -26,10 +26,10 @@ pub fn exit_if_safe(number: libc::c_long, arguments: [usize; 6]) {
 
 /// Returns whether sled may make this call while holding a lock, or from a pool thread that has not
 /// yet been named. Neither case involves a timed wait.
-fn is_made_by_sled(number: libc::c_long, [_, action, _, limit, ..]: [usize; 6]) -> bool {
+fn is_made_by_sled(number: libc::c_long, [_, op, _, timeout, ..]: [usize; 6]) -> bool {
     match number {
         libc::SYS_futex => {
-            action as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || limit == 0
+            op as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || timeout == 0
         }
         libc::SYS_prctl
         | libc::SYS_sched_yield

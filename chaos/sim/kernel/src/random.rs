@@ -49,12 +49,12 @@ mod tests {
 
     #[test]
     fn sequence_is_determined_by_seed() {
-        let of = |seed| {
+        let first_two = |seed| {
             let mut random = Random::new(seed);
             [random.next_u64(), random.next_u64()]
         };
-        assert_eq!(of(1), of(1));
-        assert_ne!(of(1), of(2));
+        assert_eq!(first_two(1), first_two(1));
+        assert_ne!(first_two(1), first_two(2));
         let mut random = Random::new(3);
         assert!((0..1000).all(|_| (5..9).contains(&random.between(5, 9))));
     }

@@ -38,12 +38,12 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
             world.connect(open, address(b)) as SyscallResult
         }),
         libc::SYS_accept4 => accept(descriptor, b, c, d as i32),
-        libc::SYS_getsockname => {
-            with_open_file(descriptor, |world, open| name(world, open, false, b, c))
-        }
-        libc::SYS_getpeername => {
-            with_open_file(descriptor, |world, open| name(world, open, true, b, c))
-        }
+        libc::SYS_getsockname => with_open_file(descriptor, |world, open| {
+            socket_name(world, open, false, b, c)
+        }),
+        libc::SYS_getpeername => with_open_file(descriptor, |world, open| {
+            socket_name(world, open, true, b, c)
+        }),
         libc::SYS_setsockopt if (b as i32, c as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) => {
             with_stream(descriptor, |stream| {
                 stream.keeps_alive = user::get::<i32>(d) == Some(1);
@@ -197,7 +197,7 @@ fn accept(number: i32, into: usize, length: usize, flags: i32) -> SyscallResult 
                 Ok(open) => open,
                 Err(number) => return error(number),
             };
-            name(world, open, true, into, length);
+            socket_name(world, open, true, into, length);
             let machine = world.machine();
             let number =
                 world
@@ -210,8 +210,8 @@ fn accept(number: i32, into: usize, length: usize, flags: i32) -> SyscallResult 
     })
 }
 
-fn address(at: usize) -> Address {
-    let sockaddr: Option<libc::sockaddr_in> = user::get(at);
+fn address(pointer: usize) -> Address {
+    let sockaddr: Option<libc::sockaddr_in> = user::get(pointer);
     sockaddr.map_or((0, 0), |sockaddr| {
         (
             u32::from_be(sockaddr.sin_addr.s_addr),
@@ -220,7 +220,7 @@ fn address(at: usize) -> Address {
     })
 }
 
-fn name(
+fn socket_name(
     world: &mut World,
     open: usize,
     is_peer: bool,

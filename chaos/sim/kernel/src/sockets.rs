@@ -98,7 +98,7 @@ impl Stream {
 
     /// Returns the `epoll` event mask. `sent` is the number of bytes that the peer has not read
     /// yet.
-    pub fn readiness(&self, sent: usize) -> i32 {
+    pub fn readiness(&self, unread_by_peer: usize) -> i32 {
         if self.is_connecting {
             return 0;
         }
@@ -120,7 +120,7 @@ impl Stream {
         }
         if self.peer.is_none() && !self.received_fin {
             ready |= libc::EPOLLOUT | libc::EPOLLHUP;
-        } else if sent < WINDOW_BYTES {
+        } else if unread_by_peer < WINDOW_BYTES {
             ready |= libc::EPOLLOUT;
         }
         ready
@@ -236,11 +236,11 @@ impl World {
         };
         if count == 0 {
             let is_closed = receiver.received_fin || receiver.is_broken;
-            let is_idle = receiver.peer.is_none() && !receiver.is_connecting;
+            let is_unconnected = receiver.peer.is_none() && !receiver.is_connecting;
             return if is_closed {
                 0
             } else {
-                -if is_idle {
+                -if is_unconnected {
                     libc::ENOTCONN
                 } else {
                     libc::EAGAIN
@@ -366,8 +366,8 @@ impl World {
         let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else {
             return;
         };
-        let is_cut_short = stream.arrived_bytes > 0 || stream.in_flight_bytes > 0;
-        if stream.is_write_shutdown && !is_cut_short {
+        let has_unread_data = stream.arrived_bytes > 0 || stream.in_flight_bytes > 0;
+        if stream.is_write_shutdown && !has_unread_data {
             return;
         }
         let delay = self
@@ -375,7 +375,7 @@ impl World {
             .delay(&mut self.random, (stream.machine, stream.peer_machine));
         self.enqueue(
             peer,
-            if is_cut_short {
+            if has_unread_data {
                 Segment::Reset
             } else {
                 Segment::Fin
@@ -384,21 +384,21 @@ impl World {
         );
     }
 
-    pub fn listen(&mut self, open: usize) -> i32 {
-        let Some(stream) = self.descriptors.stream(open) else {
+    pub fn listen(&mut self, file_id: usize) -> i32 {
+        let Some(stream) = self.descriptors.stream(file_id) else {
             return -libc::EINVAL;
         };
         let address = stream.local;
         if self.network.listeners.contains_key(&address) {
             return -libc::EADDRINUSE;
         }
-        if let Some(found) = self.descriptors.get(open) {
-            found.kind = FileKind::Listener(Listener {
+        if let Some(file) = self.descriptors.get(file_id) {
+            file.kind = FileKind::Listener(Listener {
                 address,
                 backlog: VecDeque::new(),
             });
         }
-        self.network.listeners.insert(address, open);
+        self.network.listeners.insert(address, file_id);
         0
     }
 
@@ -410,11 +410,11 @@ impl World {
     }
 
     /// Starts a non-blocking connect.
-    pub fn connect(&mut self, open: usize, remote: Address) -> i32 {
+    pub fn connect(&mut self, file_id: usize, remote: Address) -> i32 {
         let machine = self.machine();
         let port = self.network.next_port();
         let to = self.network.machine_of(remote, machine);
-        let Some(stream) = self.descriptors.stream(open) else {
+        let Some(stream) = self.descriptors.stream(file_id) else {
             return -libc::EINVAL;
         };
         stream.remote = remote;
@@ -433,18 +433,18 @@ impl World {
         self.schedule(
             now + delay,
             Event::Connect {
-                stream: open,
+                stream: file_id,
                 tries: 0,
             },
         );
         -libc::EINPROGRESS
     }
 
-    pub(super) fn on_connect(&mut self, open: usize, tries: u32) {
+    pub(super) fn on_connect(&mut self, file_id: usize, tries: u32) {
         let now = self.now;
         let Some(caller) = self
             .descriptors
-            .stream(open)
+            .stream(file_id)
             .filter(|caller| caller.is_connecting)
         else {
             return;
@@ -456,42 +456,48 @@ impl World {
                 self.schedule(
                     now + 1_000_000_000,
                     Event::Connect {
-                        stream: open,
+                        stream: file_id,
                         tries: tries + 1,
                     },
                 );
             } else {
-                self.fail_stream(open, libc::ETIMEDOUT);
+                self.fail_stream(file_id, libc::ETIMEDOUT);
             }
             return;
         }
         let delay = self.network.delay(&mut self.random, (to, from));
         let Some(listener) = self.network.listeners.get(&remote).copied() else {
-            self.enqueue(open, Segment::Reset, delay);
+            self.enqueue(file_id, Segment::Reset, delay);
             return;
         };
         let mut accepted = Stream::new(to);
         (accepted.local, accepted.remote) = (remote, local);
-        (accepted.peer, accepted.peer_machine) = (Some(open), from);
+        (accepted.peer, accepted.peer_machine) = (Some(file_id), from);
         let accepted = self.descriptors.create(FileKind::Stream(accepted));
-        if let Some(held) = self.descriptors.get(accepted) {
-            held.ref_count = 1;
+        if let Some(file) = self.descriptors.get(accepted) {
+            file.ref_count = 1;
         }
-        if let Some(FileKind::Listener(listener)) =
-            self.descriptors.get(listener).map(|open| &mut open.kind)
+        if let Some(FileKind::Listener(listener)) = self
+            .descriptors
+            .get(listener)
+            .map(|file_id| &mut file_id.kind)
         {
             listener.backlog.push_back(accepted);
         }
         self.notify_watchers(listener);
-        if let Some(caller) = self.descriptors.stream(open) {
+        if let Some(caller) = self.descriptors.stream(file_id) {
             caller.peer = Some(accepted);
         }
-        self.enqueue(open, Segment::Connected, delay);
+        self.enqueue(file_id, Segment::Connected, delay);
     }
 
     /// Takes the next connection from a listener's backlog.
-    pub fn accept(&mut self, open: usize) -> Result<usize, i32> {
-        match self.descriptors.get(open).map(|open| &mut open.kind) {
+    pub fn accept(&mut self, file_id: usize) -> Result<usize, i32> {
+        match self
+            .descriptors
+            .get(file_id)
+            .map(|file_id| &mut file_id.kind)
+        {
             Some(FileKind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),
             _ => Err(libc::EINVAL),
         }

@@ -60,13 +60,13 @@ impl SpinDetector {
 
 /// Starts the sampling timer. Returns whether it succeeded.
 pub fn start_sampling() -> bool {
-    let every = libc::timeval {
+    let interval = libc::timeval {
         tv_sec: 0,
         tv_usec: SAMPLE_INTERVAL_US,
     };
     let timer = libc::itimerval {
-        it_interval: every,
-        it_value: every,
+        it_interval: interval,
+        it_value: interval,
     };
     let arguments = [
         libc::ITIMER_VIRTUAL as usize,
@@ -124,8 +124,8 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     });
     // The interrupted thread may be inside the allocator, so do not allocate until it is known to
     // be spinning.
-    let waiting = try_with(|world| world.threads.spin_detector().observe(registers));
-    if let Some(suspend_ns) = waiting.flatten() {
+    let suspension = try_with(|world| world.threads.spin_detector().observe(registers));
+    if let Some(suspend_ns) = suspension.flatten() {
         gate::open();
         threads::pause(suspend_ns);
         gate::close();

@@ -204,14 +204,14 @@ fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
         libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => {
             with(|world| world.threads.wake_sleepers(word, value) as SyscallResult)
         }
-        plain @ (libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET) => {
+        command @ (libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET) => {
             if user::get::<u32>(word) != Some(value as u32) {
                 return error(libc::EAGAIN);
             }
             let until = user::nanoseconds(timeout).map(|timeout| {
                 with(|world| {
                     let clock = world.clock();
-                    match plain {
+                    match command {
                         libc::FUTEX_WAIT => {
                             clock.world_time_at(clock.reading_at(world.now) + timeout)
                         }
@@ -260,14 +260,14 @@ fn epoll_wait(fd: i32, into: usize, max_events: usize, milliseconds: i32) -> Sys
         })
     });
     loop {
-        let Some(found) = with(|world| world.collect_events(set, max_events)) else {
+        let Some(events) = with(|world| world.collect_events(set, max_events)) else {
             return error(libc::EINVAL);
         };
-        if !found.is_empty() || milliseconds == 0 {
-            for (index, event) in found.iter().enumerate() {
+        if !events.is_empty() || milliseconds == 0 {
+            for (index, event) in events.iter().enumerate() {
                 user::put(into + index * size_of::<libc::epoll_event>(), *event);
             }
-            return found.len() as SyscallResult;
+            return events.len() as SyscallResult;
         }
         with(|world| world.add_epoll_waiter(set));
         if !wait(until) {
@@ -277,37 +277,37 @@ fn epoll_wait(fd: i32, into: usize, max_events: usize, milliseconds: i32) -> Sys
     }
 }
 
-fn fcntl([number, action, value, ..]: [usize; 6]) -> SyscallResult {
-    let (number, value) = (number as i32, value as i32);
-    if number < REAL_BELOW {
+fn fcntl([fd, action, value, ..]: [usize; 6]) -> SyscallResult {
+    let (fd, value) = (fd as i32, value as i32);
+    if fd < REAL_BELOW {
         return real_syscall(
             libc::SYS_fcntl,
-            [number as usize, action, value as usize, 0, 0, 0],
+            [fd as usize, action, value as usize, 0, 0, 0],
         );
     }
     with(|world| {
-        let Some(open) = world.descriptors.find(number) else {
+        let Some(open) = world.descriptors.find(fd) else {
             return error(libc::EBADF);
         };
         let machine = world.machine();
-        let Some(found) = world.descriptors.get(open) else {
+        let Some(file) = world.descriptors.get(open) else {
             return error(libc::EBADF);
         };
         match action as i32 {
             libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => {
-                let is_blocking = found.is_blocking;
+                let is_blocking = file.is_blocking;
                 world.descriptors.assign_fd(open, machine, is_blocking) as SyscallResult
             }
             libc::F_GETFL => {
                 (libc::O_RDWR
-                    | if found.is_blocking {
+                    | if file.is_blocking {
                         0
                     } else {
                         libc::O_NONBLOCK
                     }) as SyscallResult
             }
             libc::F_SETFL => {
-                found.is_blocking = value & libc::O_NONBLOCK == 0;
+                file.is_blocking = value & libc::O_NONBLOCK == 0;
                 0
             }
             libc::F_GETFD | libc::F_SETFD => 0,

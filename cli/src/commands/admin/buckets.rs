@@ -156,7 +156,7 @@ fn display_name(config: &Config, access_key: &str) -> String {
         .users
         .get(access_key)
         .map_or(access_key, |user| &user.display_name);
-    tenfour_access::directory::printable(name).into_owned()
+    tenfour_access::directory::escape_unprintable(name).into_owned()
 }
 
 /// Credentials and owner id of the user with this access key or name; root's by default.

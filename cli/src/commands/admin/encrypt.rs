@@ -57,12 +57,12 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
         ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
     bar.enable_steady_tick(Duration::from_millis(200));
     let mut latest = Progress::default();
-    let done = with_gateway(config, async |gateway| {
+    let result = with_gateway(config, async |gateway| {
         rewrite(gateway, &arguments, &bar, &mut latest).await
     })
     .await;
     bar.finish_and_clear();
-    let progress = done.with_context(|| match &latest.resume_after {
+    let progress = result.with_context(|| match &latest.resume_after {
         Some(key) => {
             format!(
                 "encryption is incomplete (run the command again, or resume with --after {key:?})"

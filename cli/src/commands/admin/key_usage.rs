@@ -123,9 +123,9 @@ fn add(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry)
     }
     let (encryption, key) = match entry.attributes.encryption.as_deref() {
         None => ("none", None),
-        Some(by) => match by.kind {
-            EncryptionKind::S3 => ("SSE-S3", Some(by.key_id.clone())),
-            EncryptionKind::Kms => ("SSE-KMS", Some(by.key_id.clone())),
+        Some(params) => match params.kind {
+            EncryptionKind::S3 => ("SSE-S3", Some(params.key_id.clone())),
+            EncryptionKind::Kms => ("SSE-KMS", Some(params.key_id.clone())),
             EncryptionKind::Customer => ("SSE-C", None),
         },
     };

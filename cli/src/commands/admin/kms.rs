@@ -164,7 +164,7 @@ impl KmsArguments {
             .map(drop)
     }
 
-    async fn set(
+    async fn update_key(
         &self,
         id: &str,
         set: impl Fn(&RingKey) -> Result<RingKey, KeyError> + Send + Sync,
@@ -192,14 +192,16 @@ pub(super) async fn run(command: KmsCommand) -> Result<()> {
             let masters = kms.keys()?.master_keys()?;
             kms.change(|ring| ring.rotate(&masters, &id, now_s())).await
         }
-        KmsCommand::Disable { id, of: kms } => kms.set(&id, RingKey::disabled).await,
-        KmsCommand::Enable { id, of: kms } => kms.set(&id, RingKey::enabled).await,
-        KmsCommand::Restrict { id, of: kms } => kms.set(&id, |key| Ok(key.restricted(true))).await,
+        KmsCommand::Disable { id, of: kms } => kms.update_key(&id, RingKey::disabled).await,
+        KmsCommand::Enable { id, of: kms } => kms.update_key(&id, RingKey::enabled).await,
+        KmsCommand::Restrict { id, of: kms } => {
+            kms.update_key(&id, |key| Ok(key.restricted(true))).await
+        }
         KmsCommand::Unrestrict { id, of: kms } => {
-            kms.set(&id, |key| Ok(key.restricted(false))).await
+            kms.update_key(&id, |key| Ok(key.restricted(false))).await
         }
         KmsCommand::CancelDeletion { id, of: kms } => {
-            kms.set(&id, RingKey::deletion_cancelled).await?;
+            kms.update_key(&id, RingKey::deletion_cancelled).await?;
             println!(
                 "deletion of the key {id} is cancelled, and the key is disabled; run `tenfour \
                  admin kms enable {id}` to use it again"

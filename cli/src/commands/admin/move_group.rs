@@ -92,7 +92,7 @@ fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Res
         bail!(
             "replica {from} does not host metadata group {}; its replicas are {}",
             group.0,
-            numbers(&group_status.voters)
+            format_ids(&group_status.voters)
         );
     }
     if group_status.voters.contains(&to) {
@@ -117,7 +117,7 @@ fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Res
     Ok(())
 }
 
-fn numbers(replicas: &[u64]) -> String {
+fn format_ids(replicas: &[u64]) -> String {
     let replicas: BTreeSet<u64> = replicas.iter().copied().collect();
     replicas
         .iter()
@@ -134,8 +134,8 @@ fn show(status: &MetadataStatus, locations: Option<&Locations>) {
         vec![
             view.group.0.to_string(),
             leader,
-            numbers(&view.voters),
-            numbers(&view.learners),
+            format_ids(&view.voters),
+            format_ids(&view.learners),
         ]
     };
     let rows: Vec<_> = status.groups().map(row).collect();

@@ -127,7 +127,7 @@ fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
 }
 
 fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {
-    let increase = |of: fn(&ScrubProgress) -> u64| of(after).saturating_sub(of(before));
+    let increase = |field: fn(&ScrubProgress) -> u64| field(after).saturating_sub(field(before));
     let (damaged, unreadable, missing) = (
         increase(|all| all.damaged),
         increase(|all| all.unreadable),

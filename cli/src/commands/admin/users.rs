@@ -6,7 +6,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
-use tenfour_access::directory::{Changes, printable};
+use tenfour_access::directory::{Changes, escape_unprintable};
 use tenfour_daemon::config::{self, Credentials};
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::local::keys::{self, check_secret_key, root_credentials};
@@ -137,10 +137,10 @@ async fn add(
     secret: SecretArguments,
     cluster: &ClusterArguments,
 ) -> Result<()> {
-    if name.trim().is_empty() || printable(&name) != name {
+    if name.trim().is_empty() || escape_unprintable(&name) != name {
         bail!(
             "invalid user name \"{}\": it must not be empty or contain control characters",
-            printable(&name)
+            escape_unprintable(&name)
         );
     }
     let has_explicit_key = access_key.is_some();
@@ -431,7 +431,7 @@ fn save_root_credentials(cluster: &ClusterArguments, user: &User) -> Result<()> 
 fn print_keys(user: &User) {
     println!(
         "user {}\n  access key  {}\n  secret key  {}",
-        printable(&user.display_name),
+        escape_unprintable(&user.display_name),
         user.access_key,
         user.secret_key
     );

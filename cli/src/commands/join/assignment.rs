@@ -99,11 +99,11 @@ pub fn assign(
         .map_or_else(|_| BTreeSet::new(), |shared| shared.ids().collect());
     joined.retain(|id, _| !listed.contains(id));
     // An interrupted join resumes with the same id.
-    let earlier = joined
+    let resumed_id = joined
         .iter()
         .find(|(id, section)| !used.contains(**id) && has_name(section, &options.name));
-    let earlier = earlier.map(|(id, _)| *id);
-    earlier.iter().for_each(|id| drop(joined.remove(id)));
+    let resumed_id = resumed_id.map(|(id, _)| *id);
+    resumed_id.iter().for_each(|id| drop(joined.remove(id)));
     let text = joined
         .values()
         .fold(base.trim_end().to_owned() + "\n", |text, section| {
@@ -116,8 +116,8 @@ pub fn assign(
         .map(|name| find_replaced(&shared, used, name))
         .transpose()?;
 
-    let known = shared.host(&options.name).ok();
-    if let Some(host) = known.filter(|host| {
+    let listed_host = shared.host(&options.name).ok();
+    if let Some(host) = listed_host.filter(|host| {
         replaced
             .as_ref()
             .is_none_or(|replaced| replaced.host != Some(host.id))
@@ -163,7 +163,7 @@ pub fn assign(
     let free = (last + 1..HOST_ID_LIMIT)
         .chain(1..=last)
         .find(|id| !ids.contains(id) && !used.contains(*id));
-    let id = earlier
+    let id = resumed_id
         .or(free)
         .context("the cluster already has the maximum of 999 hosts")?;
     let section = section(id, options, replaced.as_ref());
@@ -244,7 +244,7 @@ fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<Re
     let at_address = used
         .replicas
         .iter()
-        .find(|(_, at)| at.to_string().eq_ignore_ascii_case(&address));
+        .find(|(_, replica_address)| replica_address.to_string().eq_ignore_ascii_case(&address));
     let configured_replica = host.replica();
     let replica = configured_replica
         .map(|configured_replica| at_address.map_or(configured_replica, |(id, _)| *id));

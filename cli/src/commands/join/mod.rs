@@ -95,7 +95,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if arguments.start && !has_systemd {
         bail!("--start requires systemd: omit it, and start the processes by other means");
     }
-    let into = std::path::absolute(&arguments.into)?;
+    let config_dir = std::path::absolute(&arguments.into)?;
     let mut options = arguments.options()?;
     let request = BundleRequest {
         name: options.name.clone(),
@@ -106,14 +106,14 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if options.address.is_empty() {
         options.address = own_address;
     }
-    let base = install::relocated_config(&bundle, &into);
+    let base = install::relocated_config(&bundle, &config_dir);
     let shared =
         SharedConfig::read(base.parse()?).context("the cluster's configuration file is invalid")?;
-    install::create_config_dir(&into)?;
-    install::check_no_conflicts(&into, &shared, &bundle)?;
+    install::create_config_dir(&config_dir)?;
+    install::check_no_conflicts(&config_dir, &shared, &bundle)?;
 
     let metadata = connect(&shared.section()?, &bundle, &arguments.address).await?;
-    let assignment = register_host(&metadata, &base, &options, &into).await?;
+    let assignment = register_host(&metadata, &base, &options, &config_dir).await?;
     let shared = SharedConfig::read(assignment.text.parse()?)?;
     let this_host = shared
         .hosts
@@ -128,8 +128,8 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .values()
         .cloned()
         .collect();
-    let needs_master = roles.contains(&"gateway") && shared.master_key_file().is_some();
-    if needs_master && bundle.master_key.is_none() {
+    let needs_master_key = roles.contains(&"gateway") && shared.master_key_file().is_some();
+    if needs_master_key && bundle.master_key.is_none() {
         // Only some of the replicas' hosts may have the master key.
         for other in replicas.iter().filter(|other| **other != arguments.address) {
             if let Ok((other_bundle, _)) = fetch_bundle(other, &arguments.token, &request).await
@@ -140,7 +140,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
             }
         }
     }
-    let file = install::write_files(&into, &assignment.text, &shared, &bundle, &replicas)?;
+    let file = install::write_files(&config_dir, &assignment.text, &shared, &bundle, &replicas)?;
 
     println!(
         "{} is host {} of the cluster and runs: {}",
@@ -150,7 +150,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     );
     if let Some(key) = shared
         .master_key_file()
-        .filter(|_| needs_master && bundle.master_key.is_none())
+        .filter(|_| needs_master_key && bundle.master_key.is_none())
     {
         println!(
             "first copy {} from another gateway's host: none of the metadata hosts has it",
@@ -161,7 +161,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         &arguments,
         &file,
         &roles,
-        has_systemd && into == Path::new("/etc/tenfour"),
+        has_systemd && config_dir == Path::new("/etc/tenfour"),
     )?;
     print_next_steps(&shared, this_host, &file);
     Ok(())
@@ -247,24 +247,28 @@ impl JoinArguments {
 
 /// Fetches the join bundle from a replica. Also returns the local address of the connection.
 async fn fetch_bundle(
-    at: &HostPort,
+    replica: &HostPort,
     token: &JoinToken,
     request: &BundleRequest,
 ) -> Result<(JoinBundle, String)> {
-    let response = request_join(at, token, &serde_json::to_vec(request)?).await?;
+    let response = request_join(replica, token, &serde_json::to_vec(request)?).await?;
     let bundle = serde_json::from_slice(&response.payload)
         .context("failed to parse the replica's response: it may run a different version")?;
     Ok((bundle, response.local_address.to_string()))
 }
 
 /// Connects to the metadata service with the cluster key from the bundle.
-async fn connect(section: &ClusterSection, bundle: &JoinBundle, at: &HostPort) -> Result<Metadata> {
+async fn connect(
+    section: &ClusterSection,
+    bundle: &JoinBundle,
+    replica: &HostPort,
+) -> Result<Metadata> {
     section.apply_to_process();
-    let others = section.metadata.iter().filter(|other| *other != at);
+    let others = section.metadata.iter().filter(|other| *other != replica);
     let config = MetadataConfig {
         cluster: section.cluster_id()?,
         cluster_key: ClusterKey::from_hex(&bundle.cluster_key)?,
-        peers: [at].into_iter().chain(others).cloned().collect(),
+        peers: [replica].into_iter().chain(others).cloned().collect(),
         deadline: Duration::from_secs(10),
     };
     Metadata::connect(config)
@@ -277,7 +281,7 @@ async fn register_host(
     metadata: &Metadata,
     base: &str,
     options: &JoinOptions,
-    into: &Path,
+    config_dir: &Path,
 ) -> Result<HostAssignment> {
     metadata.status().await?;
     let map = metadata.refresh_map().await?;
@@ -296,10 +300,10 @@ async fn register_host(
         let config = metadata.refresh_config().await?;
         let assignment = assign(base, &config, &used_ids, options)?;
         let Some(section) = &assignment.section else {
-            validate(&assignment, into)?;
+            validate(&assignment, config_dir)?;
             return Ok(assignment);
         };
-        validate(&assignment, into)?;
+        validate(&assignment, config_dir)?;
         if try_update(
             metadata,
             &config,
@@ -318,7 +322,7 @@ async fn register_host(
 
 /// Checks that the host's process configurations are valid and its disks are mounted, and creates
 /// missing disk directories.
-fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
+fn validate(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
     let shared = SharedConfig::read(assignment.text.parse()?)?;
     let this_host = shared
         .hosts
@@ -345,7 +349,7 @@ fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
     let node: NodeFile = process_config
         .try_into()
         .context("invalid node configuration")?;
-    install::create_disk_dirs(&node, into)
+    install::create_disk_dirs(&node, config_dir)
 }
 
 #[cfg(test)]

@@ -48,14 +48,14 @@ impl UsedIds {
 
     /// Avoids the range of directory-derived ids while lower ones are free.
     fn next_disk(&self) -> Option<u32> {
-        let after = |below| {
+        let next_id_below = |below| {
             self.disks
                 .range(..below)
                 .next_back()
                 .map_or(1, |last| last + 1)
         };
-        let next = match after(FIRST_DIR_DERIVED_ID) {
-            FIRST_DIR_DERIVED_ID => after(FIRST_ASSIGNED_ID),
+        let next = match next_id_below(FIRST_DIR_DERIVED_ID) {
+            FIRST_DIR_DERIVED_ID => next_id_below(FIRST_ASSIGNED_ID),
             next => next,
         };
         (self.is_complete && next < FIRST_ASSIGNED_ID).then_some(next)

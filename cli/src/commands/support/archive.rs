@@ -43,7 +43,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn tar_reads_it() {
+    fn tar_extracts_archive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tar.gz");
         let mut archive = Archive::new(File::create(&path).unwrap(), 1_700_000_000);

@@ -28,13 +28,13 @@ const STATE_FILES: [&str; 8] = [
 type Thread = (u32, u32, String, String);
 
 pub(super) fn state() -> String {
-    let mut all = String::new();
+    let mut output = String::new();
     for path in STATE_FILES {
         let text = fs::read_to_string(path).unwrap_or_else(|error| format!("{error}\n"));
         // Writing to a `String` cannot fail.
-        let _ = writeln!(all, "== {path}\n{text}");
+        let _ = writeln!(output, "== {path}\n{text}");
     }
-    all
+    output
 }
 
 /// Measures the CPU usage of each thread of tenfour's processes.
@@ -53,28 +53,28 @@ pub(super) async fn threads() -> Result<String> {
             thread,
         )
     };
-    let mut all: Vec<_> = after.into_iter().map(used).collect();
-    all.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let mut usage: Vec<_> = after.into_iter().map(used).collect();
+    usage.sort_by(|a, b| b.0.total_cmp(&a.0));
     let line = |(percent, (process, _, role, name)): &(f64, Thread)| {
         format!("{percent:5.1} %  {role:<8} {process:>8}  {name}\n")
     };
-    Ok(all.iter().take(THREADS_MAX).map(line).collect())
+    Ok(usage.iter().take(THREADS_MAX).map(line).collect())
 }
 
 /// Returns the CPU time of each thread, in clock ticks.
 fn ticks() -> BTreeMap<Thread, u64> {
-    let mut all = BTreeMap::new();
+    let mut by_thread = BTreeMap::new();
     for process in numeric_entries(Path::new("/proc")) {
         let dir = Path::new("/proc").join(process.to_string());
         let Some(role) = role_of(&dir) else { continue };
         for thread in numeric_entries(&dir.join("task")) {
             let stat = fs::read_to_string(dir.join("task").join(thread.to_string()).join("stat"));
-            if let Some((name, ticks)) = stat.ok().as_deref().and_then(read_stat) {
-                all.insert((process, thread, role.clone(), name), ticks);
+            if let Some((name, ticks)) = stat.ok().as_deref().and_then(parse_stat) {
+                by_thread.insert((process, thread, role.clone(), name), ticks);
             }
         }
     }
-    all
+    by_thread
 }
 
 fn numeric_entries(dir: &Path) -> Vec<u32> {
@@ -100,7 +100,7 @@ fn role_of(process: &Path) -> Option<String> {
 
 /// Parses a `stat` file into the name and the sum of user and system ticks. The name is in
 /// parentheses, and may itself contain some.
-fn read_stat(text: &str) -> Option<(String, u64)> {
+fn parse_stat(text: &str) -> Option<(String, u64)> {
     let (head, rest) = text.rsplit_once(") ")?;
     let (_, name) = head.split_once('(')?;
     let mut ticks = rest
@@ -117,10 +117,10 @@ mod tests {
     #[test]
     fn thread_stat_parses_with_any_name() {
         let text = "42 (read-t1) (x)) S 1 42 42 0 -1 4194560 10 0 0 0 7 5 0 0 20 0 1 0 99 1 2 3";
-        assert_eq!(read_stat(text), Some(("read-t1) (x)".to_owned(), 12)));
-        assert_eq!(read_stat("42 (x"), None);
+        assert_eq!(parse_stat(text), Some(("read-t1) (x)".to_owned(), 12)));
+        assert_eq!(parse_stat("42 (x"), None);
         let own = fs::read_to_string("/proc/self/stat").unwrap();
-        assert!(read_stat(&own).is_some(), "{own}");
+        assert!(parse_stat(&own).is_some(), "{own}");
         assert!(state().contains("MemTotal"));
     }
 }

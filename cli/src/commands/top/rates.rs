@@ -107,7 +107,7 @@ impl Rates {
 }
 
 fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRate> {
-    let mut all = BTreeMap::<String, OperationMetrics>::new();
+    let mut totals = BTreeMap::<String, OperationMetrics>::new();
     for (gateway, metrics) in &after.gateways {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
         let Some(old) = before.gateways.get(gateway) else {
@@ -116,7 +116,7 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
         let mut old = old.by_operation();
         for (operation, new) in metrics.by_operation() {
             let old = old.remove(&operation).unwrap_or_default();
-            let sum = all.entry(operation).or_default();
+            let sum = totals.entry(operation).or_default();
             sum.times.add(&new.times.since(&old.times));
             sum.first_byte.add(&new.first_byte.since(&old.first_byte));
             sum.errors += counter_delta(old.errors, new.errors);
@@ -134,7 +134,7 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
         received_bytes_per_second: sum.received as f64 / seconds,
         sent_bytes_per_second: sum.sent as f64 / seconds,
     };
-    let mut rates: Vec<_> = all
+    let mut rates: Vec<_> = totals
         .into_iter()
         .map(rate)
         .filter(|rate| rate.per_second > 0.0)
@@ -225,9 +225,9 @@ fn replicas(before: &Sample, after: &Sample, seconds: f64) -> Vec<ReplicaRate> {
 }
 
 /// Returns the latency above which a disk or replica is slow. `all` must be sorted.
-fn slow_threshold(all: &[f64]) -> f64 {
-    let median = all.get(all.len() / 2).copied().unwrap_or(0.0);
-    if all.len() < 2 {
+fn slow_threshold(latencies: &[f64]) -> f64 {
+    let median = latencies.get(latencies.len() / 2).copied().unwrap_or(0.0);
+    if latencies.len() < 2 {
         f64::INFINITY
     } else {
         (median * SLOW_FACTOR).max(median + SLOW_MARGIN_SECONDS)
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn hung_disk_is_slow_before_any_operation_completes() {
         let start = Instant::now();
-        let mut hangs = sample(
+        let mut hung = sample(
             1,
             start,
             &[
@@ -302,12 +302,11 @@ mod tests {
                 (3, HistogramSnapshot::default()),
             ],
         );
-        hangs
-            .disks
+        hung.disks
             .get_mut(&(NodeId(3), TargetId(30)))
             .unwrap()
             .busy_ms = 4000;
-        let rates = Rates::between(&sample(0, start, &[]), &hangs);
+        let rates = Rates::between(&sample(0, start, &[]), &hung);
         assert_eq!((rates.disks[0].node, rates.disks[0].is_slow), (3, true));
     }
 

@@ -34,7 +34,11 @@ pub(super) fn print(rates: &Rates) {
                 "in/s",
                 "out/s",
             ],
-            &rates.operations.iter().map(operation).collect::<Vec<_>>(),
+            &rates
+                .operations
+                .iter()
+                .map(operation_row)
+                .collect::<Vec<_>>(),
         );
     }
     if !rates.slowest_requests.is_empty() {
@@ -51,7 +55,7 @@ pub(super) fn print(rates: &Rates) {
             &rates
                 .slowest_requests
                 .iter()
-                .map(request)
+                .map(request_row)
                 .collect::<Vec<_>>(),
         );
     }
@@ -103,7 +107,7 @@ fn bytes(per_second: f64) -> String {
     ByteSize(per_second as u64).to_string()
 }
 
-fn operation(rate: &OperationRate) -> Vec<String> {
+fn operation_row(rate: &OperationRate) -> Vec<String> {
     vec![
         rate.operation.clone(),
         format!("{:.1}", rate.per_second),
@@ -116,7 +120,7 @@ fn operation(rate: &OperationRate) -> Vec<String> {
     ]
 }
 
-fn request(slow: &SlowRequest) -> Vec<String> {
+fn request_row(slow: &SlowRequest) -> Vec<String> {
     vec![
         ms(Some(slow.seconds)),
         ms(slow.first_byte_seconds),
@@ -133,7 +137,13 @@ fn printable(text: &str) -> String {
     let mut shown: String = text
         .chars()
         .take(PATH_MAX)
-        .map(|next| if next.is_control() { '\u{fffd}' } else { next })
+        .map(|character| {
+            if character.is_control() {
+                '\u{fffd}'
+            } else {
+                character
+            }
+        })
         .collect();
     if text.chars().nth(PATH_MAX).is_some() {
         shown.push('…');

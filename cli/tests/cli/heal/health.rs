@@ -1,7 +1,7 @@
 //! The text, the JSON, the check and the metrics agree on the health of one host with five disks,
 //! and follow the loss of a disk.
 
-use super::{is_full, target, wait_until};
+use super::{is_full_width, target, wait_until};
 use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, http_get, program};
 use serde_json::json;
 use std::io::{BufRead, BufReader};
@@ -31,7 +31,7 @@ fn eventually_contains(expected: &[&str], output: impl Fn() -> String) {
 }
 
 #[test]
-fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild() {
+fn unmounted_disk_is_reported_before_and_after_rebuild() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let run = |arguments: &[&str]| {
@@ -73,7 +73,7 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
     run(&["admin", "rebalance", "--slots", "1024"]);
     run(&["admin", "node", "drain", "1", "--force"]);
     wait_until(&up, "node 1 is empty", |status| {
-        is_full(status) && status["nodes"][0]["state"] == "empty"
+        is_full_width(status) && status["nodes"][0]["state"] == "empty"
     });
     let (client, body) = (up.client(0, "health"), Pattern::new(1, 1 << 20));
     block_on(async {
@@ -140,6 +140,6 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
             .await;
         lost.expect("metadata").expect("accepted");
     });
-    wait_until(&up, "rebuilt", is_full);
+    wait_until(&up, "rebuilt", is_full_width);
     all_report("warning", 1, 1, 1);
 }

@@ -54,7 +54,7 @@ fn wait_until_ready(role: &str, host: u32) {
 
 impl Hosts {
     /// Hosts 1 to 3 share the original file. Each host that joined has a directory of its own.
-    fn etc(&self, host: u32) -> PathBuf {
+    fn config_dir(&self, host: u32) -> PathBuf {
         if host <= 3 {
             self.test_dir.path().to_owned()
         } else {
@@ -66,7 +66,7 @@ impl Hosts {
         let mut command = Command::new(program());
         command
             .args([role, "--config"])
-            .arg(self.etc(host).join("cluster.toml"))
+            .arg(self.config_dir(host).join("cluster.toml"))
             .stdin(Stdio::null());
         command.env(
             format!("TENFOUR__{}__READY_LISTEN", role.to_uppercase()),
@@ -99,7 +99,10 @@ impl Hosts {
             "--address",
             &format!("127.79.0.{host}"),
         ]);
-        command.arg("--into").arg(self.etc(host)).args(options);
+        command
+            .arg("--into")
+            .arg(self.config_dir(host))
+            .args(options);
         command
             .env(
                 "TENFOUR_TOKEN",
@@ -109,16 +112,16 @@ impl Hosts {
             .expect("failed to run the command")
     }
 
-    fn succeed(&self, words: &[&str]) -> String {
-        let (is_done, text) = self.admin(words);
-        assert!(is_done, "{words:?}: {text}");
+    fn admin_ok(&self, arguments: &[&str]) -> String {
+        let (succeeded, text) = self.admin(arguments);
+        assert!(succeeded, "{arguments:?}: {text}");
         text
     }
 
     /// Lays out the placement groups and starts a gateway. Returns it and a client with a new
     /// bucket.
     fn serve(&self) -> (Process, S3) {
-        self.succeed(&["lay-groups"]);
+        self.admin_ok(&["lay-groups"]);
         let gateway = self.start("gateway", 3, SCALE);
         self.wait_for("gateway", 3, "tenfour: ready");
         let client = S3::new(
@@ -144,7 +147,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
             host,
             &[
                 "--disks",
-                &format!("{}/disk-{{1...2}}", hosts.etc(host).display()),
+                &format!("{}/disk-{{1...2}}", hosts.config_dir(host).display()),
             ],
         );
         assert!(joined.status.success(), "{}", output_text(&joined));
@@ -163,16 +166,16 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     metas.extend(hosts.start_ready("meta", &[6]));
     let (gateway, client) = hosts.serve();
     block_on(eventually(async || client.put("old", body(3)).await));
-    hosts.succeed(&["backup-metadata"]);
+    hosts.admin_ok(&["backup-metadata"]);
     let disks: Vec<PathBuf> = (1..=5)
         .map(|host| {
             if host <= 3 {
                 root.join(host.to_string())
             } else {
-                hosts.etc(host)
+                hosts.config_dir(host)
             }
         })
-        .flat_map(|above| ["disk-1", "disk-2"].map(|disk| above.join(disk)))
+        .flat_map(|parent| ["disk-1", "disk-2"].map(|disk| parent.join(disk)))
         .collect();
     wait_until("all disks have the new topology", || {
         let mut stored = disks.iter().map(|disk| topology_of(disk, CLUSTER));
@@ -196,7 +199,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
         root.join("built"),
     );
     let restore = ["restore-metadata", "--host", "host-1"];
-    hosts.succeed(
+    hosts.admin_ok(
         &[
             &restore[..],
             &[
@@ -220,20 +223,21 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
         Some(503),
         "it listens, but only for the restore"
     );
-    let (is_done, text) = hosts.admin(&restore);
+    let (succeeded, text) = hosts.admin(&restore);
     assert!(
-        !is_done && text.contains("replica 7 is responding"),
+        !succeeded && text.contains("replica 7 is responding"),
         "{text}"
     );
 
     metas.clear();
-    fs::remove_dir_all(hosts.etc(6).join("meta")).expect("removed");
-    let listed = hosts.succeed(&[&restore[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat());
+    fs::remove_dir_all(hosts.config_dir(6).join("meta")).expect("removed");
+    let listed =
+        hosts.admin_ok(&[&restore[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat());
     assert!(
         listed.contains("whole") && !listed.contains("skipped:"),
         "one node is enough: {listed}"
     );
-    let text = hosts.succeed(&restore);
+    let text = hosts.admin_ok(&restore);
     assert!(
         text.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101") && !text.contains("2 at"),
         "{text}"
@@ -276,7 +280,7 @@ fn join_rejects_unmounted_mount_points() {
         output_text(&rejected)
     );
     assert!(!mnt.join("disk-1/tenfour").exists() && !mnt.join("disk-2").exists());
-    assert!(!hosts.etc(4).join("cluster.toml").exists());
+    assert!(!hosts.config_dir(4).join("cluster.toml").exists());
 
     for disk in ["disk-1", "disk-2"] {
         fs::create_dir_all(mnt.join(disk).join("tenfour")).expect("created on purpose");
@@ -297,7 +301,7 @@ fn restarted_processes_are_ready_only_when_caught_up() {
         4,
         &[
             "--disks",
-            &format!("{}/disk-{{1...2}}", hosts.etc(4).display()),
+            &format!("{}/disk-{{1...2}}", hosts.config_dir(4).display()),
         ],
     );
     assert!(joined.status.success(), "{}", output_text(&joined));

@@ -16,8 +16,8 @@ use tenfour_client::native::CudaMemory;
 const CUDA: [i32; 2] = [2, 13];
 /// `DLPACK_FLAG_BITMASK_READ_ONLY`
 const READ_ONLY: u64 = 1;
-const PLAIN: &CStr = c"dltensor";
-const VERSIONED: &CStr = c"dltensor_versioned";
+const CAPSULE_NAME: &CStr = c"dltensor";
+const VERSIONED_CAPSULE_NAME: &CStr = c"dltensor_versioned";
 /// The stream to wait on for arrays that name none.
 const DEFAULT_STREAM: u64 = 1;
 
@@ -113,11 +113,11 @@ impl CudaArray {
                 is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
-        let (tensor, is_writable) = if let Some(contents) = pointer(PLAIN) {
+        let (tensor, is_writable) = if let Some(contents) = pointer(CAPSULE_NAME) {
             // SAFETY: the contents of a capsule of that name start with this structure, and live as
             // long as the capsule.
             (unsafe { &*contents.cast::<Tensor>() }, true)
-        } else if let Some(contents) = pointer(VERSIONED) {
+        } else if let Some(contents) = pointer(VERSIONED_CAPSULE_NAME) {
             // SAFETY: as above.
             let versioned = unsafe { &*contents.cast::<VersionedTensor>() };
             if versioned.major != 1 {
@@ -136,14 +136,14 @@ impl CudaArray {
             ));
         }
         let dimensions = usize::try_from(tensor.dimensions).unwrap_or(0);
-        let lengths = |from: *const i64| {
+        let read_array = |from: *const i64| {
             // SAFETY: the array has one element per dimension.
             (0..dimensions)
                 .map(|index| unsafe { *from.add(index) })
                 .collect::<Vec<i64>>()
         };
-        let shape = lengths(tensor.shape);
-        let strides = (!tensor.strides.is_null()).then(|| lengths(tensor.strides));
+        let shape = read_array(tensor.shape);
+        let strides = (!tensor.strides.is_null()).then(|| read_array(tensor.strides));
         let bits = usize::from(tensor.bits) * usize::from(tensor.lanes);
         Ok(Some(Self {
             address: tensor.data + tensor.byte_offset,

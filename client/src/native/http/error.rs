@@ -74,14 +74,14 @@ mod tests {
             },
             true,
         );
-        assert!(!failure.may_have_happened && failure.error.is_retryable());
+        assert!(!failure.may_have_applied && failure.error.is_retryable());
     }
 
     #[test]
     fn failures_report_whether_outcome_is_known() {
         let outcome = |error: ClientError| {
             let failure = to_failure(error, true);
-            (failure.may_have_happened, failure.error.is_retryable())
+            (failure.may_have_applied, failure.error.is_retryable())
         };
         let status = |code: u16| {
             outcome(ClientError::Status {

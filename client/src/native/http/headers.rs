@@ -122,14 +122,14 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
         Range::From(first, None) => Some(format!("bytes={first}-")),
         Range::From(first, Some(end)) if first < end => Some(format!("bytes={first}-{}", end - 1)),
         Range::From(..) => {
-            return Err(rejected(
+            return Err(local_rejection(
                 "InvalidArgument",
                 "The range ends before it starts.",
             ));
         }
         Range::Last(bytes) => Some(format!("bytes=-{bytes}")),
     };
-    let if_range = options.if_range.map(|known| match known {
+    let if_range = options.if_range.map(|condition| match condition {
         IfRange::Is(etag) => format!("\"{etag}\""),
         IfRange::Date(seconds) => http_date(seconds),
     });
@@ -149,7 +149,7 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
 }
 
 /// Builds a client-side error that matches what a gateway returns in the native protocol.
-fn rejected(code: &str, message: impl Into<String>) -> Failure {
+fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
     Refusal {
         code: code.to_owned(),
         message: message.into(),
@@ -163,7 +163,7 @@ pub(super) fn invalid_name(error: NameError) -> Failure {
         NameError::Bucket => "InvalidBucketName",
         NameError::Key => "KeyTooLongError",
     };
-    rejected(code, error.to_string())
+    local_rejection(code, error.to_string())
 }
 
 /// Returns whether a header with this lower-case name is stored with the object.
@@ -181,10 +181,10 @@ pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
                 "The header {name:?} cannot be stored with an object. Use a lower-case \
                  x-amz-meta-* header or a standard header."
             );
-            return Err(rejected("InvalidArgument", message));
+            return Err(local_rejection("InvalidArgument", message));
         }
         if value.bytes().any(|byte| byte < 32 || byte == 127) {
-            return Err(rejected(
+            return Err(local_rejection(
                 "InvalidArgument",
                 format!("The header {name} contains control characters."),
             ));
@@ -231,8 +231,8 @@ fn decode_rfc2047(value: &[u8]) -> Option<String> {
 
 /// `bytes 2-4/10`
 fn content_range(text: &str) -> Option<((u64, u64), u64)> {
-    let (ends, size) = text.strip_prefix("bytes ")?.split_once('/')?;
-    let (first, last) = ends.split_once('-')?;
+    let (bounds, size) = text.strip_prefix("bytes ")?.split_once('/')?;
+    let (first, last) = bounds.split_once('-')?;
     let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
     Some((
         (first, last.checked_add(1).filter(|end| *end >= first)?),
@@ -262,10 +262,10 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
 }
 
 pub(super) fn checksums(headers: &HeaderMap) -> Vec<Checksum> {
-    let of_kind = |kind: ChecksumKind| {
+    let checksum_for = |kind: ChecksumKind| {
         parse_checksum(kind, headers.get(checksum_header(kind))?.to_str().ok()?)
     };
-    KINDS.into_iter().filter_map(of_kind).collect()
+    KINDS.into_iter().filter_map(checksum_for).collect()
 }
 
 pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn an_etag_is_hexadecimal() {
+    fn non_hexadecimal_etag_is_rejected() {
         assert_eq!(parse_etag(&format!("+{}", "0".repeat(31))), None);
     }
 

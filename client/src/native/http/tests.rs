@@ -27,7 +27,7 @@ async fn server_with(
     delay: Duration,
 ) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = listener.local_addr().unwrap();
+    let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -43,7 +43,7 @@ async fn server_with(
             });
         }
     });
-    client(&format!("http://{at}")).await
+    client(&format!("http://{address}")).await
 }
 
 async fn client(url: &str) -> Client {
@@ -100,12 +100,12 @@ async fn silent_gateway_does_not_block_http_fallback() {
 #[tokio::test]
 async fn failed_connect_means_not_applied() {
     // A port that was just closed.
-    let at = TcpListener::bind("127.0.0.1:0")
+    let address = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
         .local_addr()
         .unwrap();
-    let unreachable_client = client(&format!("http://{at}")).await;
+    let unreachable_client = client(&format!("http://{address}")).await;
     for result in [
         put(&unreachable_client, 100).await,
         head(&unreachable_client).await,
@@ -116,12 +116,12 @@ async fn failed_connect_means_not_applied() {
 
 #[tokio::test]
 async fn never_reached_address_gets_shorter_timeout() {
-    let at = TcpListener::bind("127.0.0.1:0")
+    let address = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
         .local_addr()
         .unwrap();
-    let mut unreachable_client = client(&format!("http://{at}")).await;
+    let mut unreachable_client = client(&format!("http://{address}")).await;
     let config = &mut Arc::get_mut(&mut unreachable_client.inner).unwrap().config;
     (config.retry.patience, config.connect_deadline) =
         (Duration::from_secs(24 * 3600), Duration::ZERO);

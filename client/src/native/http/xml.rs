@@ -2,7 +2,7 @@
 
 use super::headers::{iso_ms, parse_etag};
 use crate::native::results::Bucket;
-use crate::xml::{elements, root, text_of, url_decode};
+use crate::xml::{check_root, elements, text_of, url_decode};
 use tenfour_types::ETag;
 use tenfour_types::native::{NamedPart, VersionEntry};
 
@@ -12,8 +12,8 @@ fn decoded(xml: &str, name: &str) -> Option<String> {
 }
 
 /// Parses a ListBuckets response.
-pub(super) fn buckets(xml: &str) -> Option<Vec<Bucket>> {
-    root(xml, "ListAllMyBucketsResult").ok()?;
+pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
+    check_root(xml, "ListAllMyBucketsResult").ok()?;
     let bucket = |entry| {
         let created_ms = text_of(entry, "CreationDate")
             .as_deref()
@@ -30,7 +30,7 @@ pub(super) fn buckets(xml: &str) -> Option<Vec<Bucket>> {
 /// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted
 /// by key, latest version first. S3 does not otherwise order a key's versions relative to its
 /// delete markers, so they are sorted by date.
-pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
+pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
     for (name, is_marker) in [("Version", false), ("DeleteMarker", true)] {
         for entry in elements(xml, name) {
@@ -123,14 +123,14 @@ mod tests {
         let xml = "<ListAllMyBucketsResult><Owner><ID>1</ID></Owner><Buckets><Bucket><Name>photos</Name>\
                    <CreationDate>1970-01-01T00:00:01.000Z</CreationDate></Bucket></Buckets></ListAllMyBucketsResult>";
         assert_eq!(
-            buckets(xml),
+            parse_buckets(xml),
             Some(vec![Bucket {
                 name: "photos".to_owned(),
                 created_ms: 1000
             }])
         );
-        assert_eq!(buckets("<ListAllMyBucketsResult/>"), Some(Vec::new()));
-        assert_eq!(buckets("<html/>"), None);
+        assert_eq!(parse_buckets("<ListAllMyBucketsResult/>"), Some(Vec::new()));
+        assert_eq!(parse_buckets("<html/>"), None);
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
              <Size>3</Size></Version><DeleteMarker><Key>a%20b</Key><VersionId>2</VersionId><IsLatest>true</IsLatest>\
              </DeleteMarker><CommonPrefixes><Prefix>a/</Prefix></CommonPrefixes></ListVersionsResult>"
         );
-        let (entries, next) = versions(&xml).unwrap();
+        let (entries, next) = parse_versions(&xml).unwrap();
         let summary: Vec<_> = entries
             .iter()
             .map(|entry| match entry {
@@ -166,7 +166,7 @@ mod tests {
             ]
         );
         assert_eq!(next.as_deref(), Some("7 b+"));
-        assert!(versions("<Error/>").is_none());
+        assert!(parse_versions("<Error/>").is_none());
     }
 
     #[test]

@@ -20,17 +20,9 @@ pub(super) async fn run(core: Arc<Core>, mut opener: Opener) {
     core.state().dead = true;
     core.connection.close().await;
     let pending = std::mem::take(&mut core.state().pending);
-    for (
-        _,
-        Pending {
-            events,
-            grants: held,
-            ..
-        },
-    ) in pending
-    {
+    for (_, Pending { events, grants, .. }) in pending {
         // If the caller is gone, the grants are dropped with the event.
-        drop(events.send(Event::Broken(held)));
+        drop(events.send(Event::Broken(grants)));
     }
 }
 
@@ -69,12 +61,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
                     matches!(&result, Err(rejection) if rejection.code == "ServiceUnavailable");
                 state.failing_since =
                     is_unavailable.then(|| state.failing_since.unwrap_or_else(Instant::now));
-                let Some(Pending {
-                    events,
-                    grants: held,
-                    ..
-                }) = state.pending.remove(&id)
-                else {
+                let Some(Pending { events, grants, .. }) = state.pending.remove(&id) else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
@@ -82,7 +69,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
                 drop(events.send(Event::Reply(Box::new(Reply {
                     fabric,
                     result,
-                    grants: held,
+                    grants,
                 }))));
             }
         }

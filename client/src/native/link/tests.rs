@@ -38,7 +38,7 @@ impl Fixture {
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
             .unwrap();
-        let at = listener.local_endpoint();
+        let endpoint = listener.local_endpoint();
         let accepted = async {
             listener
                 .accept()
@@ -48,8 +48,10 @@ impl Fixture {
                 .await
                 .unwrap()
         };
-        let (ours, gateway) =
-            tokio::join!(domain.connect(&at, ConnectOptions::default()), accepted);
+        let (connection, gateway) = tokio::join!(
+            domain.connect(&endpoint, ConnectOptions::default()),
+            accepted
+        );
         drop(listener);
         let slot = gateway
             .grant_write(
@@ -68,13 +70,13 @@ impl Fixture {
             carrier: "tcp".to_owned(),
         };
         let link = Link::start(
-            ours.unwrap(),
+            connection.unwrap(),
             (Sealer::new([1; 32]), Opener::new([2; 32])),
             welcome,
             None,
         );
         if config.endpoints.is_empty() {
-            config.endpoints = vec![at];
+            config.endpoints = vec![endpoint];
         }
         config.retry.attempts_max = 2;
         (config.retry.patience, config.retry.pause) = (Duration::ZERO, Duration::from_millis(1));
@@ -269,7 +271,7 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
     let (next, fixture) = Fixture::with_listener().await;
     let (mut opener, mut sealer) = (Opener::new([1; 32]), Sealer::new([2; 32]));
     let options = GetOptions::default();
-    let mut response = async |message: &str| {
+    let mut reject_next = async |message: &str| {
         let (id, _) = fixture.next_request(&mut opener).await;
         let error = Refusal {
             code: "ServiceUnavailable".to_owned(),
@@ -279,8 +281,8 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
         fixture.reply(&mut sealer, id, Err(error)).await;
     };
     let both_attempts = async {
-        response("Too few nodes can be reached.").await;
-        response("Too few nodes can be reached.").await;
+        reject_next("Too few nodes can be reached.").await;
+        reject_next("Too few nodes can be reached.").await;
     };
     let head = fixture.client.head_object("bucket", "key", &options);
     let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, both_attempts) })
@@ -292,7 +294,7 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
         "there is no other gateway to fail over to"
     );
     let accept_and_close = async {
-        response(SHUTTING_DOWN_MESSAGE).await;
+        reject_next(SHUTTING_DOWN_MESSAGE).await;
         drop(next.accept().await.unwrap());
     };
     let head = fixture.client.head_object("bucket", "key", &options);
@@ -307,8 +309,8 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
 
 #[tokio::test]
 async fn fails_over_from_unavailable_gateway() {
-    let (same, mut fixture) = Fixture::with_listener().await;
-    drop(same);
+    let (first_listener, mut fixture) = Fixture::with_listener().await;
+    drop(first_listener);
     let other_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
     config
@@ -327,8 +329,8 @@ async fn fails_over_from_unavailable_gateway() {
             retry: Retry::Later,
         };
         // Pretend that the gateway has been failing for a while.
-        let before = tokio::time::Instant::now().checked_sub(TIMEOUT);
-        fixture.link.core.state().failing_since = before;
+        let failing_since = tokio::time::Instant::now().checked_sub(TIMEOUT);
+        fixture.link.core.state().failing_since = failing_since;
         fixture
             .reply(&mut Sealer::new([2; 32]), id, Err(error))
             .await;

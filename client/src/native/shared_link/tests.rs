@@ -13,16 +13,16 @@ const LONG: Duration = Duration::from_secs(24 * 3600);
 /// Starts a mock gateway, and returns its endpoint and its connection counter.
 async fn disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = Endpoint::Tcp(listener.local_addr().unwrap());
+    let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
     let count = Arc::new(AtomicU32::new(0));
-    let counting = count.clone();
+    let counter = count.clone();
     tokio::spawn(async move {
         while let Ok(connection) = listener.accept().await {
-            counting.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
             drop(connection);
         }
     });
-    (at, count)
+    (endpoint, count)
 }
 
 fn config(endpoints: Vec<Endpoint>) -> ClientConfig {
@@ -48,14 +48,14 @@ async fn client(endpoints: Vec<Endpoint>) -> Client {
 
 #[tokio::test]
 async fn every_call_makes_configured_connect_attempts() {
-    let (at, count) = disconnecting_gateway().await;
+    let (endpoint, count) = disconnecting_gateway().await;
     // This machine or build may have no RDMA device, which must not stop the retries.
-    let endpoints = vec![at.clone(), "verbs:127.0.0.1:9".parse().unwrap()];
+    let endpoints = vec![endpoint.clone(), "verbs:127.0.0.1:9".parse().unwrap()];
     let error = Client::connect(config(endpoints.clone()))
         .await
         .err()
         .unwrap();
-    assert!(error.to_string().contains(&at.to_string()), "{error}");
+    assert!(error.to_string().contains(&endpoint.to_string()), "{error}");
     assert_eq!(
         (error.is_retryable(), count.swap(0, Ordering::Relaxed)),
         (true, ATTEMPTS),
@@ -93,8 +93,8 @@ async fn required_encryption_rejects_plain_http() {
 
 #[tokio::test]
 async fn concurrent_calls_share_one_connect() {
-    let (at, count) = disconnecting_gateway().await;
-    let mut client = client(vec![at]).await;
+    let (endpoint, count) = disconnecting_gateway().await;
+    let mut client = client(vec![endpoint]).await;
     let retry = &mut Arc::get_mut(&mut client.inner).unwrap().config.retry;
     (retry.attempts_max, retry.patience) = (1, LONG);
     let options = GetOptions::default();
@@ -108,8 +108,8 @@ async fn concurrent_calls_share_one_connect() {
 
 #[tokio::test]
 async fn waits_for_unavailable_gateway() {
-    let (at, count) = disconnecting_gateway().await;
-    let mut client = client(vec![at]).await;
+    let (endpoint, count) = disconnecting_gateway().await;
+    let mut client = client(vec![endpoint]).await;
     Arc::get_mut(&mut client.inner)
         .unwrap()
         .config
@@ -122,7 +122,7 @@ async fn waits_for_unavailable_gateway() {
         }
     };
     tokio::select! {
-        ended = client.head_object("bucket", "key", &options) => panic!("{ended:?}"),
+        result = client.head_object("bucket", "key", &options) => panic!("{result:?}"),
         () = tried => {}
     }
 }

@@ -12,11 +12,11 @@ pub(super) const DISKS_PER_NODE: u32 = 1000;
 ///
 /// A disk's id must not change when other disks are added or removed, so it comes from `disk_ids`
 /// or from the number in the directory's name.
-pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
+pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
     let (disks, capacity, ids) = (
-        part.remove("disks"),
-        part.remove("capacity"),
-        part.remove("disk_ids"),
+        config.remove("disks"),
+        config.remove("capacity"),
+        config.remove("disk_ids"),
     );
     let Some(disks) = disks else { return Ok(()) };
     let disks: Vec<String> = disks
@@ -38,7 +38,7 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
     let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
     let (mut targets, mut known) = (Vec::new(), BTreeSet::new());
     for dir in &dirs {
-        let by_number = || number_of(dir).map(|number| node * DISKS_PER_NODE + number);
+        let by_number = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
         let id = ids.remove(dir).or_else(by_number);
         let Some(id) = id.filter(|id| known.insert(*id)) else {
             bail!(
@@ -56,7 +56,7 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
     if let Some(dir) = ids.keys().next() {
         bail!("`disk_ids` lists {dir:?}, which is not a disk of node {node}");
     }
-    match part
+    match config
         .entry("target")
         .or_insert_with(|| Value::Array(Vec::new()))
     {
@@ -67,10 +67,10 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
 }
 
 /// Returns the last number in a path, if it is a valid disk number.
-fn number_of(dir: &str) -> Option<u32> {
-    let digits = dir.trim_end_matches(|letter: char| !letter.is_ascii_digit());
+fn disk_number(dir: &str) -> Option<u32> {
+    let digits = dir.trim_end_matches(|character: char| !character.is_ascii_digit());
     let start = digits
-        .rfind(|letter: char| !letter.is_ascii_digit())
+        .rfind(|character: char| !character.is_ascii_digit())
         .map_or(0, |at| at + 1);
     let number = digits.get(start..)?.parse().ok()?;
     (1..DISKS_PER_NODE).contains(&number).then_some(number)
@@ -99,12 +99,12 @@ mod tests {
         let replaced =
             "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
         assert_eq!(ids(replaced).unwrap(), [7101, 7002]);
-        for wrong in [
+        for invalid in [
             "disks = ['/ssd']",
             "disks = ['/a/disk-1', '/b/disk-1']",
             "disks = ['/mnt/5000']",
         ] {
-            let error = ids(wrong).unwrap_err().to_string();
+            let error = ids(invalid).unwrap_err().to_string();
             assert!(error.contains("disk_ids = {"), "{error}");
         }
     }

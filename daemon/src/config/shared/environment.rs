@@ -39,11 +39,11 @@ pub(super) fn apply(
 /// Parses a TOML value such as a number, boolean or list. Anything else is taken as an unquoted
 /// string.
 fn parse_value(text: &str) -> Value {
-    let read = format!("value = {text}")
+    let parsed = format!("value = {text}")
         .parse::<Table>()
         .ok()
         .and_then(|mut table| table.remove("value"));
-    read.unwrap_or_else(|| Value::String(text.to_owned()))
+    parsed.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
 fn set(table: &mut Table, path: &[String], value: Value) -> Result<()> {
@@ -93,13 +93,13 @@ mod tests {
             text.unwrap().parse::<Table>().unwrap(),
             expected.parse::<Table>().unwrap()
         );
-        for wrong in [
+        for invalid in [
             "TENFOUR__POOL",
             "TENFOUR__GATEWAY__POOL__SIZE",
             "TENFOUR__CLUSTER",
         ] {
-            let error = format!("{:#}", applied(&[(wrong, "1")]).unwrap_err());
-            assert!(error.contains(wrong), "{error}");
+            let error = format!("{:#}", applied(&[(invalid, "1")]).unwrap_err());
+            assert!(error.contains(invalid), "{error}");
         }
     }
 }

@@ -289,7 +289,7 @@ impl SharedConfig {
                 .unwrap_or_default()
                 .to_ascii_lowercase()
         };
-        let same = self
+        let exact_match = self
             .hosts
             .iter()
             .find(|host| host.name.eq_ignore_ascii_case(name));
@@ -297,7 +297,7 @@ impl SharedConfig {
             .hosts
             .iter()
             .filter(|host| short(&host.name) == short(name));
-        match (same, short_matches.next(), short_matches.next()) {
+        match (exact_match, short_matches.next(), short_matches.next()) {
             (Some(host), ..) | (None, Some(host), None) => Ok(host),
             _ => {
                 let names: Vec<&str> = self
@@ -340,11 +340,11 @@ impl SharedConfig {
                 });
                 add("peers", Value::Table(peers.collect()));
                 if let Some(replaced_id) = host.replaces {
-                    let known = self
+                    let replaced_host = self
                         .replaced_hosts
                         .iter()
                         .find(|host| host.id == replaced_id);
-                    let replica = known.map_or(Some(replaced_id.into()), Host::replica);
+                    let replica = replaced_host.map_or(Some(replaced_id.into()), Host::replica);
                     let replica = replica.and_then(|replica| i64::try_from(replica).ok());
                     replica
                         .into_iter()

@@ -57,7 +57,7 @@ mod tests {
             ["/mnt/08/t", "/mnt/09/t", "/mnt/10/t"]
         );
         assert_eq!(all("r{1...2}-{1...2}"), ["r1-1", "r1-2", "r2-1", "r2-2"]);
-        for wrong in [
+        for invalid in [
             "a{1...",
             "a{1..3}",
             "a{3...1}",
@@ -66,8 +66,8 @@ mod tests {
             "a{1...200}{1...200}",
         ] {
             assert!(
-                expand(wrong).unwrap_err().to_string().contains(wrong),
-                "{wrong}"
+                expand(invalid).unwrap_err().to_string().contains(invalid),
+                "{invalid}"
             );
         }
     }

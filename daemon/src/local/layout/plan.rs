@@ -66,17 +66,17 @@ impl Layout {
 /// Rejects options that contradict the existing cluster. A different root secret key only causes a
 /// notice, since it may have been rotated.
 pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
-    let shown = root.display();
+    let dir = root.display();
     if plan.format != 1 {
         bail!(
-            "{shown}: format {} was written by a newer version of tenfour; use that version",
+            "{dir}: format {} was written by a newer version of tenfour; use that version",
             plan.format
         );
     }
     let existing = plan.node_numbers().len();
     if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != existing) {
         bail!(
-            "{shown} contains a cluster of {existing} nodes; omit --nodes {nodes} (use `tenfour \
+            "{dir} contains a cluster of {existing} nodes; omit --nodes {nodes} (use `tenfour \
              admin node add` to add nodes), or choose another directory with --data"
         );
     }
@@ -86,7 +86,7 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
         .filter(|region| **region != plan.region)
     {
         bail!(
-            "{shown} contains a cluster in region {}; omit --region {region}, or choose another \
+            "{dir} contains a cluster in region {}; omit --region {region}, or choose another \
              directory with --data",
             plan.region
         );
@@ -94,13 +94,13 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
     let existing: Credentials = config::read(&root.join("credentials"))?;
     match &options.credentials {
         Some(requested) if requested.access_key != existing.access_key => bail!(
-            "{shown} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
+            "{dir} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
              unset it and TENFOUR_SECRET_KEY, or choose another directory with --data"
         ),
         Some(requested) if requested.secret_key != existing.secret_key => {
             notice(&format!(
                 "TENFOUR_SECRET_KEY is out of date: the root user's current secret key is in \
-                 {shown}/credentials"
+                 {dir}/credentials"
             ));
         }
         _ => {}
@@ -192,16 +192,16 @@ mod tests {
         config::write_private(&file, &plan(0)).unwrap();
         chown(&file, Some(65_534), Some(65_534)).unwrap();
         // Symlinks planted by the cluster's user must not be followed.
-        let theirs = dir.path().join("the superuser's");
-        std::fs::write(&theirs, "secret").unwrap();
+        let root_file = dir.path().join("the superuser's");
+        std::fs::write(&root_file, "secret").unwrap();
         for name in ["cluster.new", "plan.lock"] {
-            symlink(&theirs, dir.path().join(name)).unwrap();
+            symlink(&root_file, dir.path().join(name)).unwrap();
         }
         assert_eq!(add_nodes(dir.path(), 1).unwrap(), [4]);
         assert!(remove_node(dir.path(), 2).unwrap());
-        let found = file.metadata().unwrap();
-        assert_eq!((found.uid(), found.gid()), (65_534, 65_534));
-        assert_eq!(theirs.metadata().unwrap().uid(), 0);
-        assert_eq!(std::fs::read_to_string(&theirs).unwrap(), "secret");
+        let metadata = file.metadata().unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (65_534, 65_534));
+        assert_eq!(root_file.metadata().unwrap().uid(), 0);
+        assert_eq!(std::fs::read_to_string(&root_file).unwrap(), "secret");
     }
 }

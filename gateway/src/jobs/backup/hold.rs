@@ -132,20 +132,20 @@ async fn release_before(
     group: MetaGroupId,
     reads_below: u64,
 ) -> Result<(), MetadataError> {
-    let command_id = gateway.lease().command();
+    let ticket = gateway.lease().command();
     let watermark = Watermark {
         reads_below,
         ..Watermark::default()
     };
     let command = IndexCommand::Watermark { lease, watermark };
     let envelope = Envelope {
-        id: command_id.id(),
+        id: ticket.id(),
         config: ConfigVersion(u64::MAX),
         command,
     };
-    let moved = gateway.metadata().commit(group, envelope).await;
-    command_id.decided();
-    moved?
+    let reply = gateway.metadata().commit(group, envelope).await;
+    ticket.decided();
+    reply?
         .map(drop)
         .map_err(|error| MetadataError::Rejected(error.to_string()))
 }

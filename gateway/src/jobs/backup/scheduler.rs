@@ -67,7 +67,7 @@ impl Gateway {
             hold: BackupHold::default(),
             disk_full_rejections: 0,
             full: FullBackupTask::default(),
-            unknown_since: None,
+            unusable_base: None,
         };
         BackupScheduler(tokio::spawn(scheduler.run()))
     }
@@ -84,7 +84,7 @@ struct SchedulerTask {
     disk_full_rejections: u64,
     full: FullBackupTask,
     /// Number of a backup that cannot serve as a base, because no replica had the changes since.
-    unknown_since: Option<u64>,
+    unusable_base: Option<u64>,
 }
 
 /// The progress of backups as this gateway has observed it, timed by its own clock.
@@ -126,20 +126,20 @@ impl SchedulerTask {
                     continue;
                 }
             };
-            self.observed.observe(&series.known.backups, Instant::now());
-            self.observed.observe_full(&series.known, Instant::now());
+            self.observed.observe(&series.state.backups, Instant::now());
+            self.observed.observe_full(&series.state, Instant::now());
             self.hold(&series).await;
             if !self.is_enabled {
                 continue;
             }
             if series.is_incremental {
                 self.back_up_in_series(&series).await;
-            } else if self.observed.is_due(&series.known.backups, Instant::now()) {
-                let taken = self
+            } else if self.observed.is_due(&series.state.backups, Instant::now()) {
+                let result = self
                     .gateway
                     .back_up_full(&series, None, &AtomicU64::default())
                     .await;
-                self.report_result(series.known.backups.last_started + 1, taken.err());
+                self.report_result(series.state.backups.last_started + 1, result.err());
             }
         }
     }
@@ -147,10 +147,10 @@ impl SchedulerTask {
     /// Takes an incremental backup if one is due, and starts a full backup in the background if one
     /// is needed.
     async fn back_up_in_series(&mut self, series: &Series) {
-        while let Some((number, failed)) = self.full.try_join() {
-            self.report_result(number, failed);
+        while let Some((number, failure)) = self.full.try_join() {
+            self.report_result(number, failure);
         }
-        let backups = &series.known.backups;
+        let backups = &series.state.backups;
         let (newest, can_increment) = (
             backups.newest().map(|newest| newest.number),
             self.can_increment(series),
@@ -160,7 +160,7 @@ impl SchedulerTask {
                 Ok(Some(_)) => {}
                 // A full backup is needed, unless another gateway has taken a backup in the
                 // meantime.
-                Ok(None) => self.unknown_since = newest,
+                Ok(None) => self.unusable_base = newest,
                 Err(error) => self.report_result(backups.last_started + 1, Some(error)),
             }
             return;
@@ -197,7 +197,7 @@ impl SchedulerTask {
     /// Whether the next backup can be incremental, as far as this gateway knows.
     fn can_increment(&self, series: &Series) -> bool {
         let newest = series.increment_base().map(|(newest, _)| newest.number);
-        newest.is_some() && self.unknown_since != newest
+        newest.is_some() && self.unusable_base != newest
     }
 
     fn report_result(&mut self, number: u64, failed: Option<BackupError>) {
@@ -212,7 +212,7 @@ impl SchedulerTask {
     /// Advances or releases the backup lease. Data held for attempts before the first complete
     /// backup expires in the same way.
     async fn hold(&mut self, series: &Series) {
-        let (now, known) = (Instant::now(), &series.known.backups);
+        let (now, known) = (Instant::now(), &series.state.backups);
         let is_fresh = self.observed.is_fresh(now);
         let is_in_progress = self.observed.is_in_progress(known, now)
             || self
@@ -234,17 +234,17 @@ impl SchedulerTask {
 
     /// Releases the data held for the backup if a target has reported being full.
     async fn release_held_space(&mut self) {
-        let rejected = self
+        let rejections = self
             .gateway
             .shared
             .disk_full_rejections
             .load(Ordering::Relaxed);
-        if self.disk_full_rejections == rejected {
+        if self.disk_full_rejections == rejections {
             return;
         }
         match self.hold.release(&self.gateway).await {
             Ok(released) => {
-                self.disk_full_rejections = rejected;
+                self.disk_full_rejections = rejections;
                 if released {
                     tracing::warn!("a disk is full; releasing data deleted since the last backup");
                 }
@@ -287,23 +287,23 @@ impl ObservedBackups {
         self.backoff = (backoff, now + backoff);
     }
 
-    fn observe(&mut self, known: &Backups, now: Instant) {
-        if self.started.0 != known.last_started {
-            self.started = (known.last_started, now);
+    fn observe(&mut self, backups: &Backups, now: Instant) {
+        if self.started.0 != backups.last_started {
+            self.started = (backups.last_started, now);
         }
-        let newest = known.newest().map_or(0, |newest| newest.number);
+        let newest = backups.newest().map_or(0, |newest| newest.number);
         if self.newest.0 != newest {
             self.newest = (newest, now);
             self.backoff = (Duration::ZERO, now);
         }
     }
 
-    fn observe_full(&mut self, known: &BackupSeries, now: Instant) {
-        if self.full.0 != known.full.last_started {
-            self.full = (known.full.last_started, now);
+    fn observe_full(&mut self, series: &BackupSeries, now: Instant) {
+        if self.full.0 != series.full.last_started {
+            self.full = (series.full.last_started, now);
             self.full_attempts += 1;
         }
-        if !known.is_full_in_progress() {
+        if !series.is_full_in_progress() {
             self.full_attempts = 0;
         }
     }
@@ -318,7 +318,7 @@ impl ObservedBackups {
         let timeout = self.interval + series.timeout(can_increment).scaled();
         let is_within_timeout =
             now - self.full.1 < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
-        series.known.is_full_in_progress() && self.full.0 != self.failed && is_within_timeout
+        series.state.is_full_in_progress() && self.full.0 != self.failed && is_within_timeout
     }
 
     /// Whether the newest complete backup is recent enough for its data to be held.
@@ -328,20 +328,21 @@ impl ObservedBackups {
 
     /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
     /// last one.
-    fn is_in_progress(&self, known: &Backups, now: Instant) -> bool {
-        let bytes = known.newest().map_or(0, |newest| newest.bytes);
+    fn is_in_progress(&self, backups: &Backups, now: Instant) -> bool {
+        let bytes = backups.newest().map_or(0, |newest| newest.bytes);
         let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
         // A full backup is slow, and does not block incremental ones.
-        let is_awaited = known.last_started > known.highest() && known.last_started != self.full.0;
-        is_awaited && known.last_started != self.failed && now - self.started.1 < timeout
+        let is_awaited =
+            backups.last_started > backups.highest() && backups.last_started != self.full.0;
+        is_awaited && backups.last_started != self.failed && now - self.started.1 < timeout
     }
 
     /// Whether the next backup is due.
-    fn is_due(&self, known: &Backups, now: Instant) -> bool {
-        if self.is_in_progress(known, now) || !self.is_backoff_over(now) {
+    fn is_due(&self, backups: &Backups, now: Instant) -> bool {
+        if self.is_in_progress(backups, now) || !self.is_backoff_over(now) {
             return false;
         }
-        let age_ms = known
+        let age_ms = backups
             .newest()
             .map(|newest| now_ms().abs_diff(newest.taken_ms));
         age_ms.is_none_or(|age_ms| u128::from(age_ms) >= self.interval.as_millis())
@@ -385,15 +386,15 @@ mod tests {
         let started = Instant::now();
         let mut observed = ObservedBackups::new(INTERVAL, started);
         let mut known = BackupSeries::default();
-        for initiated in 1..=3 {
-            (known.backups.last_started, known.full.last_started) = (initiated, initiated);
+        for attempt in 1..=3 {
+            (known.backups.last_started, known.full.last_started) = (attempt, attempt);
             observed.observe_full(&known, started);
             let series = Series {
-                known: known.clone(),
+                state: known.clone(),
                 is_incremental: true,
                 retention: Duration::ZERO,
             };
-            let timeout = INTERVAL * initiated as u32;
+            let timeout = INTERVAL * attempt as u32;
             assert!(observed.is_full_in_progress(
                 &series,
                 false,

@@ -30,7 +30,7 @@ const RATE_URGENT: u64 = 64 << 20;
 
 /// The cluster's record of its backups.
 pub(super) struct Series {
-    pub(super) known: BackupSeries,
+    pub(super) state: BackupSeries,
     /// Whether incremental backups are supported (level 3 and later).
     pub(super) is_incremental: bool,
     /// How long a backup stays restorable, subject to the limit on their number.
@@ -48,7 +48,7 @@ impl Series {
                 ..BackupSeries::default()
             };
             return Ok(Self {
-                known,
+                state: known,
                 is_incremental: false,
                 retention,
             });
@@ -59,7 +59,7 @@ impl Series {
             .await?
         {
             ClusterResponse::BackupSeries(known) => Ok(Self {
-                known,
+                state: known,
                 is_incremental: true,
                 retention,
             }),
@@ -73,11 +73,11 @@ impl Series {
     /// build on it.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
         let newest = self
-            .known
+            .state
             .backups
             .newest()
-            .filter(|_| self.known.full.series != 0)?;
-        Some((newest, backup_positions(newest))).filter(|(_, reached)| !reached.is_empty())
+            .filter(|_| self.state.full.series != 0)?;
+        Some((newest, backup_positions(newest))).filter(|(_, positions)| !positions.is_empty())
     }
 
     /// Whether a full backup is needed, because the increments are too many or too large, or
@@ -87,7 +87,7 @@ impl Series {
             return true;
         };
         let later = self
-            .known
+            .state
             .backups
             .kept
             .iter()
@@ -101,7 +101,7 @@ impl Series {
     }
 
     fn newest_full(&self) -> Option<&FullBackup> {
-        self.known.full.kept.last()
+        self.state.full.kept.last()
     }
 
     /// Returns the rate limit of a full backup in bytes per second, which depends on whether
@@ -119,7 +119,7 @@ impl Series {
     /// is estimated from the largest existing backup.
     pub(super) fn timeout(&self, can_increment: bool) -> Duration {
         let largest = || {
-            self.known
+            self.state
                 .backups
                 .kept
                 .iter()
@@ -196,7 +196,7 @@ mod tests {
             full,
         };
         Series {
-            known,
+            state: known,
             is_incremental: true,
             retention: Duration::ZERO,
         }
@@ -218,9 +218,9 @@ mod tests {
     #[test]
     fn increment_builds_on_newest_backup_of_same_series() {
         let mut series = series(60 << 30, &[9]);
-        let (newest, reached) = series.increment_base().unwrap();
+        let (newest, positions) = series.increment_base().unwrap();
         assert_eq!(
-            (newest.number, reached),
+            (newest.number, positions),
             (2, LogPositions::from([(MetaGroupId(1), 30)]))
         );
         assert_eq!(
@@ -230,10 +230,10 @@ mod tests {
             ),
             (RATE_MIN, 4)
         );
-        series.known.full.series = 0;
+        series.state.full.series = 0;
         assert!(series.increment_base().is_none() && series.timeout(false).as_secs() < 3600);
         let timeout = series.timeout(false);
-        series.known.full.kept.clear();
+        series.state.full.kept.clear();
         assert_eq!(
             series.timeout(false),
             timeout,

@@ -79,11 +79,16 @@ impl BacklogState {
         self.retry_at = now + self.backoff;
     }
 
-    pub(super) fn next_action(&self, rank: u32, is_known: bool, now: Instant) -> BacklogAction {
+    pub(super) fn next_action(
+        &self,
+        rank: u32,
+        is_target_configured: bool,
+        now: Instant,
+    ) -> BacklogAction {
         let stalled_for = now - self.since;
         if self.is_running || now < self.retry_at {
             BacklogAction::Wait
-        } else if !is_known {
+        } else if !is_target_configured {
             if stalled_for > ABANDONED_AFTER.scaled() {
                 BacklogAction::Abandoned
             } else {

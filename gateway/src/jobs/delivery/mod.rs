@@ -99,7 +99,7 @@ impl Delivery {
     async fn run(mut self) {
         loop {
             let next = Instant::now()
-                + if self.has_notification_rules() {
+                + if self.may_have_events() {
                     POLL_INTERVAL
                 } else {
                     IDLE_POLL_INTERVAL
@@ -115,7 +115,7 @@ impl Delivery {
                         if self.record_outcome(done.ok()) { break }
                     }
                     () = sleep(CONFIG_POLL_INTERVAL.scaled().min(next - Instant::now())) => {
-                        if self.has_notification_rules() && next - Instant::now() > POLL_INTERVAL.scaled() { break }
+                        if self.may_have_events() && next - Instant::now() > POLL_INTERVAL.scaled() { break }
                     }
                 }
             }
@@ -123,23 +123,23 @@ impl Delivery {
     }
 
     /// Whether any events can be pending.
-    fn has_notification_rules(&self) -> bool {
+    fn may_have_events(&self) -> bool {
         let config = self.gateway.metadata().config();
         !self.backlogs.is_empty() || !config.buckets_with(DOCUMENT).is_empty()
     }
 
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
     fn record_outcome(&mut self, done: Option<(BacklogId, PageOutcome)>) -> bool {
-        let Some((name, delivered)) = done else {
+        let Some((id, outcome)) = done else {
             // The job panicked, and its backlog is unknown, so reset all of them.
             self.backlogs.clear();
             return false;
         };
-        let has_more = delivered.is_full && !delivered.failed;
-        if let Some(state) = self.backlogs.get_mut(&name) {
-            state.record_attempt(delivered.below, delivered.failed, Instant::now());
+        let has_more = outcome.is_full && !outcome.failed;
+        if let Some(state) = self.backlogs.get_mut(&id) {
+            state.record_attempt(outcome.below, outcome.failed, Instant::now());
             (state.delivered_ahead, state.rejections) =
-                (delivered.delivered_ahead, delivered.rejections);
+                (outcome.delivered_ahead, outcome.rejections);
         }
         has_more
     }
@@ -206,18 +206,18 @@ impl Delivery {
     }
 
     /// Starts delivering a page of a backlog, if it is this gateway's turn.
-    fn start_delivery(&mut self, name: BacklogId, backlog: Backlog) {
+    fn start_delivery(&mut self, id: BacklogId, backlog: Backlog) {
         let now = Instant::now();
         let state = self
             .backlogs
-            .entry(name.clone())
+            .entry(id.clone())
             .or_insert_with(|| BacklogState::new(&backlog, now));
         state.observe(&backlog, now);
-        let rank = rank(&self.live_gateways.1, self.gateway.lease().id(), &name);
-        let is_known = self.gateway.shared.events.has(&name.1);
-        let action = state.next_action(rank, is_known, now);
+        let rank = rank(&self.live_gateways.1, self.gateway.lease().id(), &id);
+        let is_target_configured = self.gateway.shared.events.contains(&id.1);
+        let action = state.next_action(rank, is_target_configured, now);
         let is_abandoned =
-            action == BacklogAction::Abandoned && !has_rule_for(&self.gateway, &name.1);
+            action == BacklogAction::Abandoned && !has_rule_for(&self.gateway, &id.1);
         if action != BacklogAction::Deliver && !is_abandoned {
             return;
         }
@@ -230,8 +230,8 @@ impl Delivery {
         self.jobs.spawn(async move {
             let worker = Worker {
                 gateway: &gateway,
-                group: name.0,
-                target: &name.1,
+                group: id.0,
+                target: &id.1,
             };
             let delivered = if is_abandoned {
                 worker.abandon(&backlog).await
@@ -241,7 +241,7 @@ impl Delivery {
             let delivered = delivered.unwrap_or_else(|error| {
                 tracing::debug!(
                     %error,
-                    target = name.1,
+                    target = id.1,
                     "failed to read events or remove delivered ones"
                 );
                 PageOutcome {
@@ -252,7 +252,7 @@ impl Delivery {
                     is_full: false,
                 }
             });
-            (name, delivered)
+            (id, delivered)
         });
     }
 }
@@ -469,12 +469,12 @@ mod tests {
     #[test]
     fn each_backlog_has_one_primary_gateway() {
         let live_gateways = [3, 9, 12].map(LeaseId);
-        let mut firsts = BTreeSet::new();
+        let mut primaries = BTreeSet::new();
         for group in 1..30 {
             let name = (MetaGroupId(group), "audit".to_owned());
             let ranks = live_gateways.map(|lease| rank(&live_gateways, lease, &name));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
-            firsts.extend(
+            primaries.extend(
                 live_gateways
                     .iter()
                     .zip(ranks)
@@ -482,6 +482,10 @@ mod tests {
                     .map(|(lease, _)| *lease),
             );
         }
-        assert_eq!(firsts.len(), 3, "every gateway is primary for some backlog");
+        assert_eq!(
+            primaries.len(),
+            3,
+            "every gateway is primary for some backlog"
+        );
     }
 }

@@ -91,7 +91,7 @@ mod tests {
     use tenfour_types::{BucketId, ETag, ObjectKey, VersionId};
 
     fn event_json(kind: EventKind) -> Value {
-        let notice = EventNotification {
+        let notification = EventNotification {
             kind,
             user: "AKIA".into(),
             address: "10.0.0.9".into(),
@@ -112,7 +112,7 @@ mod tests {
                 md5: [0xab; 16],
                 parts: Some(2),
             }),
-            notification: notice,
+            notification,
         };
         serde_json::from_slice(&message(&event, "eu-north-1")).unwrap()
     }

@@ -116,14 +116,14 @@ impl Removal {
         } else {
             EventKind::Expired
         };
-        let notice = bucket.notification(kind, &key, now_ms);
+        let notification = bucket.notification(kind, &key, now_ms);
         let marker = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
-            notification: notice.map(|notice| EventNotification {
+            notification: notification.map(|notification| EventNotification {
                 kind: EventKind::Expired,
-                ..notice
+                ..notification
             }),
             is_retained_by_default: false,
         };

@@ -113,7 +113,7 @@ impl<'a> Round<'a> {
         prefix: &str,
         mut after: Option<(String, Option<VersionRef>)>,
     ) -> Result<(), RoundError> {
-        let mut walk = ExpiryScan::default();
+        let mut scan = ExpiryScan::default();
         loop {
             let request = VersionsRequest {
                 bucket: target.bucket.id,
@@ -141,11 +141,11 @@ impl<'a> Round<'a> {
                     last_complete_key = Some(key);
                 }
                 after = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
-                expired.extend(walk.next(entry, &target.rules, (self.now_ms, self.scanner.day)));
+                expired.extend(scan.next(entry, &target.rules, (self.now_ms, self.scanner.day)));
                 rows += 1;
             }
             if !more {
-                expired.push(walk.finish());
+                expired.push(scan.finish());
             }
             let removals = expired
                 .into_iter()
@@ -246,12 +246,13 @@ impl<'a> Round<'a> {
             .counters()
             .lifecycle_rows
             .fetch_add(rows, Ordering::Relaxed);
-        let removing = if has_removals {
+        let removal_time = if has_removals {
             started.elapsed()
         } else {
             Duration::ZERO
         };
-        sleep((elapsed * PAGE_PAUSE_FACTOR + removing * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX)).await;
+        sleep((elapsed * PAGE_PAUSE_FACTOR + removal_time * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX))
+            .await;
         Ok(())
     }
 
@@ -266,7 +267,7 @@ impl<'a> Round<'a> {
             return Ok(());
         }
         self.checkpoint().await?;
-        self.now_ms = self.scanner.time(self.group).await?;
+        self.now_ms = self.scanner.cluster_time(self.group).await?;
         if self.is_assigned && !self.scanner.gateway.is_assigned(self.group).await? {
             Err(RoundError::TakenOver)
         } else {

@@ -43,7 +43,7 @@ async fn manual_backup_succeeds_without_change_log() {
     let gateway = cluster.gateway().await;
     put(&gateway, "a", pattern(1, 2000)).await.unwrap();
     let first = gateway.back_up_metadata().await.unwrap();
-    cluster.forget_changes();
+    cluster.delete_change_logs();
     put(&gateway, "a", pattern(2, 2000)).await.unwrap();
     let second = gateway.back_up_metadata().await.unwrap();
     assert!(second.number > first.number);

@@ -23,7 +23,7 @@ fn hits(gateway: &Gateway) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
+async fn replaced_version_is_never_served_from_cache() {
     let cluster = Cluster::start(14, 1).await;
     let (one, other) = (
         caching_gateway(&cluster).await,

@@ -49,8 +49,8 @@ impl Source for EncryptedBody {
         Some(&self.1)
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
-        self.0.finish(digested).await
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+        self.0.finish(digests).await
     }
 }
 
@@ -63,7 +63,7 @@ struct Upload {
 }
 
 impl Upload {
-    async fn begin(gateway: &Gateway, key: &str, data_key: &DataKey) -> Self {
+    async fn create(gateway: &Gateway, key: &str, data_key: &DataKey) -> Self {
         let key = ObjectKey::new(key).unwrap();
         let created = Mutex::new(None);
         let create = |bucket: &OpenBucket, id: CommandId| {
@@ -154,7 +154,7 @@ impl Upload {
 
 /// Stores an object with the given parts.
 async fn store(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u8>]) {
-    let upload = Upload::begin(gateway, key, data_key).await;
+    let upload = Upload::create(gateway, key, data_key).await;
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(bodies) {
         let stored = upload.part(number, Body::new(body.clone())).await.unwrap();
@@ -294,7 +294,7 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
         pattern(2, 11 * MIB + 1),
         pattern(3, 70),
     ];
-    let upload = Upload::begin(&gateway, "object", &data_key).await;
+    let upload = Upload::create(&gateway, "object", &data_key).await;
     // This part is replaced below, by other data in another stripe.
     upload
         .part(1, Body::new(pattern(9, 6 * MIB)))
@@ -467,8 +467,8 @@ async fn node_disks_hold_no_plaintext() {
     while longer.len() < 2 * MIB {
         longer.extend_from_slice(secret);
     }
-    let slow = Upload::begin(&gateway, "never completed", &data_key).await;
-    slow.part(1, Body::new(longer)).await.unwrap();
+    let incomplete = Upload::create(&gateway, "never completed", &data_key).await;
+    incomplete.part(1, Body::new(longer)).await.unwrap();
     assert!(
         count_on_disk(&cluster, known) > 11 * MIB / known.len(),
         "unencrypted data should be found on disk"
@@ -487,7 +487,7 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
     let slow = (0..2).map(|number| {
         let (gateway, data_key) = (gateway.clone(), data_key.clone());
         tokio::spawn(async move {
-            let upload = Upload::begin(&gateway, &format!("slow-{number}"), &data_key).await;
+            let upload = Upload::create(&gateway, &format!("slow-{number}"), &data_key).await;
             let mut body = Body::new(pattern(number, 11 * MIB));
             body.pause = Some(Duration::from_millis(60));
             let stored = upload.part(1, body).await.unwrap();

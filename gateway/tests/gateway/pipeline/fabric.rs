@@ -50,14 +50,17 @@ async fn each_node_uses_best_available_transport() {
     let (stored, _) = transports(&auto, "auto").await;
     assert_eq!(stored, "shm,tcp");
     let counters = auto.counters();
-    let carried = |provider| {
+    let stored_shards = |provider| {
         counters
             .traffic
             .get(provider)
             .stored_shards
             .load(std::sync::atomic::Ordering::Relaxed)
     };
-    assert_eq!((carried(Provider::Shm), carried(Provider::Tcp)), (12, 2));
+    assert_eq!(
+        (stored_shards(Provider::Shm), stored_shards(Provider::Tcp)),
+        (12, 2)
+    );
     let all = counters.all();
     assert!(
         all.contains(&("tcp_stored_shards".to_owned(), 2)),

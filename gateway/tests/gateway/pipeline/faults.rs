@@ -26,7 +26,7 @@ use tenfour_types::{
 const MIB: usize = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
+async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let bodies: Vec<(String, Vec<u8>)> = [1, 4096, 100_000, MIB, 21 * MIB]
@@ -235,7 +235,7 @@ async fn slow_node_costs_one_hedge_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_with_one_slot_at_nodes_of_two_disks_uses_both() {
+async fn single_slot_gateway_uses_both_disks_of_a_node() {
     let cluster = Cluster::start_with_two_disks_each(7).await;
     let mut config = cluster.gateway_config();
     // Prevent hedging, however slow the machine is.
@@ -267,13 +267,13 @@ async fn gateway_gets_more_slots_after_others_leave() {
         other.shutdown().await;
     }
     // The gateway switches connections only if the new one has more slots.
-    let most_granted = async {
+    let slots_granted = async {
         while gateway.free_credits() < 14 * usize::from(SLOTS_PER_PEER) / 2 {
             // No request fails while connections are replaced.
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), most_granted)
+    tokio::time::timeout(Duration::from_secs(60), slots_granted)
         .await
         .expect("the gateway did not get more slots");
 }
@@ -737,8 +737,8 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
 /// reconstructed data.
 #[derive(Default, Debug)]
 struct FaultyCodec {
-    parity: usize,
-    in_rebuilt: AtomicBool,
+    bad_parity_index: usize,
+    corrupts_rebuilt: AtomicBool,
 }
 
 impl Codec for FaultyCodec {
@@ -753,7 +753,7 @@ impl Codec for FaultyCodec {
         sums: Option<&mut [BlockSums; 14]>,
     ) -> Result<(), CodecError> {
         best().encode(data, parity, None)?;
-        parity[self.parity][7] ^= 1;
+        parity[self.bad_parity_index][7] ^= 1;
         let shards = data
             .iter()
             .copied()
@@ -771,7 +771,7 @@ impl Codec for FaultyCodec {
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
         best().reconstruct(present, rebuild)?;
-        rebuild[0].1[7] ^= u8::from(self.in_rebuilt.load(Ordering::Relaxed));
+        rebuild[0].1[7] ^= u8::from(self.corrupts_rebuilt.load(Ordering::Relaxed));
         Ok(())
     }
 
@@ -794,7 +794,7 @@ async fn store_with_faulty_codec(
 ) -> (Cluster, Gateway, Arc<FaultyCodec>, Vec<u8>) {
     let mut cluster = Cluster::start(14, 1).await;
     let codec = Arc::new(FaultyCodec {
-        parity,
+        bad_parity_index: parity,
         ..FaultyCodec::default()
     });
     let mut config = cluster.gateway_config();
@@ -817,7 +817,7 @@ async fn wrong_reconstruction_is_never_sent() {
     let (_cluster, gateway, codec, body) = store_with_faulty_codec(0, 1).await;
     // The read succeeds by using another parity shard.
     assert_same(&gateway, "object", &body).await;
-    codec.in_rebuilt.store(true, Ordering::Relaxed);
+    codec.corrupts_rebuilt.store(true, Ordering::Relaxed);
     let rejected = read(&gateway, "object", ReadRange::All).await;
     assert!(
         matches!(rejected, Err(ReadError::Unavailable(_))),

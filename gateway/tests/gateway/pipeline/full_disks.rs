@@ -49,7 +49,7 @@ async fn fill_and_store(
 
 /// With the first disk full, stripes must keep the `expected` tolerance. With the second full too
 /// they cannot, so PUTs must be rejected.
-async fn keeps_tolerance_or_rejects(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
+async fn assert_tolerance_kept_or_rejected(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored = 0;
     let first = fill_and_store(&cluster, &gateway, full[0], &mut stored).await;
@@ -77,11 +77,11 @@ async fn keeps_tolerance_or_rejects(cluster: Cluster, full: [u32; 2], expected: 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_host_keeps_surviving_one_disk() {
     let cluster = Cluster::start_with_disks_each(1, 5).await;
-    keeps_tolerance_or_rejects(cluster, [0, 100], Tolerance { nodes: 0, disks: 1 }).await;
+    assert_tolerance_kept_or_rejected(cluster, [0, 100], Tolerance { nodes: 0, disks: 1 }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_hosts_keep_surviving_two_disks() {
     let cluster = Cluster::start_with_disks_each(4, 2).await;
-    keeps_tolerance_or_rejects(cluster, [0, 1], Tolerance { nodes: 1, disks: 2 }).await;
+    assert_tolerance_kept_or_rejected(cluster, [0, 1], Tolerance { nodes: 1, disks: 2 }).await;
 }

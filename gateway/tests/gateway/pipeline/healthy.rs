@@ -250,7 +250,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let key = ObjectKey::new("read").unwrap();
     let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
-    let rows = async |max_rows: usize| {
+    let wait_for_rows = async |max_rows: usize| {
         while cluster.stripes().await.len() > max_rows {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -268,7 +268,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
         delete(&gateway, &format!("other-{seed}")).await;
     }
     delete(&gateway, "other").await;
-    timeout(limit, rows(3))
+    timeout(limit, wait_for_rows(3))
         .await
         .expect("deleted data should be released while another object is being read");
     while let Some(bytes) = reading.body.next().await {
@@ -279,7 +279,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     reading.body.next().await.unwrap().unwrap();
     delete(&gateway, "read").await;
-    timeout(limit, rows(0))
+    timeout(limit, wait_for_rows(0))
         .await
         .expect("a deleted object should be released once its read exceeds the time limit");
 }
@@ -298,7 +298,7 @@ async fn delete(gateway: &Gateway, key: &str) {
 async fn failed_uploads_are_not_visible() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let cut = gateway
+    let truncated = gateway
         .put(
             &Root,
             object("cut"),
@@ -306,8 +306,8 @@ async fn failed_uploads_are_not_visible() {
         )
         .await;
     assert!(
-        matches!(cut, Err(WriteError::Source(SourceError::Truncated))),
-        "{cut:?}"
+        matches!(truncated, Err(WriteError::Source(SourceError::Truncated))),
+        "{truncated:?}"
     );
     let mut wrong = Body::new(pattern(1, 5000));
     wrong.finish_result = Err(SourceError::Md5Mismatch);
@@ -400,13 +400,13 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             bytes: body.len() as u64,
         });
     }
-    let lost = Destination::Part {
+    let unknown_upload = Destination::Part {
         key: key.clone(),
         upload: UploadId(parts[0].version),
         number: 1,
     };
     let rejected = gateway
-        .put(&Root, lost, &mut Body::new(pattern(1, 10)))
+        .put(&Root, unknown_upload, &mut Body::new(pattern(1, 10)))
         .await;
     assert!(
         matches!(rejected, Err(WriteError::NoSuchUpload)),
@@ -560,7 +560,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_are_slow_and_do_not_pause_leave_memory_for_others() {
+async fn slow_steady_readers_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;

@@ -45,7 +45,7 @@ impl Rail {
     fn proxy_to(&self, node: SocketAddr) -> String {
         let listener = std::net::TcpListener::bind((self.address, 0)).unwrap();
         listener.set_nonblocking(true).unwrap();
-        let at = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
+        let endpoint = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
         let listener = TcpListener::from_std(listener).unwrap();
         let (state, connections) = (self.state.subscribe(), self.connections.clone());
         tokio::spawn(async move {
@@ -55,7 +55,7 @@ impl Rail {
                 }
             }
         });
-        at
+        endpoint
     }
 
     fn connections(&self) -> usize {
@@ -95,7 +95,7 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.
-async fn requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
+async fn run_requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
     for round in 0_u64.. {
         round_trip(
             gateway,
@@ -146,8 +146,8 @@ async fn assert_failover(failure: State) {
     };
     tokio::select! {
         () = scenario => {}
-        () = requests(&gateway, 1, &served) => {}
-        () = requests(&gateway, 2, &served) => {}
+        () = run_requests(&gateway, 1, &served) => {}
+        () = run_requests(&gateway, 2, &served) => {}
     }
     gateway.shutdown().await;
 }

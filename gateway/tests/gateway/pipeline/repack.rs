@@ -66,7 +66,7 @@ async fn repacked_lone_objects_are_read_from_one_node() {
         put(&gateway, key, image.clone()).await.unwrap();
     }
     assert_eq!(shards_fetched(&gateway, &images).await, 360);
-    let version = gateway
+    let manifest_before = gateway
         .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
         .await
         .unwrap()
@@ -82,12 +82,15 @@ async fn repacked_lone_objects_are_read_from_one_node() {
         shards_fetched(&gateway, &images).await as usize,
         moved + 10 * (36 - moved)
     );
-    let same = gateway
+    let manifest_after = gateway
         .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
         .await
         .unwrap()
         .manifest;
-    assert_eq!(same, version, "repacking should not change the manifest");
+    assert_eq!(
+        manifest_after, manifest_before,
+        "repacking should not change the manifest"
+    );
     assert_eq!(
         repack(&gateway).await,
         0,
@@ -151,9 +154,10 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
         .collect();
     let images: Vec<_> = (0..100).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
     let all: Vec<_> = keys.iter().zip(&images).enumerate().collect();
-    for ten in all.chunks(10) {
+    for batch in all.chunks(10) {
         join_all(
-            ten.iter()
+            batch
+                .iter()
                 .map(|(number, (key, image))| store(&gateway, key, image, number % 2 == 0)),
         )
         .await;

@@ -142,17 +142,17 @@ async fn failing_or_slow_clients_do_not_block_others() {
         headers: tenfour_types::Headers::default(),
         precondition: Precondition::Present,
     };
-    let (mut rejected, mut cut) = (
+    let (mut rejected, mut truncated) = (
         Body::new(pattern(2, 4096)),
         Body::new(pattern(3, 4096)).truncated(1),
     );
     let mut wrong = Body::new(pattern(4, 4096));
     wrong.md5 = Some([0; 16]);
     let mut disconnected = Body::new(pattern(5, 4096));
-    let ((), rejected, cut, wrong, _) = tokio::join!(
+    let ((), rejected, truncated, wrong, _) = tokio::join!(
         put_all(&gateway, &objects),
         gateway.put(&Root, if_exists, &mut rejected),
-        gateway.put(&Root, object("cut"), &mut cut),
+        gateway.put(&Root, object("cut"), &mut truncated),
         gateway.put(&Root, object("wrong"), &mut wrong),
         timeout(
             Duration::from_micros(300),
@@ -164,8 +164,8 @@ async fn failing_or_slow_clients_do_not_block_others() {
         "{rejected:?}"
     );
     assert!(
-        matches!(cut, Err(WriteError::Source(SourceError::Truncated))),
-        "{cut:?}"
+        matches!(truncated, Err(WriteError::Source(SourceError::Truncated))),
+        "{truncated:?}"
     );
     assert!(
         matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
@@ -237,19 +237,19 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     for (key, _) in others {
         delete(&gateway, key).await;
     }
-    let rows = async |count: usize| {
+    let wait_for_rows = async |count: usize| {
         while cluster.stripes().await.len() != count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     let limit = Duration::from_secs(60);
-    timeout(limit, rows(1))
+    timeout(limit, wait_for_rows(1))
         .await
         .expect("one stripe should remain");
     assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
     assert_same(&gateway, &last.0, &last.1).await;
     delete(&gateway, &last.0).await;
-    timeout(limit, rows(0))
+    timeout(limit, wait_for_rows(0))
         .await
         .expect("no stripe should remain");
 }

@@ -10,7 +10,7 @@ use tenfour_types::{Epoch, NodeId};
 
 /// Takes a node out and brings it back, which moves slots, until `gateway` has missed the latest
 /// map.
-async fn move_unnoticed(cluster: &Cluster, gateway: &Gateway) {
+async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
     let mut newest = Epoch(0);
     for _ in 0..20 {
         for state in [NodeState::Out, NodeState::Up] {
@@ -45,21 +45,24 @@ async fn stale_map_is_refreshed_transparently() {
     let (current, behind) = (cluster.gateway().await, cluster.gateway_with(config).await);
     let stale = || behind.counters().stale_views.load(Ordering::Relaxed);
 
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for round in 0..20 {
-        move_unnoticed(&cluster, &behind).await;
+        make_map_stale(&cluster, &behind).await;
         let before = stale();
         let started = std::time::Instant::now();
         round_trip(&behind, &format!("put-{round}"), round, 3 << 20).await;
         if stale() > before {
-            took.push(started.elapsed());
+            latencies.push(started.elapsed());
         }
-        if took.len() == 3 {
+        if latencies.len() == 3 {
             break;
         }
     }
-    println!("PUT and GET of 3 MiB that were refused first took {took:?}");
-    assert!(!took.is_empty(), "no write was rejected for a stale map");
+    println!("PUT and GET of 3 MiB that were refused first took {latencies:?}");
+    assert!(
+        !latencies.is_empty(),
+        "no write was rejected for a stale map"
+    );
     current.metadata().refresh_map().await.unwrap();
     let rows = cluster.stripes().await;
     assert_eq!(current.verify(&rows).await, vec![14; rows.len()]);

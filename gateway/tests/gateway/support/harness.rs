@@ -106,9 +106,15 @@ impl Cluster {
         let peers: BTreeMap<u64, SocketAddr> =
             (1..=replicas).map(|id| (id, free_address())).collect();
         let servers = futures::future::join_all((1..=replicas).map(|id| {
-            let at = dir.path().join(format!("meta-{id}"));
-            let mut config =
-                MetadataServerConfig::new(id, CLUSTER, key(), peers.clone(), peers[&id], at);
+            let replica_dir = dir.path().join(format!("meta-{id}"));
+            let mut config = MetadataServerConfig::new(
+                id,
+                CLUSTER,
+                key(),
+                peers.clone(),
+                peers[&id],
+                replica_dir,
+            );
             config.node_down_after = NODE_DOWN_AFTER;
             config.bootstrap = id == 1;
             config.root_user = Some(User {
@@ -145,7 +151,7 @@ impl Cluster {
             cluster.start_node(id).await;
             let endpoints = cluster.nodes[&id].endpoints().iter();
             let endpoints = endpoints
-                .map(|at| Advertised::local(at.clone()).to_string())
+                .map(|replica_dir| Advertised::local(replica_dir.clone()).to_string())
                 .collect();
             let command = ClusterCommand::RegisterNode {
                 node: NodeId(id),
@@ -266,7 +272,7 @@ impl Cluster {
     }
 
     /// Deletes the change logs of all replicas.
-    pub fn forget_changes(&self) {
+    pub fn delete_change_logs(&self) {
         for replica in 1..=self.servers.len() {
             let dir = self.dir.path().join(format!("meta-{replica}"));
             for group in self.metadata.index_groups() {
@@ -376,13 +382,13 @@ impl Source for Body {
         self.md5.is_some()
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
         self.finish_result.clone()?;
-        if self.md5.is_some() && self.md5 != digested.md5 {
+        if self.md5.is_some() && self.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         Ok(Summary {
-            etag: digested.etag,
+            etag: digests.etag,
             checksums: Vec::new(),
         })
     }

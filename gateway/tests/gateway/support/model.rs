@@ -35,10 +35,10 @@ use tenfour_types::{
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
 /// Writes to keys with this suffix fail unless their data arrives promptly, like a pipeline that
 /// cannot store earlier stripes.
-pub const IMPATIENT_SUFFIX: &str = ".hasty";
+pub const WRITE_TIMES_OUT_SUFFIX: &str = ".hasty";
 /// Uploads to keys with this suffix complete just before they would be aborted.
 pub const COMPLETES_SUFFIX: &str = ".completes";
-const IMPATIENT_TIMEOUT: Duration = Duration::from_millis(100);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Default)]
 pub struct Model {
@@ -81,7 +81,7 @@ struct Upload {
 }
 
 impl State {
-    fn next(&mut self) -> CommandId {
+    fn next_command_id(&mut self) -> CommandId {
         self.sequence += 1;
         CommandId {
             lease: LeaseId(1),
@@ -126,17 +126,17 @@ impl State {
 
     fn complete(
         &mut self,
-        at: (BucketId, String, UploadId),
+        upload_key: (BucketId, String, UploadId),
         manifest: Manifest,
         attributes: Attributes,
     ) -> Result<IndexDone, OpError> {
-        if let Some(&etag) = self.completed.get(&at.2) {
+        if let Some(&etag) = self.completed.get(&upload_key.2) {
             return Ok(IndexDone::Completed {
                 version: manifest.version,
                 etag,
             });
         }
-        let Some(upload) = self.uploads.get(&at) else {
+        let Some(upload) = self.uploads.get(&upload_key) else {
             return Err(OpError::NoSuchUpload);
         };
         let Body::Parts { parts, .. } = &manifest.body else {
@@ -152,8 +152,8 @@ impl State {
             bytes.extend_from_slice(data);
             sizes.push(data.len() as u64);
         }
-        self.uploads.remove(&at);
-        self.completed.insert(at.2, manifest.etag);
+        self.uploads.remove(&upload_key);
+        self.completed.insert(upload_key.2, manifest.etag);
         let done = IndexDone::Completed {
             version: manifest.version,
             etag: manifest.etag,
@@ -165,7 +165,7 @@ impl State {
             bytes: bytes.into(),
             parts: Some(sizes),
         };
-        self.objects.insert((at.0, at.1), object);
+        self.objects.insert((upload_key.0, upload_key.1), object);
         Ok(done)
     }
 }
@@ -213,7 +213,7 @@ impl Model {
         summary: tenfour_ops::transfer::Summary,
     ) -> Result<Stored, WriteError> {
         let mut state = self.state.lock();
-        let version = state.next();
+        let version = state.next_command_id();
         let modified_ms = tenfour_ops::now_ms();
         let (etag, checksums, size) = (summary.etag, summary.checksums.clone(), bytes.len() as u64);
         match to {
@@ -253,8 +253,11 @@ impl Model {
                 upload,
                 number,
             } => {
-                let at = (bucket.id, key.to_string(), upload);
-                let upload = state.uploads.get_mut(&at).ok_or(WriteError::NoSuchUpload)?;
+                let upload_key = (bucket.id, key.to_string(), upload);
+                let upload = state
+                    .uploads
+                    .get_mut(&upload_key)
+                    .ok_or(WriteError::NoSuchUpload)?;
                 let part = Part {
                     number,
                     version,
@@ -278,7 +281,7 @@ impl Model {
 
     fn apply(&self, bucket: &OpenBucket, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
         let mut state = self.state.lock();
-        let id = state.next();
+        let id = state.next_command_id();
         match command(bucket, id) {
             IndexCommand::DeleteObject {
                 bucket,
@@ -299,8 +302,8 @@ impl Model {
                 ..
             } => {
                 state.check(bucket, key.as_str(), &conditions.object)?;
-                let at = (bucket, key.to_string());
-                let existing = state.objects.get(&at).map(|object| &object.manifest);
+                let map_key = (bucket, key.to_string());
+                let existing = state.objects.get(&map_key).map(|object| &object.manifest);
                 let matches = |requested: Option<u64>, matches: fn(&Manifest) -> u64| {
                     requested.is_none_or(|requested| {
                         existing.is_none_or(|existing| matches(existing) == requested)
@@ -314,7 +317,7 @@ impl Model {
                     return Err(OpError::PreconditionFailed);
                 }
                 if !matches!(version, Some(VersionRef::Id(_))) {
-                    state.objects.remove(&at);
+                    state.objects.remove(&map_key);
                 }
                 Ok(IndexDone::VersionDeleted {
                     id: None,
@@ -385,7 +388,7 @@ impl Model {
                 key,
                 upload,
             } => {
-                let at = (bucket, key.to_string(), upload);
+                let map_key = (bucket, key.to_string(), upload);
                 if key.as_str().ends_with(COMPLETES_SUFFIX) {
                     let etag = ETag {
                         md5: [0; 16],
@@ -404,10 +407,10 @@ impl Model {
                         headers: Headers::default(),
                         body,
                     };
-                    state.complete(at, manifest, Attributes::default())?;
+                    state.complete(map_key, manifest, Attributes::default())?;
                     return Err(OpError::NoSuchUpload);
                 }
-                let removed = state.uploads.remove(&at);
+                let removed = state.uploads.remove(&map_key);
                 removed
                     .map(|_| IndexDone::Done)
                     .ok_or(OpError::NoSuchUpload)
@@ -502,7 +505,7 @@ impl Backend for Model {
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
         self.refreshes.fetch_add(1, Ordering::Relaxed);
         if self.metadata_down.load(Ordering::Relaxed) {
-            tokio::time::sleep(IMPATIENT_TIMEOUT).await;
+            tokio::time::sleep(SHORT_TIMEOUT).await;
             return Err(OpError::Metadata("the model has none".into()));
         }
         let config = self.state.lock().config.clone();
@@ -522,8 +525,10 @@ impl Backend for Model {
         while (bytes.len() as u64) < source.size() {
             let reading = source.read(&mut buffer);
             let read = match &to {
-                Destination::Object { key, .. } if key.as_str().ends_with(IMPATIENT_SUFFIX) => {
-                    let read = tokio::time::timeout(IMPATIENT_TIMEOUT, reading).await;
+                Destination::Object { key, .. }
+                    if key.as_str().ends_with(WRITE_TIMES_OUT_SUFFIX) =>
+                {
+                    let read = tokio::time::timeout(SHORT_TIMEOUT, reading).await;
                     read.map_err(|_| WriteError::Unavailable("the model gives up here".into()))?
                 }
                 _ => reading.await,
@@ -677,12 +682,14 @@ impl Backend for Model {
             let Some(rest) = key.strip_prefix(&request.prefix) else {
                 continue;
             };
-            let cut = request
+            let prefix_end = request
                 .delimiter
                 .as_ref()
                 .and_then(|delimiter| rest.find(delimiter).map(|at| at + delimiter.len()));
-            let entry = match cut {
-                Some(cut) => ListEntry::CommonPrefix(key[..request.prefix.len() + cut].to_owned()),
+            let entry = match prefix_end {
+                Some(prefix_end) => {
+                    ListEntry::CommonPrefix(key[..request.prefix.len() + prefix_end].to_owned())
+                }
                 None => ListEntry::Object {
                     key: key.clone(),
                     size: object.manifest.size,
@@ -803,7 +810,7 @@ impl Backend for Model {
                         ClusterRejection::BucketExists
                     })?;
                 }
-                let id = BucketId(state.next().sequence);
+                let id = BucketId(state.next_command_id().sequence);
                 let bucket = Bucket {
                     id,
                     name: name.clone(),

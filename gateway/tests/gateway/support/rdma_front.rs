@@ -34,7 +34,7 @@ pub struct RdmaFront {
 
 /// Returns a configuration that listens on shm and TCP, and on the RDMA device if there is one.
 fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
-    scale_times();
+    scale_timeouts();
     let dir = tempfile::tempdir().unwrap();
     let shm = Endpoint::Shm(dir.path().join("s3.sock"));
     let tcp: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
@@ -105,7 +105,7 @@ impl RdmaFront {
 }
 
 /// Scales timeouts up in the emulated virtual machine.
-pub fn scale_times() {
+pub fn scale_timeouts() {
     if std::env::var_os("RXE_GUEST").is_some() {
         TimeScale::try_from(10.0).unwrap().set_for_process();
     }
@@ -198,12 +198,12 @@ pub fn secrets(
     date: &str,
 ) -> Secrets {
     let key = SigningKey::derive(user.1, date, "us-east-1");
-    let carrier = transport_code(&connection.provider().to_string());
+    let transport = transport_code(&connection.provider().to_string());
     Secrets::new(
         key,
         greetings.0,
         greetings.1,
-        carrier,
+        transport,
         (user.0, date, "us-east-1"),
     )
 }
@@ -311,9 +311,9 @@ impl RawClient {
 
     /// Asserts that the gateway closes the connection.
     pub async fn assert_disconnected(&mut self) {
-        let ended =
+        let closed =
             tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
-        assert!(ended.is_ok(), "the connection is still open");
+        assert!(closed.is_ok(), "the connection is still open");
     }
 
     pub async fn frozen(&self, bytes: &[u8]) -> Frozen {

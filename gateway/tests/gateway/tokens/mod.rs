@@ -14,7 +14,7 @@ use hyper::StatusCode;
 const TOKEN: &str = "x-amz-rdma-token";
 const REPLY: &str = "x-amz-rdma-reply";
 /// A DC descriptor as cuObject sends it, 81 characters long.
-const DC: &str =
+const DC_TOKEN: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
 /// A queue pair as hipObject sends it.
@@ -24,8 +24,8 @@ fn queue_pair() -> String {
     tenfour_types::rdma_token::QueuePairToken::new(0x1234, gid, 1, 0).to_string()
 }
 
-async fn ok(call: Call, world: &ModelServer) -> TestResponse {
-    let response = call.send(world.address).await;
+async fn ok(call: Call, server: &ModelServer) -> TestResponse {
+    let response = call.send(server.address).await;
     assert!(
         response.status.is_success(),
         "{} {}",
@@ -35,9 +35,9 @@ async fn ok(call: Call, world: &ModelServer) -> TestResponse {
     response
 }
 
-async fn with_bucket(world: ModelServer) -> ModelServer {
-    ok(Call::new("PUT", "/photos", ALICE), &world).await;
-    world
+async fn with_bucket(server: ModelServer) -> ModelServer {
+    ok(Call::new("PUT", "/photos", ALICE), &server).await;
+    server
 }
 
 fn put(path: &str, token: &str) -> Call {
@@ -56,8 +56,8 @@ fn outcome(response: &TestResponse) -> (u16, String, Option<&str>) {
 }
 
 /// Reads an object over plain HTTP, or returns `None` if it does not exist.
-async fn read_over_http(world: &ModelServer, path: &str) -> Option<Vec<u8>> {
-    let response = Call::new("GET", path, ALICE).send(world.address).await;
+async fn read_over_http(server: &ModelServer, path: &str) -> Option<Vec<u8>> {
+    let response = Call::new("GET", path, ALICE).send(server.address).await;
     match response.status {
         StatusCode::OK => Some(response.body.unwrap().to_vec()),
         StatusCode::NOT_FOUND => None,
@@ -66,8 +66,8 @@ async fn read_over_http(world: &ModelServer, path: &str) -> Option<Vec<u8>> {
 }
 
 /// Creates a multipart upload, and returns its id.
-async fn upload(world: &ModelServer, path: &str) -> String {
-    let text = ok(Call::new("POST", &format!("{path}?uploads"), ALICE), world)
+async fn create_upload(server: &ModelServer, path: &str) -> String {
+    let text = ok(Call::new("POST", &format!("{path}?uploads"), ALICE), server)
         .await
         .text();
     let id = text

@@ -1,7 +1,10 @@
 //! Tests RDMA requests that are rejected, declined or ignored, using the reference model. Existing
 //! objects and uploads must be unchanged, and nothing may be stored.
 
-use super::{DC, REPLY, TOKEN, ok, outcome, put, queue_pair, read_over_http, upload, with_bucket};
+use super::{
+    DC_TOKEN, REPLY, TOKEN, create_upload, ok, outcome, put, queue_pair, read_over_http,
+    with_bucket,
+};
 use crate::support::client::Call;
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
@@ -20,12 +23,12 @@ const CONTROL_PATHS: [&str; 5] = [
 ];
 
 /// Well-formed descriptors that cannot be served.
-fn unservable() -> Vec<String> {
+fn unservable_tokens() -> Vec<String> {
     let rc = format!("rc:{}:00007f12a4000000:00100000:0001a2b3", "5a".repeat(16));
-    let longer = format!("{DC}:00007f12a4000000:0000000000100000");
+    let longer = format!("{DC_TOKEN}:00007f12a4000000:0000000000100000");
     vec![
-        DC.to_owned(),
-        format!("{DC};"),
+        DC_TOKEN.to_owned(),
+        format!("{DC_TOKEN};"),
         longer.clone(),
         "7f0012345000:c00000:ofi1:rxm.1:020012340a00000100ff:1f".to_owned(),
         "0:10:ofi2:verbs;ofi_rxm:0200:1:more".to_owned(),
@@ -42,20 +45,20 @@ async fn start() -> ModelServer {
 
 #[tokio::test]
 async fn unservable_put_is_501_and_stores_nothing() {
-    let world = start().await;
-    ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
-    let id = upload(&world, "/photos/parts").await;
+    let server = start().await;
+    ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+    let id = create_upload(&server, "/photos/parts").await;
     let before = (
-        world.model.counts(),
-        world.model.puts.load(Ordering::SeqCst),
+        server.model.counts(),
+        server.model.puts.load(Ordering::SeqCst),
     );
-    for token in unservable() {
+    for token in unservable_tokens() {
         for path in [
             "/photos/new",
             "/photos/old",
             &format!("/photos/parts?partNumber=1&uploadId={id}"),
         ] {
-            let response = put(path, &token).send(world.address).await;
+            let response = put(path, &token).send(server.address).await;
             assert_eq!(
                 outcome(&response),
                 (501, "RDMANotSupported".into(), Some("501")),
@@ -70,45 +73,48 @@ async fn unservable_put_is_501_and_stores_nothing() {
     }
     assert_eq!(
         (
-            world.model.counts(),
-            world.model.puts.load(Ordering::SeqCst)
+            server.model.counts(),
+            server.model.puts.load(Ordering::SeqCst)
         ),
         before
     );
-    assert_eq!(read_over_http(&world, "/photos/new").await, None);
-    assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
+    assert_eq!(read_over_http(&server, "/photos/new").await, None);
+    assert_eq!(
+        read_over_http(&server, "/photos/old").await.unwrap(),
+        b"old"
+    );
     let parts = ok(
         Call::new("GET", &format!("/photos/parts?uploadId={id}"), ALICE),
-        &world,
+        &server,
     )
     .await
     .text();
     assert!(!parts.contains("<Part>"), "{parts}");
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn malformed_descriptor_is_400_on_all_data_paths() {
-    let world = start().await;
-    ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
-    let id = upload(&world, "/photos/parts").await;
+    let server = start().await;
+    ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+    let id = create_upload(&server, "/photos/parts").await;
     let before = (
-        world.model.counts(),
-        world.model.puts.load(Ordering::SeqCst),
+        server.model.counts(),
+        server.model.puts.load(Ordering::SeqCst),
     );
     let zero = format!("rc:{}:0:0:1", "00".repeat(16));
     for token in [
         "nonsense",
         "rc:",
         "rc:12:0:1:2",
-        &DC[1..],
+        &DC_TOKEN[1..],
         &zero,
         &"0".repeat(87),
         "MDAwMA==",
     ] {
         let part = format!("/photos/parts?partNumber=1&uploadId={id}");
         for path in ["/photos/new", "/photos/old", &part] {
-            let response = put(path, token).send(world.address).await;
+            let response = put(path, token).send(server.address).await;
             assert_eq!(
                 outcome(&response),
                 (400, "InvalidRDMAToken".into(), None),
@@ -121,13 +127,13 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
             ..body
         };
         assert_eq!(
-            outcome(&body.send(world.address).await).1,
+            outcome(&body.send(server.address).await).1,
             "InvalidRDMAToken",
             "{token}"
         );
         let fetched = Call::new("GET", "/photos/old", ALICE)
             .header(TOKEN, token)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(
             outcome(&fetched),
@@ -137,32 +143,35 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
     }
     assert_eq!(
         (
-            world.model.counts(),
-            world.model.puts.load(Ordering::SeqCst)
+            server.model.counts(),
+            server.model.puts.load(Ordering::SeqCst)
         ),
         before
     );
-    assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
-    world.stop().await;
+    assert_eq!(
+        read_over_http(&server, "/photos/old").await.unwrap(),
+        b"old"
+    );
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn descriptor_must_be_signed_and_unique() {
-    let world = start().await;
-    for token in unservable() {
+    let server = start().await;
+    for token in unservable_tokens() {
         let unsigned = Call::new("PUT", "/photos/k", ALICE)
             .header("content-length", "0")
             .unsigned(TOKEN, &token);
-        let response = unsigned.send(world.address).await;
+        let response = unsigned.send(server.address).await;
         assert_eq!(outcome(&response), (403, "AccessDenied".into(), None));
         let fetched = Call::new("GET", "/photos/k", ALICE)
             .unsigned(TOKEN, &token)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(outcome(&fetched), (403, "AccessDenied".into(), None));
         let duplicated = put("/photos/k", &token)
             .unsigned(TOKEN, &token)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(outcome(&duplicated).1, "InvalidRequest");
         let wrong = Call {
@@ -170,35 +179,35 @@ async fn descriptor_must_be_signed_and_unique() {
             ..put("/photos/k", &token)
         };
         assert_eq!(
-            outcome(&wrong.send(world.address).await).1,
+            outcome(&wrong.send(server.address).await).1,
             "SignatureDoesNotMatch"
         );
         let other = Call {
             user: (BOB.0.into(), BOB.1.into()),
             ..put("/photos/k", &token)
         };
-        assert_eq!(outcome(&other.send(world.address).await).1, "AccessDenied");
+        assert_eq!(outcome(&other.send(server.address).await).1, "AccessDenied");
     }
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn unservable_get_falls_back_to_http_with_reason() {
-    let world = start().await;
+    let server = start().await;
     ok(
         Call::new("PUT", "/photos/k", ALICE).body("hello world"),
-        &world,
+        &server,
     )
     .await;
     ok(
         Call::new("PUT", "/photos/empty", ALICE).header("content-length", "0"),
-        &world,
+        &server,
     )
     .await;
-    for token in unservable() {
+    for token in unservable_tokens() {
         let get = |path: &str| Call::new("GET", path, ALICE).header(TOKEN, &token);
-        let fetched = ok(get("/photos/k"), &world).await;
+        let fetched = ok(get("/photos/k"), &server).await;
         assert_eq!(
             (fetched.status, fetched.text().as_str()),
             (StatusCode::OK, "hello world"),
@@ -225,81 +234,85 @@ async fn unservable_get_falls_back_to_http_with_reason() {
                 .contains("over HTTP")
         );
         assert!(!fetched.headers.contains_key("x-amz-rdma-bytes-transferred"));
-        let part = ok(get("/photos/k").header("range", "bytes=6-"), &world).await;
+        let part = ok(get("/photos/k").header("range", "bytes=6-"), &server).await;
         assert_eq!(
             (part.status, part.text().as_str()),
             (StatusCode::PARTIAL_CONTENT, "world")
         );
         assert_eq!(part.headers[REPLY], "501");
-        let whole = ok(get("/photos/k").header("range", "lines=1-2"), &world).await;
+        let whole = ok(get("/photos/k").header("range", "lines=1-2"), &server).await;
         assert_eq!(
             (whole.text().as_str(), &whole.headers[REPLY]),
             ("hello world", &"501".parse().unwrap())
         );
-        assert_eq!(ok(get("/photos/empty"), &world).await.text(), "");
+        assert_eq!(ok(get("/photos/empty"), &server).await.text(), "");
         assert_eq!(
-            outcome(&get("/photos/none").send(world.address).await).1,
+            outcome(&get("/photos/none").send(server.address).await).1,
             "NoSuchKey"
         );
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn operations_without_a_data_path_ignore_the_descriptor() {
-    let world = start().await;
-    ok(Call::new("PUT", "/photos/k", ALICE).body("hello"), &world).await;
-    for token in unservable().iter().map(String::as_str).chain(["nonsense"]) {
+    let server = start().await;
+    ok(Call::new("PUT", "/photos/k", ALICE).body("hello"), &server).await;
+    for token in unservable_tokens()
+        .iter()
+        .map(String::as_str)
+        .chain(["nonsense"])
+    {
         let with = |method, path: &str| Call::new(method, path, ALICE).header(TOKEN, token);
-        let head = ok(with("HEAD", "/photos/k"), &world).await;
+        let head = ok(with("HEAD", "/photos/k"), &server).await;
         assert_eq!(
             (&head.headers["content-length"], head.headers.get(REPLY)),
             (&"5".parse().unwrap(), None)
         );
         ok(
             with("PUT", "/photos/copy").header("x-amz-copy-source", "/photos/k"),
-            &world,
+            &server,
         )
         .await;
         assert_eq!(
-            read_over_http(&world, "/photos/copy").await.unwrap(),
+            read_over_http(&server, "/photos/copy").await.unwrap(),
             b"hello"
         );
         assert!(
-            ok(with("GET", "/photos?list-type=2"), &world)
+            ok(with("GET", "/photos?list-type=2"), &server)
                 .await
                 .text()
                 .contains("<KeyCount>2<")
         );
-        ok(with("POST", "/photos/up?uploads"), &world).await;
-        ok(with("HEAD", "/photos"), &world).await;
-        ok(with("DELETE", "/photos/copy"), &world).await;
-        assert_eq!(read_over_http(&world, "/photos/copy").await, None);
+        ok(with("POST", "/photos/up?uploads"), &server).await;
+        ok(with("HEAD", "/photos"), &server).await;
+        ok(with("DELETE", "/photos/copy"), &server).await;
+        assert_eq!(read_over_http(&server, "/photos/copy").await, None);
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 /// A request body is stored, and never replaced by an RDMA transfer.
 #[tokio::test]
 async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
-    let world = start().await;
+    let server = start().await;
     let with = |token: &str, path: &str| {
         Call::new("PUT", path, ALICE)
             .header(TOKEN, token)
             .body("by http")
     };
-    for token in [DC.to_owned(), queue_pair()] {
-        let stored = ok(with(&token, "/photos/k"), &world).await;
+    for token in [DC_TOKEN.to_owned(), queue_pair()] {
+        let stored = ok(with(&token, "/photos/k"), &server).await;
         assert_eq!(stored.headers[REPLY], "501");
         assert_eq!(
-            read_over_http(&world, "/photos/k").await.unwrap(),
+            read_over_http(&server, "/photos/k").await.unwrap(),
             b"by http"
         );
-        ok(Call::new("DELETE", "/photos/k", ALICE), &world).await;
+        ok(Call::new("DELETE", "/photos/k", ALICE), &server).await;
     }
-    let rc = unservable().pop().unwrap();
+    let rc = unservable_tokens().pop().unwrap();
     assert_eq!(
-        outcome(&with(&rc, "/photos/k").send(world.address).await).1,
+        outcome(&with(&rc, "/photos/k").send(server.address).await).1,
         "InvalidRequest"
     );
     // An empty body in aws-chunked framing.
@@ -314,25 +327,25 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
         .body("0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n");
     assert_eq!(
-        outcome(&chunked.send(world.address).await).1,
+        outcome(&chunked.send(server.address).await).1,
         "InvalidRequest"
     );
     let hashed = put("/photos/k", &rc)
         .payload(&"ab".repeat(32))
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(outcome(&hashed).1, "InvalidRequest");
     // A trailing checksum, which cannot arrive without a body.
     for kind in ["crc32", "sha512"] {
         let late = put("/photos/k", &rc).header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
         assert_eq!(
-            outcome(&late.send(world.address).await).1,
+            outcome(&late.send(server.address).await).1,
             "InvalidRequest",
             "{kind}"
         );
     }
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 fn control(path: &str) -> Call {
@@ -365,25 +378,25 @@ fn session(path: &str) -> Call {
 
 #[tokio::test]
 async fn control_requests_are_signed_like_any_other() {
-    let world = start().await;
+    let server = start().await;
     for path in CONTROL_PATHS {
         for method in ["POST", "GET", "PUT"] {
             let wrong = Call::new(method, path, (ALICE.0, "wrong"))
-                .send(world.address)
+                .send(server.address)
                 .await;
             assert_eq!(outcome(&wrong).1, "SignatureDoesNotMatch", "{path}");
-            let nobody = Call::new(method, path, ("NOBODY", "wrong"))
-                .send(world.address)
+            let unknown_user = Call::new(method, path, ("NOBODY", "wrong"))
+                .send(server.address)
                 .await;
-            assert_eq!(outcome(&nobody).1, "InvalidAccessKeyId", "{path}");
+            assert_eq!(outcome(&unknown_user).1, "InvalidAccessKeyId", "{path}");
             let unsigned = Call::new(method, path, ALICE)
                 .unsigned("x-amz-rdma-psn", "1")
-                .send(world.address)
+                .send(server.address)
                 .await;
             assert_eq!(outcome(&unsigned).1, "AccessDenied", "{path}");
         }
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
-            let response = Call::new(method, path, ALICE).send(world.address).await;
+            let response = Call::new(method, path, ALICE).send(server.address).await;
             assert_eq!(
                 response.status,
                 StatusCode::METHOD_NOT_ALLOWED,
@@ -392,40 +405,40 @@ async fn control_requests_are_signed_like_any_other() {
         }
         let with_body = Call::new("POST", path, ALICE)
             .body("x")
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(outcome(&with_body).1, "InvalidRequest", "{path}");
-        let of_memory = control(path)
+        let bad_checksum = control(path)
             .header("x-amz-checksum-crc32", "DUoRhQ==")
-            .send(world.address)
+            .send(server.address)
             .await;
-        assert_eq!(outcome(&of_memory).1, "BadDigest", "{path}");
+        assert_eq!(outcome(&bad_checksum).1, "BadDigest", "{path}");
     }
-    let other = control("/.s3rdma-rc/other").send(world.address).await;
+    let other = control("/.s3rdma-rc/other").send(server.address).await;
     assert_eq!(other.status, StatusCode::NOT_FOUND);
     assert_eq!(
-        control("/.other/connect").send(world.address).await.code(),
+        control("/.other/connect").send(server.address).await.code(),
         "InvalidBucketName"
     );
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn gateway_without_rdma_declines_in_each_protocols_format() {
-    let world = start().await;
+    let server = start().await;
     ok(
         Call::new("PUT", "/photos/k", ALICE).body("hello world"),
-        &world,
+        &server,
     )
     .await;
-    let declined = connect().send(world.address).await;
+    let declined = connect().send(server.address).await;
     assert_eq!(
         outcome(&declined),
         (501, "RDMANotSupported".into(), Some("501"))
     );
     for (target, op) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
-        let declined = prepare(target, op).send(world.address).await;
+        let declined = prepare(target, op).send(server.address).await;
         assert_eq!(
             outcome(&declined),
             (501, "RDMANotSupported".into(), Some("501")),
@@ -437,7 +450,7 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
         );
     }
     let other = control("/.hipobj-rc/prepare").header("x-amz-rdma-protocol", "hipobj-rc-v3");
-    let other = other.send(world.address).await;
+    let other = other.send(server.address).await;
     assert_eq!(
         (
             other.status.as_u16(),
@@ -447,34 +460,34 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
     );
     let ready = session("/.hipobj-rc/ready")
         .header("x-amz-rdma-qpn", "12")
-        .send(world.address)
+        .send(server.address)
         .await;
     assert_eq!(outcome(&ready), (404, "NoSuchRDMASession".into(), None));
     for path in ["/.hipobj-rc/cancel", "/.s3rdma-rc/disconnect"] {
         assert_eq!(
-            session(path).send(world.address).await.status,
+            session(path).send(server.address).await.status,
             StatusCode::NO_CONTENT
         );
     }
     assert_eq!(
         (
-            world.model.counts().0,
-            read_over_http(&world, "/photos/new").await
+            server.model.counts().0,
+            read_over_http(&server, "/photos/new").await
         ),
         (1, None)
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn invalid_control_requests_get_specific_errors() {
-    let world = start().await;
+    let server = start().await;
     ok(
         Call::new("PUT", "/photos/k", ALICE).body("hello world"),
-        &world,
+        &server,
     )
     .await;
-    let replaced = |call: Call, name: &str, value: &str| {
+    let with_header = |call: Call, name: &str, value: &str| {
         let mut call = call;
         call.headers.retain(|(known, _)| known != name);
         call.header(name, value)
@@ -482,14 +495,17 @@ async fn invalid_control_requests_get_specific_errors() {
     for (call, expected) in [
         (control("/.s3rdma-rc/connect"), (400, "InvalidArgument")),
         (
-            replaced(connect(), TOKEN, "nonsense"),
+            with_header(connect(), TOKEN, "nonsense"),
             (400, "InvalidRDMAToken"),
         ),
         (
-            replaced(connect(), "x-amz-rdma-psn", "0"),
+            with_header(connect(), "x-amz-rdma-psn", "0"),
             (400, "InvalidRDMAToken"),
         ),
-        (replaced(connect(), TOKEN, DC), (501, "RDMANotSupported")),
+        (
+            with_header(connect(), TOKEN, DC_TOKEN),
+            (501, "RDMANotSupported"),
+        ),
         (control("/.s3rdma-rc/disconnect"), (400, "InvalidArgument")),
         (prepare("/nowhere/k", "PUT"), (404, "NoSuchBucket")),
         (prepare("/Bad_Name/k", "PUT"), (400, "InvalidBucketName")),
@@ -507,11 +523,11 @@ async fn invalid_control_requests_get_specific_errors() {
             (400, "InvalidArgument"),
         ),
         (
-            replaced(prepare("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
+            with_header(prepare("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
             (400, "InvalidArgument"),
         ),
         (
-            replaced(prepare("/photos/k", "PUT"), "x-amz-rdma-cookie", "1"),
+            with_header(prepare("/photos/k", "PUT"), "x-amz-rdma-cookie", "1"),
             (400, "InvalidArgument"),
         ),
         (
@@ -529,7 +545,7 @@ async fn invalid_control_requests_get_specific_errors() {
             (403, "AccessDenied"),
         ),
     ] {
-        let response = call.send(world.address).await;
+        let response = call.send(server.address).await;
         assert_eq!(
             (response.status.as_u16(), response.code().as_str()),
             expected,
@@ -537,8 +553,8 @@ async fn invalid_control_requests_get_specific_errors() {
             call.headers
         );
     }
-    assert_eq!(world.model.counts(), (1, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (1, 0));
+    server.stop().await;
 }
 
 /// In virtual-hosted requests, the control paths are ordinary keys.
@@ -550,19 +566,19 @@ async fn virtual_hosted_key_may_match_a_control_path() {
         domain: Some("s3.test".to_owned()),
         ..HttpConfig::default()
     };
-    let world = with_bucket(ModelServer::with_model(model, config).await).await;
-    let address = world.address;
+    let server = with_bucket(ModelServer::with_model(model, config).await).await;
+    let address = server.address;
     let mut call = Call::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
     call.headers.push(("host".into(), "photos.s3.test".into()));
     let stored = call.send(address).await;
     assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
     assert_eq!(
-        read_over_http(&world, "/photos/.s3rdma-rc/connect")
+        read_over_http(&server, "/photos/.s3rdma-rc/connect")
             .await
             .unwrap(),
         b"a key"
     );
-    world.stop().await;
+    server.stop().await;
 }
 
 /// Tests the error on a machine that is configured for RDMA but has no device.
@@ -579,7 +595,7 @@ async fn missing_device_is_reported_with_reason() {
     let counters = tokens.counters.clone();
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = with_bucket(
+    let server = with_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
@@ -590,13 +606,13 @@ async fn missing_device_is_reported_with_reason() {
         .await,
     )
     .await;
-    ok(Call::new("PUT", "/photos/k", ALICE).body("hello"), &world).await;
+    ok(Call::new("PUT", "/photos/k", ALICE).body("hello"), &server).await;
     for call in [
         connect(),
         prepare("/photos/k", "GET"),
-        put("/photos/new", &unservable().pop().unwrap()),
+        put("/photos/new", &unservable_tokens().pop().unwrap()),
     ] {
-        let response = call.send(world.address).await;
+        let response = call.send(server.address).await;
         assert_eq!(
             outcome(&response),
             (501, "RDMANotSupported".into(), Some("501"))
@@ -607,13 +623,14 @@ async fn missing_device_is_reported_with_reason() {
             response.text()
         );
     }
-    let fetched = Call::new("GET", "/photos/k", ALICE).header(TOKEN, &unservable().pop().unwrap());
-    let fetched = ok(fetched, &world).await;
+    let fetched =
+        Call::new("GET", "/photos/k", ALICE).header(TOKEN, &unservable_tokens().pop().unwrap());
+    let fetched = ok(fetched, &server).await;
     assert_eq!(
         (fetched.text().as_str(), &fetched.headers[REPLY]),
         ("hello", &"501".parse().unwrap())
     );
     assert_eq!(counters.declined.load(Ordering::SeqCst), 4);
-    assert_eq!(world.model.counts(), (1, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (1, 0));
+    server.stop().await;
 }

@@ -3,11 +3,11 @@
 // Without verbs, the dropped values have no destructor.
 #![allow(clippy::drop_non_drop)]
 
-use super::{TOKEN, ok, outcome, put, read_over_http, upload, with_bucket};
+use super::{TOKEN, create_upload, ok, outcome, put, read_over_http, with_bucket};
 use crate::support::client::{Call, TestResponse};
 use crate::support::front::open_http;
 use crate::support::harness::{Cluster, pattern};
-use crate::support::model::{IMPATIENT_SUFFIX, Model, READ_FAILS_SUFFIX};
+use crate::support::model::{Model, READ_FAILS_SUFFIX, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::{ALICE, BOB, ModelServer};
 use hyper::StatusCode;
 use std::net::SocketAddr;
@@ -35,15 +35,15 @@ const DEADLINE: Duration = Duration::from_secs(60);
 fn time_scale() -> u32 {
     static TIME_SCALE: OnceLock<u32> = OnceLock::new();
     *TIME_SCALE.get_or_init(|| {
-        let slowness = if std::env::var_os("RXE_GUEST").is_some() {
+        let factor = if std::env::var_os("RXE_GUEST").is_some() {
             8
         } else {
             1
         };
-        TimeScale::try_from(f64::from(slowness))
+        TimeScale::try_from(f64::from(factor))
             .unwrap()
             .set_for_process();
-        slowness
+        factor
     })
 }
 
@@ -101,8 +101,8 @@ async fn memory(client: &TokenClient, bytes: &[u8]) -> Frozen {
 }
 
 /// Waits until all client sessions and their memory are released.
-async fn wait_until_empty(world: &ModelServer) {
-    let tokens = world.tokens.clone();
+async fn wait_until_empty(server: &ModelServer) {
+    let tokens = server.tokens.clone();
     eventually("all sessions have ended", || {
         tokens.session_count() == 0 && tokens.used_bytes() == 0
     })
@@ -111,14 +111,14 @@ async fn wait_until_empty(world: &ModelServer) {
 
 /// Sends a PUT with a hand-built descriptor.
 async fn put_with(
-    world: &ModelServer,
+    server: &ModelServer,
     connection: &TokenConnection<'_>,
     remote: RemoteAddress,
     bytes: u64,
     path: &str,
 ) -> TestResponse {
     put(path, &connection.token(remote, bytes).to_string())
-        .send(world.address)
+        .send(server.address)
         .await
 }
 
@@ -160,25 +160,25 @@ async fn round_trip_objects(
         );
         assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
         assert!(http(&connected).await == bytes, "{connected} over HTTP");
-        let agreed = format!("agreed/{size} of ä");
+        let negotiated = format!("agreed/{size} of ä");
         let stored_again = client
-            .put_agreed((bucket, &agreed), None, &body)
+            .put_agreed((bucket, &negotiated), None, &body)
             .await
             .unwrap();
         assert_eq!(stored_again.etag, stored.etag);
         let path = format!("agreed/{size}%20of%20%C3%A4");
-        assert!(http(&path).await == bytes, "{agreed} over HTTP");
+        assert!(http(&path).await == bytes, "{negotiated} over HTTP");
         drop(body);
         // Read each object back with the other protocol.
         let into = client.buffer(size + 7).await.unwrap();
         let read = connection
-            .get_object(bucket, &agreed, into, None)
+            .get_object(bucket, &negotiated, into, None)
             .await
             .map_err(|(_, error)| error)
             .unwrap();
         assert!(
             read.bytes == size && read.buffer[..size] == bytes,
-            "{agreed}"
+            "{negotiated}"
         );
         assert_eq!(read.headers["content-length"], "0");
         assert_eq!(read.headers["x-amz-rdma-reply"], "200");
@@ -213,16 +213,16 @@ async fn round_trip_objects(
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn objects_of_every_size_round_trip_in_both_protocols() {
     with_deadline(async {
-        let world = start(tokens()).await;
+        let server = start(tokens()).await;
         round_trip_objects(
-            world.address,
+            server.address,
             ALICE,
             "photos",
             &[1, 4 << 10, 1 << 20, 32 << 20],
         )
         .await;
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     })
     .await;
 }
@@ -286,8 +286,8 @@ async fn real_cluster_stores_rdma_uploads() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn ranges_checksums_conditions_and_parts_match_s3() {
     with_deadline(async {
-        let world = start(tokens()).await;
-        let client = client(world.address, ALICE, 32 << 20);
+        let server = start(tokens()).await;
+        let client = client(server.address, ALICE, 32 << 20);
         let connection = client.connect().await.unwrap();
         let bytes = pattern(9, 3_000_000);
         let body = memory(&client, &bytes).await;
@@ -307,7 +307,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 .await
                 .unwrap_err();
             assert!(rejected.to_string().contains("BadDigest"), "{rejected}");
-            assert_eq!(read_over_http(&world, "/photos/k").await, None);
+            assert_eq!(read_over_http(&server, "/photos/k").await, None);
         }
         let checksum = crc(right);
         let headers = [
@@ -376,7 +376,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             .unwrap_err();
         assert!(code(error).contains("NoSuchKey"));
         // Upload one part with each protocol.
-        let id = upload(&world, "/photos/parts").await;
+        let id = create_upload(&server, "/photos/parts").await;
         let parts = [pattern(1, 5 << 20), pattern(2, 5 << 20), pattern(3, 1000)];
         let memories = [
             memory(&client, &parts[0]).await,
@@ -395,7 +395,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             &format!("/photos/parts?partNumber=3&uploadId={id}"),
             ALICE,
         );
-        let third = ok(third.body(parts[2].clone()), &world).await;
+        let third = ok(third.body(parts[2].clone()), &server).await;
         let tags = [
             first.etag,
             second.etag,
@@ -420,14 +420,14 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             complete.body(format!(
                 "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
             )),
-            &world,
+            &server,
         )
         .await;
-        assert!(read_over_http(&world, "/photos/parts").await.unwrap() == parts.concat());
+        assert!(read_over_http(&server, "/photos/parts").await.unwrap() == parts.concat());
         drop((body, memories));
         connection.disconnect().await.unwrap();
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     })
     .await;
 }
@@ -438,23 +438,23 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
     with_deadline(async {
         let tokens = tokens();
         let counters = tokens.counters.clone();
-        let world = start(tokens).await;
-        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
-        let client = client(world.address, ALICE, 16 << 20);
+        let server = start(tokens).await;
+        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+        let client = client(server.address, ALICE, 16 << 20);
         let bytes = pattern(4, 2 << 20);
         let body = memory(&client, &bytes).await;
         let mut failures = 0;
         // A wrong key, a region that is too short, and one with the wrong access right.
-        for wrong in ["key", "range", "right"] {
+        for fault in ["key", "range", "right"] {
             let connection = client.connect().await.unwrap();
             let pair = connection.pair();
-            let (remote, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match wrong {
+            let (remote, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match fault {
                 "right" => {
                     let exposed = pair
                         .expose_to_write(client.buffer(bytes.len()).await.unwrap())
                         .unwrap();
                     let response = put_with(
-                        &world,
+                        &server,
                         &connection,
                         exposed.place(),
                         bytes.len() as u64,
@@ -464,7 +464,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                     assert_eq!(
                         outcome(&response),
                         (500, "RDMATransferFailed".into(), None),
-                        "{wrong}"
+                        "{fault}"
                     );
                     failures += 1;
                     continue;
@@ -480,7 +480,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             };
             let exposed = pair.expose_to_read(body.clone()).unwrap();
             let response = put_with(
-                &world,
+                &server,
                 &connection,
                 remote(exposed.place()),
                 size,
@@ -490,19 +490,19 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             assert_eq!(
                 outcome(&response),
                 (500, "RDMATransferFailed".into(), None),
-                "{wrong}"
+                "{fault}"
             );
             failures += 1;
             // The failure has closed the connection.
-            let conflict = put_with(
-                &world,
+            let retry = put_with(
+                &server,
                 &connection,
                 exposed.place(),
                 bytes.len() as u64,
                 "/photos/old",
             )
             .await;
-            assert_eq!(outcome(&conflict).1, "InvalidRDMAToken");
+            assert_eq!(outcome(&retry).1, "InvalidRDMAToken");
         }
         // A GET into memory that is not writable.
         let connection = client.connect().await.unwrap();
@@ -512,24 +512,27 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             .to_string();
         let fetched = Call::new("GET", "/photos/old", ALICE)
             .header(TOKEN, &token)
-            .send(world.address)
+            .send(server.address)
             .await;
         assert_eq!(outcome(&fetched), (500, "RDMATransferFailed".into(), None));
         assert!(exposed.end().unwrap()[..] == bytes, "untouched");
         failures += 1;
         assert_eq!(counters.failed.load(Ordering::SeqCst), failures);
-        assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
-        assert_eq!(world.model.counts(), (1, 0));
+        assert_eq!(
+            read_over_http(&server, "/photos/old").await.unwrap(),
+            b"old"
+        );
+        assert_eq!(server.model.counts(), (1, 0));
         // Later requests are unaffected.
         let connection = client.connect().await.unwrap();
         connection
             .put_object("photos", "old", &body, &[])
             .await
             .unwrap();
-        assert!(read_over_http(&world, "/photos/old").await.unwrap() == bytes);
+        assert!(read_over_http(&server, "/photos/old").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     })
     .await;
 }
@@ -542,9 +545,9 @@ async fn vanished_client_fails_only_its_own_transfer() {
         (tokens.ready_timeout, tokens.write_timeout) =
             (Duration::from_millis(500), Duration::from_millis(500));
         tokens.idle_timeout = Duration::from_secs(2);
-        let world = start(tokens).await;
-        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
-        let client = client(world.address, ALICE, 24 << 20);
+        let server = start(tokens).await;
+        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+        let client = client(server.address, ALICE, 24 << 20);
         let bytes = pattern(5, 8 << 20);
         let body = memory(&client, &bytes).await;
         // The client's queue pair closes while the gateway is reading.
@@ -556,7 +559,7 @@ async fn vanished_client_fails_only_its_own_transfer() {
             pair.close();
         };
         let call = put_with(
-            &world,
+            &server,
             &connection,
             exposed.place(),
             bytes.len() as u64,
@@ -570,27 +573,30 @@ async fn vanished_client_fails_only_its_own_transfer() {
         // A client prepares but never sends ready. Its grant is revoked, and the memory released.
         let gone = client.connect().await.unwrap();
         gone.pair().close();
-        let prepared = Prepared::prepare(&world, &client, "/photos/new", 1 << 20).await;
-        assert!(world.tokens.used_bytes() >= 1 << 20);
-        wait_until_empty(&world).await;
+        let prepared = Prepared::prepare(&server, &client, "/photos/new", 1 << 20).await;
+        assert!(server.tokens.used_bytes() >= 1 << 20);
+        wait_until_empty(&server).await;
         prepared.assert_cannot_write().await;
         // A client sends ready, but never writes.
-        let silent = Prepared::prepare(&world, &client, "/photos/new", 1 << 20).await;
-        let response = silent.ready(&world).await;
+        let silent = Prepared::prepare(&server, &client, "/photos/new", 1 << 20).await;
+        let response = silent.ready(&server).await;
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
         silent.assert_cannot_write().await;
         drop((idle, gone));
-        wait_until_empty(&world).await;
-        assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
-        assert_eq!(read_over_http(&world, "/photos/new").await, None);
-        world.stop().await;
+        wait_until_empty(&server).await;
+        assert_eq!(
+            read_over_http(&server, "/photos/old").await.unwrap(),
+            b"old"
+        );
+        assert_eq!(read_over_http(&server, "/photos/new").await, None);
+        server.stop().await;
     })
     .await;
 }
 
 /// Returns a queue pair, and the gateway's end that is connected to it. The gateway's operations
 /// wait until this pair is connected too.
-async fn half_connected(world: &ModelServer, domain: &ForeignDomain) -> (ForeignPair, Connected) {
+async fn half_connected(server: &ModelServer, domain: &ForeignDomain) -> (ForeignPair, Connected) {
     let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
     let local = pair.local();
     let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
@@ -603,7 +609,7 @@ async fn half_connected(world: &ModelServer, domain: &ForeignDomain) -> (Foreign
     let call = headers
         .iter()
         .fold(call, |call, (name, value)| call.header(name, value));
-    let response = ok(call, world).await;
+    let response = ok(call, server).await;
     let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
@@ -614,16 +620,20 @@ async fn half_connected(world: &ModelServer, domain: &ForeignDomain) -> (Foreign
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn no_data_moves_after_an_error_response() {
     with_deadline(async {
-        let world = start(tokens()).await;
+        let server = start(tokens()).await;
         let bytes = pattern(11, 1_200_000);
-        let (broken, hasty) = (
+        let (broken, timing_out) = (
             format!("/photos/k{READ_FAILS_SUFFIX}"),
-            format!("/photos/k{IMPATIENT_SUFFIX}"),
+            format!("/photos/k{WRITE_TIMES_OUT_SUFFIX}"),
         );
-        ok(Call::new("PUT", &broken, ALICE).body(bytes.clone()), &world).await;
+        ok(
+            Call::new("PUT", &broken, ALICE).body(bytes.clone()),
+            &server,
+        )
+        .await;
         let domain = raw_domain();
-        for (method, path) in [("GET", &broken), ("PUT", &hasty)] {
-            let (pair, gateway_end) = half_connected(&world, &domain).await;
+        for (method, path) in [("GET", &broken), ("PUT", &timing_out)] {
+            let (pair, gateway_end) = half_connected(&server, &domain).await;
             let memory = domain.pool().try_lease(bytes.len()).unwrap();
             let (written, read) = match method {
                 "GET" => (Some(pair.expose_to_write(memory).unwrap()), None),
@@ -645,7 +655,7 @@ async fn no_data_moves_after_an_error_response() {
                 let call = Call::new(method, path, ALICE).header("content-length", "0");
                 call.header(TOKEN, &token.to_string())
             };
-            let (failing, address) = (call(path), world.address);
+            let (failing, address) = (call(path), server.address);
             let request_task = tokio::spawn(async move { failing.send(address).await });
             tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
             assert!(
@@ -679,11 +689,11 @@ async fn no_data_moves_after_an_error_response() {
                     );
                 }
                 // The connection is still usable.
-                None => drop(ok(call("/photos/k"), &world).await),
+                None => drop(ok(call("/photos/k"), &server).await),
             }
             drop(read);
         }
-        world.stop().await;
+        server.stop().await;
     })
     .await;
 }
@@ -704,12 +714,17 @@ struct Prepared {
     domain: ForeignDomain,
     pair: ForeignPair,
     session: String,
-    to: RemoteAddress,
+    remote: RemoteAddress,
     bytes: usize,
 }
 
 impl Prepared {
-    async fn prepare(world: &ModelServer, _: &TokenClient, target: &str, bytes: usize) -> Self {
+    async fn prepare(
+        model_server: &ModelServer,
+        _: &TokenClient,
+        target: &str,
+        bytes: usize,
+    ) -> Self {
         let domain = raw_domain();
         let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
         let local = pair.local();
@@ -723,7 +738,7 @@ impl Prepared {
             .header("x-amz-rdma-op", "PUT")
             .header("x-amz-rdma-target", target)
             .header("x-amz-rdma-size", &bytes.to_string());
-        let response = ok(call, world).await;
+        let response = ok(call, model_server).await;
         let text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
         let number = |name: &str| u64::from_str_radix(&text(name), 16).unwrap();
         let server: QueuePairToken = text("x-amz-rdma-reply")
@@ -748,13 +763,13 @@ impl Prepared {
             domain,
             pair,
             session: text("x-amz-rdma-session"),
-            to,
+            remote: to,
             bytes,
         }
     }
 
-    async fn ready(&self, world: &ModelServer) -> TestResponse {
-        self.ready_call("0000c00c").send(world.address).await
+    async fn ready(&self, server: &ModelServer) -> TestResponse {
+        self.ready_call("0000c00c").send(server.address).await
     }
 
     fn ready_call(&self, cookie: &str) -> Call {
@@ -782,7 +797,11 @@ impl Prepared {
     }
 
     async fn assert_cannot_write(&self) {
-        assert!(self.write(self.bytes, self.to, Some(0xc00c)).await.is_err());
+        assert!(
+            self.write(self.bytes, self.remote, Some(0xc00c))
+                .await
+                .is_err()
+        );
     }
 }
 
@@ -790,22 +809,22 @@ impl Prepared {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn write_grant_is_private_and_exactly_bounded() {
     with_deadline(async {
-        let world = start(TokenConfig {
+        let server = start(TokenConfig {
             ready_timeout: Duration::from_secs(2),
             ..tokens()
         })
         .await;
-        let client = client(world.address, ALICE, 4 << 20);
+        let client = client(server.address, ALICE, 4 << 20);
         let size = 8192;
-        let failing = async |wrong: &str| {
-            let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
-            let other = Prepared::prepare(&world, &client, "/photos/other", size).await;
+        let assert_fails = async |fault: &str| {
+            let prepared = Prepared::prepare(&server, &client, "/photos/k", size).await;
+            let other = Prepared::prepare(&server, &client, "/photos/other", size).await;
             let ready = prepared.ready_call("0000c00c");
-            let address = world.address;
+            let address = server.address;
             let request_task = tokio::spawn(async move { ready.send(address).await });
             tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-            let to = prepared.to;
-            let written = match wrong {
+            let to = prepared.remote;
+            let written = match fault {
                 "beyond the end" => {
                     prepared
                         .write(
@@ -818,60 +837,60 @@ async fn write_grant_is_private_and_exactly_bounded() {
                         )
                         .await
                 }
-                "another's memory" => prepared.write(size, other.to, Some(0xc00c)).await,
+                "another's memory" => prepared.write(size, other.remote, Some(0xc00c)).await,
                 "too short" => prepared.write(size - 1, to, Some(0xc00c)).await,
                 "without the cookie" => prepared.write(size, to, Some(0xbad)).await,
-                _ => panic!("{wrong}"),
+                _ => panic!("{fault}"),
             };
-            let is_access = ["beyond the end", "another's memory"].contains(&wrong);
-            assert_eq!(written.is_err(), is_access, "{wrong}: {written:?}");
+            let is_access = ["beyond the end", "another's memory"].contains(&fault);
+            assert_eq!(written.is_err(), is_access, "{fault}: {written:?}");
             if is_access {
-                assert_eq!(written, Err(OperationError::RemoteAccess), "{wrong}");
+                assert_eq!(written, Err(OperationError::RemoteAccess), "{fault}");
             }
             let response = request_task.await.unwrap();
             assert_eq!(
                 outcome(&response),
                 (500, "RDMATransferFailed".into(), None),
-                "{wrong}"
+                "{fault}"
             );
-            assert_eq!(read_over_http(&world, "/photos/k").await, None, "{wrong}");
+            assert_eq!(read_over_http(&server, "/photos/k").await, None, "{fault}");
             prepared.assert_cannot_write().await;
         };
-        for wrong in [
+        for fault in [
             "beyond the end",
             "another's memory",
             "too short",
             "without the cookie",
         ] {
-            failing(wrong).await;
+            assert_fails(fault).await;
         }
         // A wrong cookie ends the session before any data is written, and other users cannot see
         // the session.
-        let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
+        let prepared = Prepared::prepare(&server, &client, "/photos/k", size).await;
         let stolen = Call {
             user: (BOB.0.into(), BOB.1.into()),
             ..prepared.ready_call("0000c00c")
         };
         assert_eq!(
-            outcome(&stolen.send(world.address).await),
+            outcome(&stolen.send(server.address).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         assert_eq!(
-            outcome(&prepared.ready_call("deadbeef").send(world.address).await).1,
+            outcome(&prepared.ready_call("deadbeef").send(server.address).await).1,
             "AccessDenied"
         );
         assert_eq!(
-            outcome(&prepared.ready(&world).await),
+            outcome(&prepared.ready(&server).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         prepared.assert_cannot_write().await;
         // A correct transfer is stored, and its grant is revoked afterwards.
-        let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
-        let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
+        let prepared = Prepared::prepare(&server, &client, "/photos/k", size).await;
+        let (ready, address) = (prepared.ready_call("0000c00c"), server.address);
         let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
         prepared
-            .write(size, prepared.to, Some(0xc00c))
+            .write(size, prepared.remote, Some(0xc00c))
             .await
             .unwrap();
         let response = request_task.await.unwrap();
@@ -881,13 +900,13 @@ async fn write_grant_is_private_and_exactly_bounded() {
         );
         assert_eq!(response.headers["x-amz-rdma-bytes-transferred"], "8192");
         assert_eq!(
-            read_over_http(&world, "/photos/k").await.unwrap(),
+            read_over_http(&server, "/photos/k").await.unwrap(),
             vec![7; size]
         );
         prepared.assert_cannot_write().await;
         // The other prepared transfers time out.
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     })
     .await;
 }
@@ -905,21 +924,21 @@ async fn prepared_transfer_uses_bucket_encryption() {
             tokens: tokens(),
             ..HttpConfig::default()
         };
-        let world = with_bucket(ModelServer::with_model(model, config).await).await;
-        let client = client(world.address, ALICE, 4 << 20);
-        let prepared = Prepared::prepare(&world, &client, "/photos/k", 8192).await;
-        let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
+        let server = with_bucket(ModelServer::with_model(model, config).await).await;
+        let client = client(server.address, ALICE, 4 << 20);
+        let prepared = Prepared::prepare(&server, &client, "/photos/k", 8192).await;
+        let (ready, address) = (prepared.ready_call("0000c00c"), server.address);
         let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
         prepared
-            .write(8192, prepared.to, Some(0xc00c))
+            .write(8192, prepared.remote, Some(0xc00c))
             .await
             .unwrap();
         assert_eq!(request_task.await.unwrap().status, StatusCode::OK);
-        let fetched = ok(Call::new("GET", "/photos/k", ALICE), &world).await;
+        let fetched = ok(Call::new("GET", "/photos/k", ALICE), &server).await;
         assert_eq!(fetched.headers["x-amz-server-side-encryption"], "AES256");
         assert_eq!(fetched.body.unwrap(), vec![7; 8192]);
-        world.stop().await;
+        server.stop().await;
     })
     .await;
 }
@@ -930,11 +949,11 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
     with_deadline(async {
         let mut tokens = tokens();
         (tokens.sessions_max, tokens.memory_bytes) = (4, 2 << 20);
-        let world = start(tokens).await;
-        ok(Call::new("PUT", "/bobs", BOB), &world).await;
+        let server = start(tokens).await;
+        ok(Call::new("PUT", "/bobs", BOB), &server).await;
         let (alice, bob) = (
-            client(world.address, ALICE, 4 << 20),
-            client(world.address, BOB, 4 << 20),
+            client(server.address, ALICE, 4 << 20),
+            client(server.address, BOB, 4 << 20),
         );
         let connection = alice.connect().await.unwrap();
         let body = memory(&alice, &pattern(6, 4096)).await;
@@ -945,7 +964,7 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
             ..put("/bobs/k", &token)
         };
         assert_eq!(
-            outcome(&stolen.send(world.address).await),
+            outcome(&stolen.send(server.address).await),
             (400, "InvalidRDMAToken".into(), None)
         );
         drop(exposed);
@@ -980,12 +999,12 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
             .put_object("photos", "large", &body, &[])
             .await
             .unwrap();
-        assert!(read_over_http(&world, "/photos/large").await.unwrap() == bytes);
+        assert!(read_over_http(&server, "/photos/large").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
         let bobs = bob.connect().await.unwrap();
         bobs.disconnect().await.unwrap();
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     })
     .await;
 }

@@ -258,7 +258,7 @@ fn missing_driver_is_reported() {
 }
 
 #[test]
-fn with_the_driver_of_the_tests() {
+fn runs_against_mock_driver() {
     let Some(dir) = on_host::compile("tests/driver/cuda.cpp", "libcuda.so") else {
         return;
     };

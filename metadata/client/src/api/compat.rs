@@ -51,7 +51,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     repair,
                     ..
                 } = status;
-                let known = (
+                let level_1_fields = (
                     cluster,
                     map,
                     leases,
@@ -60,7 +60,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     suspected,
                     repair,
                 );
-                serializer.serialize_newtype_variant("ClusterAnswer", 2, "Status", &known)
+                serializer.serialize_newtype_variant("ClusterAnswer", 2, "Status", &level_1_fields)
             }
             (_, response) => response.serialize(serializer),
         }

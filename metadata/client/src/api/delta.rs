@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn length(delta: &Delta) -> usize {
+    fn encoded_len(delta: &Delta) -> usize {
         postcard::to_stdvec(delta).unwrap().len()
     }
 
@@ -137,7 +137,11 @@ mod tests {
         changed.splice(50_000..50_007, [9; 30]);
         changed.truncate(79_000);
         let delta = Delta::between(&old, &changed);
-        assert!(length(&delta) < 200, "{delta:?}: {}", length(&delta));
+        assert!(
+            encoded_len(&delta) < 200,
+            "{delta:?}: {}",
+            encoded_len(&delta)
+        );
         assert_eq!(delta.apply(&old), Some(changed.clone()));
         assert_eq!(delta.apply(&changed), None, "other bytes");
         assert_eq!(delta.apply(&[]), None);

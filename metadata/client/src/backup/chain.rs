@@ -61,7 +61,7 @@ impl<'a> Chains<'a> {
         let mut backups: Vec<&Backup> = complete.into_iter().collect();
         // Ignore group 0: every backup contains all of it, so its position does not constrain the
         // order.
-        let reach = |backup: &Backup| {
+        let total_applied = |backup: &Backup| {
             let index_groups = backup
                 .catalogue
                 .parts
@@ -73,7 +73,7 @@ impl<'a> Chains<'a> {
         };
         backups.sort_by_key(|backup| {
             (
-                reach(backup),
+                total_applied(backup),
                 Reverse(backup.is_full()),
                 backup.catalogue.number,
             )

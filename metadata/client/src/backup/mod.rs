@@ -81,7 +81,7 @@ impl Backup {
     pub fn since(&self, group: MetaGroupId) -> Option<u64> {
         self.since
             .iter()
-            .find(|(of, _)| *of == group)
+            .find(|(id, _)| *id == group)
             .map(|(_, since)| *since)
     }
 }

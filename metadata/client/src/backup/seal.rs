@@ -91,13 +91,14 @@ pub fn open(
     let (header, rest) = stored
         .split_at_checked(HEADER_BYTES)
         .ok_or(SealError::UnknownFormat)?;
-    let known = header.starts_with(MAGIC) && header.get(8..10) == Some(&VERSION.to_le_bytes()[..]);
+    let is_known_format =
+        header.starts_with(MAGIC) && header.get(8..10) == Some(&VERSION.to_le_bytes()[..]);
     let length = header
         .get(12..16)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_le_bytes);
     let salt: Option<[u8; SALT_BYTES]> = header.get(16..).and_then(|salt| salt.try_into().ok());
-    let (Some(length), Some(salt), true) = (length, salt, known) else {
+    let (Some(length), Some(salt), true) = (length, salt, is_known_format) else {
         return Err(SealError::UnknownFormat);
     };
     let sealed = rest

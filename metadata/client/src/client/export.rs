@@ -66,8 +66,8 @@ impl Metadata {
     /// that misses this just keeps more for a while.
     pub async fn trim_change_logs(&self, before: &LogPositions) {
         for connection in self.dedicated_connections().await.into_iter().flatten() {
-            for (group, reached) in before {
-                if send_request(&connection, *group, ExportRequest::TrimChangeLog(*reached))
+            for (group, position) in before {
+                if send_request(&connection, *group, ExportRequest::TrimChangeLog(*position))
                     .await
                     .is_err()
                 {
@@ -96,8 +96,8 @@ impl Metadata {
                     // A group that was split before the snapshot has passed half its keys to one
                     // that this client may not have known.
                     self.refresh_config().await?;
-                    let cut_groups = exports.iter().skip(1).map(|export| export.group);
-                    if cut_groups.eq(self.index_groups()) {
+                    let exported_groups = exports.iter().skip(1).map(|export| export.group);
+                    if exported_groups.eq(self.index_groups()) {
                         return Ok(Some(exports));
                     }
                     "a metadata group was split while the snapshot was being taken".to_owned()
@@ -168,7 +168,7 @@ impl Metadata {
             return freeze(connections, group).await.map(Some);
         }
         // The leader's applied index covers everything acknowledged so far.
-        let reached = self
+        let min_applied = self
             .query(
                 group,
                 IndexQuery::IsEmpty {
@@ -179,10 +179,10 @@ impl Metadata {
             .applied;
         // Start at a random replica, in case one is damaged.
         let first = rand::random_range(0..connections.len().max(1));
-        let (mut reason, mut is_known) = ("no replica responded".to_owned(), true);
+        let (mut reason, mut changes_known) = ("no replica responded".to_owned(), true);
         for allow_leader in [false, true] {
             let request = ExportRequest::BeginAt(ExportOptions {
-                min_applied: reached,
+                min_applied,
                 since,
                 allow_leader,
             });
@@ -193,7 +193,7 @@ impl Metadata {
                 .take(connections.len())
             {
                 match start_export(connection, group, request).await {
-                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => is_known = false,
+                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => changes_known = false,
                     Ok((
                         connection,
                         ExportStarted {
@@ -215,7 +215,7 @@ impl Metadata {
                 }
             }
         }
-        if is_known {
+        if changes_known {
             Err(MetadataError::Unavailable(reason))
         } else {
             Ok(None)

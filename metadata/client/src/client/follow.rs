@@ -36,7 +36,8 @@ pub(super) async fn run(shared: Weak<Shared>) {
     let mut next: usize = rand::random_range(0..1024);
     let mut backoff = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
     // Jitter keeps processes that started together from reading together.
-    let read_every: Duration = REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
+    let refresh_interval: Duration =
+        REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
     let mut last_read = Instant::now();
     // Discover the replicas immediately, for the sake of short-lived processes.
     if let Some(shared) = shared.upgrade() {
@@ -73,7 +74,8 @@ pub(super) async fn run(shared: Weak<Shared>) {
             Some((epoch, config)) => refresh(&metadata, known, epoch, config).await,
             None => false,
         };
-        if last_read.elapsed() >= read_every.scaled() && metadata.refresh_map().await.is_ok() {
+        if last_read.elapsed() >= refresh_interval.scaled() && metadata.refresh_map().await.is_ok()
+        {
             last_read = Instant::now();
         }
         let nodes = metadata.map().nodes.len() as u32;
@@ -96,8 +98,8 @@ impl Metadata {
     pub(super) async fn newer_map(&self) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
         let known: Arc<ClusterMap> = self.map();
         let since = ClusterQuery::MapSince { known: known.epoch };
-        let is_understood: bool = CLUSTER_QUERIES.level_of(&since) <= self.level();
-        if !is_understood || known.epoch == Epoch::default() {
+        let is_supported: bool = CLUSTER_QUERIES.level_of(&since) <= self.level();
+        if !is_supported || known.epoch == Epoch::default() {
             return self.fetch_full_map(known.epoch).await;
         }
         match self.cluster_query(since).await? {
@@ -132,7 +134,7 @@ async fn poll(
     link: &crate::net::Link,
     known: (Epoch, ConfigVersion),
 ) -> Option<(Epoch, ConfigVersion)> {
-    let fill = |out: &mut Vec<u8>| {
+    let encode = |out: &mut Vec<u8>| {
         postcard::to_io(&known, out)
             .map(drop)
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
@@ -141,7 +143,7 @@ async fn poll(
         .connection()
         .await
         .ok()?
-        .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, fill)
+        .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, encode)
         .await
         .ok()?;
     (response.kind == Kind::Done)

@@ -125,16 +125,18 @@ impl Metadata {
             }
             return first.ok_or_else(invalid_response);
         }
-        let (mut at, deadline) = (group, Instant::now() + router.deadline());
+        let (mut current_group, deadline) = (group, Instant::now() + router.deadline());
         loop {
-            let reply: IndexReply = router.command(Kind::Commit, at, &envelope).await?;
+            let reply: IndexReply = router
+                .command(Kind::Commit, current_group, &envelope)
+                .await?;
             if reply != Err(IndexRejection::Moved) {
                 return Ok(reply);
             }
             // The command was not applied in that group, and never will be.
             let config = self.refresh_config().await?;
             match key_of_command(&envelope.command).and_then(|key| group_in(&config, key)) {
-                Some(group) if group != at => at = group,
+                Some(group) if group != current_group => current_group = group,
                 _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
                 _ => tokio::time::sleep(RETRY_INTERVAL).await,
             }
@@ -168,7 +170,7 @@ impl Metadata {
         self.require_level(INDEX_QUERIES.level_of(&query)).await?;
         match &query {
             IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
-                Ok((group, self.stripe_outcomes(group, stripes).await?))
+                Ok((group, self.stripe_states(group, stripes).await?))
             }
             _ => self.query_index(group, &query).await,
         }
@@ -185,13 +187,17 @@ impl Metadata {
         );
         loop {
             let config = self.config();
-            let at = key.and_then(|key| group_in(&config, key)).unwrap_or(group);
-            let response: IndexResponseAt = self.shared.router.read(Kind::Query, at, query).await?;
+            let current_group = key.and_then(|key| group_in(&config, key)).unwrap_or(group);
+            let response: IndexResponseAt = self
+                .shared
+                .router
+                .read(Kind::Query, current_group, query)
+                .await?;
             let known = config.grouping.since;
             if response.grouping_version == known
                 || !(key.is_some() || depends_on_key_ownership(query))
             {
-                return Ok((at, response));
+                return Ok((current_group, response));
             }
             let is_behind = response.grouping_version < known;
             let config = if is_behind {
@@ -201,8 +207,8 @@ impl Metadata {
             };
             match key {
                 // The key belongs to this group under both versions.
-                Some(key) if group_in(&config, key).is_none_or(|group| group == at) => {
-                    return Ok((at, response));
+                Some(key) if group_in(&config, key).is_none_or(|group| group == current_group) => {
+                    return Ok((current_group, response));
                 }
                 None if !is_behind => return Err(MetadataError::GroupSplit),
                 _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
@@ -232,7 +238,7 @@ impl Metadata {
     }
 
     /// Returns the states of stripes, merged over all groups that may hold their rows.
-    async fn stripe_outcomes(
+    async fn stripe_states(
         &self,
         group: MetaGroupId,
         stripes: &[StripeId],
@@ -258,7 +264,7 @@ impl Metadata {
                     known
                         .into_iter()
                         .zip(reported)
-                        .map(|(one, other)| merge_outcomes(one, other))
+                        .map(|(one, other)| merge_states(one, other))
                         .collect(),
                 ),
                 Some(_) => return Err(invalid_response()),
@@ -267,9 +273,9 @@ impl Metadata {
         if self.groups_of_stripes(group) != family {
             return Err(MetadataError::GroupSplit);
         }
-        let (first, stripe_outcomes) = all.ok_or_else(invalid_response)?;
+        let (first, stripe_states) = all.ok_or_else(invalid_response)?;
         Ok(IndexResponseAt {
-            response: IndexResponse::StripeStates(stripe_outcomes),
+            response: IndexResponse::StripeStates(stripe_states),
             ..first
         })
     }
@@ -277,7 +283,7 @@ impl Metadata {
 
 /// Merges two related groups' states of a stripe. A shard is needed if either group's row needs it,
 /// or a row may still be committed.
-fn merge_outcomes(one: StripeState, other: StripeState) -> StripeState {
+fn merge_states(one: StripeState, other: StripeState) -> StripeState {
     match (one, other) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,
         (StripeState::Unknown, StripeState::Unknown) => StripeState::Unknown,
@@ -297,8 +303,8 @@ fn merge_outcomes(one: StripeState, other: StripeState) -> StripeState {
             overrides.extend(more);
             StripeState::Referenced { group, overrides }
         }
-        (named @ StripeState::Referenced { .. }, StripeState::Garbage)
-        | (StripeState::Garbage, named @ StripeState::Referenced { .. }) => named,
+        (referenced @ StripeState::Referenced { .. }, StripeState::Garbage)
+        | (StripeState::Garbage, referenced @ StripeState::Referenced { .. }) => referenced,
         _ => StripeState::Undecided,
     }
 }
@@ -310,7 +316,7 @@ mod tests {
 
     #[test]
     fn shard_is_garbage_only_if_no_related_group_needs_it() {
-        let named = |targets: &[u32]| {
+        let referenced = |targets: &[u32]| {
             let entry = |target: &u32| Override {
                 index: ShardIndex::new(3).unwrap(),
                 target: TargetId(*target),
@@ -320,21 +326,21 @@ mod tests {
                 overrides: targets.iter().map(entry).collect(),
             }
         };
-        let (gone, open, unknown) = (
+        let (garbage, undecided, unknown) = (
             StripeState::Garbage,
             StripeState::Undecided,
             StripeState::Unknown,
         );
         for (one, other, both) in [
-            (gone.clone(), gone.clone(), gone.clone()),
-            (gone.clone(), named(&[7]), named(&[7])),
-            (named(&[7]), named(&[]), named(&[7])),
-            (named(&[7]), named(&[8, 7]), named(&[7, 8])),
-            (named(&[7]), open.clone(), open.clone()),
-            (gone, unknown.clone(), open.clone()),
+            (garbage.clone(), garbage.clone(), garbage.clone()),
+            (garbage.clone(), referenced(&[7]), referenced(&[7])),
+            (referenced(&[7]), referenced(&[]), referenced(&[7])),
+            (referenced(&[7]), referenced(&[8, 7]), referenced(&[7, 8])),
+            (referenced(&[7]), undecided.clone(), undecided.clone()),
+            (garbage, unknown.clone(), undecided.clone()),
             (unknown.clone(), unknown.clone(), unknown),
         ] {
-            assert_eq!(merge_outcomes(one, other), both);
+            assert_eq!(merge_states(one, other), both);
         }
     }
 }

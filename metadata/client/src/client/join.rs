@@ -72,8 +72,9 @@ async fn exchange(
         .map_err(failed)?;
     prepare_stream(&stream).map_err(failed)?;
     let local_address = stream.local_addr().map_err(failed)?.ip();
-    let proved = handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
-    let session = proved.map_err(|error| match error {
+    let handshake_result =
+        handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
+    let session = handshake_result.map_err(|error| match error {
         HandshakeError::WrongKey => JoinError::UnknownToken(address.clone()),
         other => unreachable(other.to_string()),
     })?;

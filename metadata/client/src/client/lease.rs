@@ -363,8 +363,8 @@ impl Shared {
         watermark: Watermark,
     ) -> Result<(), MetadataError> {
         for _ in 0..RELEASE_BATCHES_MAX {
-            let took = self.send(group, watermark).await?;
-            if took > RELEASE_TIME_MAX.scaled()
+            let elapsed = self.send(group, watermark).await?;
+            if elapsed > RELEASE_TIME_MAX.scaled()
                 || !self
                     .pending_releases(group)
                     .await?
@@ -373,7 +373,7 @@ impl Shared {
             {
                 break;
             }
-            tokio::time::sleep(took).await;
+            tokio::time::sleep(elapsed).await;
         }
         Ok(())
     }
@@ -401,13 +401,13 @@ impl Shared {
                 .max(group_state.published.reads_below),
         };
         group_state.previous_floor = floor;
-        let known = group_state.published;
-        let risen = watermark.reads_below - known.reads_below;
+        let published = group_state.published;
+        let advance = watermark.reads_below - published.reads_below;
         let is_worthwhile = match reason {
             PublishReason::Release => true,
-            PublishReason::NewDecisions => watermark != known,
-            PublishReason::BlocksRelease => risen > 0,
-            PublishReason::Idle => risen >= IDLE_ENTRIES,
+            PublishReason::NewDecisions => watermark != published,
+            PublishReason::BlocksRelease => advance > 0,
+            PublishReason::Idle => advance >= IDLE_ENTRIES,
         };
         is_worthwhile.then_some(watermark)
     }
@@ -432,7 +432,7 @@ impl Shared {
         };
         let started = Instant::now();
         let sent = self.metadata.commit(group, envelope).await;
-        let took = started.elapsed();
+        let elapsed = started.elapsed();
         let mut state = self.state.lock();
         // The command is idempotent, so decide it regardless of its outcome; otherwise it would
         // hold the watermark back.
@@ -442,6 +442,6 @@ impl Shared {
             Err(IndexRejection::LeaseEnded) => state.ended = true,
             Err(error) => return Err(MetadataError::Rejected(error.to_string())),
         }
-        Ok(took)
+        Ok(elapsed)
     }
 }

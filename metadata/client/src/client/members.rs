@@ -17,7 +17,7 @@ pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial delay before polling a lagging voter again; it doubles.
 const LAG_BACKOFF: Duration = Duration::from_millis(8);
 /// Timeout for learning a replica's id.
-const GREET_TIMEOUT: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a digest, for which a replica reads all its tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time allowed for a new replica to catch up with one group, after which the call must be
@@ -70,11 +70,11 @@ impl Metadata {
             ));
         }
         let targets = status.progress_targets();
-        let followed = status.replicas.iter_mut().filter_map(|(address, replica)| {
+        let catch_ups = status.replicas.iter_mut().filter_map(|(address, replica)| {
             let link = links.iter().find(|link| *link.address() == *address)?;
             Some(await_catch_up(link, replica, &targets, deadline))
         });
-        join_all(followed.collect::<Vec<_>>()).await;
+        join_all(catch_ups.collect::<Vec<_>>()).await;
         Ok(status)
     }
 
@@ -144,8 +144,8 @@ impl Metadata {
         let address = address.into();
         let link = self.shared.router.link_to(&address);
         let unavailable = |reason: String| MetadataError::Unavailable(reason);
-        match tokio::time::timeout(GREET_TIMEOUT.scaled(), link.connection()).await {
-            Ok(Ok(pipe)) => Ok(pipe.replica),
+        match tokio::time::timeout(HELLO_TIMEOUT.scaled(), link.connection()).await {
+            Ok(Ok(connection)) => Ok(connection.replica),
             Ok(Err(LinkError::WrongPeer(_, reason))) => Err(MetadataError::ClusterMismatch(reason)),
             Ok(Err(error)) => Err(unavailable(error.to_string())),
             Err(_) => Err(unavailable(format!("{address} did not respond"))),
@@ -333,19 +333,19 @@ async fn call_replica(
     request: &impl Serialize,
     timeout: Duration,
 ) -> Option<Frame> {
-    let fill = |out: &mut Vec<u8>| {
+    let encode = |out: &mut Vec<u8>| {
         postcard::to_io(request, out)
             .map(drop)
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
-    let requests = async {
+    let exchange = async {
         link.connection()
             .await
             .ok()?
-            .request_with_timeout(timeout, kind, group, fill)
+            .request_with_timeout(timeout, kind, group, encode)
             .await
             .ok()
     };
-    let response = tokio::time::timeout(timeout, requests).await.ok()??;
+    let response = tokio::time::timeout(timeout, exchange).await.ok()??;
     (response.kind == Kind::Done).then_some(response)
 }

@@ -43,11 +43,11 @@ impl Metadata {
     /// Learns all member addresses from a replica, so that the service can be found even if all
     /// configured replicas have moved.
     pub(super) async fn discover_from(&self, link: &Link) {
-        let Ok(pipe) = link.connection().await else {
+        let Ok(connection) = link.connection().await else {
             return;
         };
         let time_limit = STATUS_TIMEOUT.scaled();
-        let reported: Option<VersionedMembers> = if pipe.max_level < MEMBERSHIP_LOG_ID_LEVEL {
+        let reported: Option<VersionedMembers> = if connection.max_level < MEMBERSHIP_LOG_ID_LEVEL {
             let members =
                 query_replica(link, Kind::Members, 0, &MembersRequest::List, time_limit).await;
             members.map(|members| VersionedMembers {

@@ -124,7 +124,7 @@ impl Router {
         timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
         let deadline = Instant::now() + timeout;
-        let (mut lost, mut backoff, mut reason) = (
+        let (mut may_have_been_sent, mut backoff, mut reason) = (
             false,
             Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
             String::new(),
@@ -141,7 +141,7 @@ impl Router {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
-                return Err(if lost {
+                return Err(if may_have_been_sent {
                     timeout_error
                 } else {
                     MetadataError::Unavailable(reason)
@@ -162,7 +162,7 @@ impl Router {
                 }
                 // A rejection says nothing about an earlier attempt that was lost.
                 Err(error) => {
-                    return Err(if lost && is_command {
+                    return Err(if may_have_been_sent && is_command {
                         timeout_error
                     } else {
                         error
@@ -178,7 +178,7 @@ impl Router {
                 }
                 Ok(Attempt::OutcomeUnknown) => {
                     failed_replicas.push(at);
-                    lost = true;
+                    may_have_been_sent = true;
                 }
                 Ok(Attempt::WrongPeer(text)) => {
                     failed_replicas.push(at);
@@ -190,7 +190,7 @@ impl Router {
             let replicas = self.replicas();
             at = (first + turn) % replicas;
             if turn % replicas == 0 {
-                if wrong_peers >= replicas && !lost {
+                if wrong_peers >= replicas && !may_have_been_sent {
                     return Err(MetadataError::ClusterMismatch(reason));
                 }
                 wrong_peers = 0;
@@ -215,20 +215,23 @@ impl Router {
             Kind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
             _ => ATTEMPT_TIMEOUT.scaled(),
         });
-        let pipe = match tokio::time::timeout(wait, link.connection()).await {
-            Ok(Ok(pipe)) => pipe,
+        let connection = match tokio::time::timeout(wait, link.connection()).await {
+            Ok(Ok(connection)) => connection,
             Ok(Err(error @ LinkError::WrongPeer(..))) => {
                 return Ok(Attempt::WrongPeer(error.to_string()));
             }
             Ok(Err(error)) => return Ok(Attempt::Redirect(None, error.to_string())),
             Err(_) => return Ok(Attempt::Redirect(None, "timed out connecting".to_owned())),
         };
-        let fill = |out: &mut Vec<u8>| {
+        let encode = |out: &mut Vec<u8>| {
             postcard::to_io(request, out)
                 .map(drop)
                 .map_err(|_| std::io::ErrorKind::InvalidInput.into())
         };
-        let frame = match pipe.request_with_timeout(wait, kind, group.0, fill).await {
+        let frame = match connection
+            .request_with_timeout(wait, kind, group.0, encode)
+            .await
+        {
             Ok(frame) => frame,
             Err(LinkError::NotSent) => {
                 return Err(MetadataError::Rejected(LinkError::NotSent.to_string()));
@@ -252,9 +255,10 @@ impl Router {
     /// Returns a replica's position, by its id if it is connected, or else by learning its address.
     fn find(&self, id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
-        let by_id = links
-            .iter()
-            .position(|link| link.connected().is_some_and(|pipe| pipe.replica == id));
+        let by_id = links.iter().position(|link| {
+            link.connected()
+                .is_some_and(|connection| connection.replica == id)
+        });
         if by_id.is_some() {
             return by_id;
         }
@@ -270,13 +274,14 @@ impl Router {
     /// Remembers an address, and returns its position. At the limit, evicts the oldest one that is
     /// not connected.
     pub(super) fn learn(&self, address: &HostPort) -> usize {
-        let known = |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);
-        let at = known(&self.links.read());
+        let position_in =
+            |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);
+        let at = position_in(&self.links.read());
         if let Some(at) = at {
             return at;
         }
         let mut links = self.links.write();
-        if let Some(at) = known(&links) {
+        if let Some(at) = position_in(&links) {
             return at;
         }
         let new = Arc::new(self.link_to(address));
@@ -479,9 +484,9 @@ mod tests {
         let connected = replica(1, Some(Kind::Done)).await;
         let config = MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![connected]);
         let router = Router::new(&config);
-        let stays = HostPort::from(replica(2, Some(Kind::Done)).await);
-        let pipe = router
-            .link(router.learn(&stays))
+        let retained = HostPort::from(replica(2, Some(Kind::Done)).await);
+        let connection = router
+            .link(router.learn(&retained))
             .connection()
             .await
             .unwrap();
@@ -490,11 +495,11 @@ mod tests {
             assert_eq!(*router.link(router.learn(&address)).address(), address);
             assert_eq!(
                 router
-                    .link(router.learn(&stays))
+                    .link(router.learn(&retained))
                     .connected()
                     .unwrap()
                     .replica,
-                pipe.replica
+                connection.replica
             );
         }
         let all = router.all();

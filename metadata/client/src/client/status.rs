@@ -171,9 +171,12 @@ mod tests {
                 unreachable: Vec::new(),
             }
         };
-        let level = replicas([90_000, 90_002, 90_000]);
+        let caught_up = replicas([90_000, 90_002, 90_000]);
         assert_eq!(
-            (level.voters(&view(90_000)), level.tolerated_failures()),
+            (
+                caught_up.voters(&view(90_000)),
+                caught_up.tolerated_failures()
+            ),
             ((3, 0), Some(1))
         );
         let lagging = replicas([90_000, 90_000, 89_999]);

@@ -31,7 +31,7 @@ const VALUE_BYTES_MAX: u32 = 1 << 28;
 /// Truncates the database's newest journal. Returns the number of bytes removed, including trailing
 /// zeros.
 pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
-    let Some(path) = newest(database)? else {
+    let Some(path) = newest_journal(database)? else {
         return Ok(0);
     };
     let intact = intact_bytes(BufReader::new(File::open(&path)?))?;
@@ -44,7 +44,7 @@ pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
     Ok(torn)
 }
 
-fn newest(database: &Path) -> io::Result<Option<PathBuf>> {
+fn newest_journal(database: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest = None;
     for entry in fs::read_dir(database)? {
         let path = entry?.path();
@@ -58,8 +58,8 @@ fn newest(database: &Path) -> io::Result<Option<PathBuf>> {
 
 /// Returns the first sequence number that is missing from the newest journal, or `None` if the
 /// journal is new and has no batches.
-pub fn missing_from(database: &Path) -> io::Result<Option<u64>> {
-    let Some(path) = newest(database)? else {
+pub fn first_missing_sequence(database: &Path) -> io::Result<Option<u64>> {
+    let Some(path) = newest_journal(database)? else {
         return Ok(None);
     };
     let (mut reader, mut from) = (
@@ -70,10 +70,10 @@ pub fn missing_from(database: &Path) -> io::Result<Option<u64>> {
         None,
     );
     loop {
-        let mut started = None;
-        match read_batch(&mut reader, &mut started)? {
-            Some(()) => from = started.map(|number| number.saturating_add(1)),
-            None => return Ok(from.or(started)),
+        let mut batch_sequence = None;
+        match read_batch(&mut reader, &mut batch_sequence)? {
+            Some(()) => from = batch_sequence.map(|number| number.saturating_add(1)),
+            None => return Ok(from.or(batch_sequence)),
         }
     }
 }

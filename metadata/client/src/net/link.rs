@@ -115,8 +115,8 @@ struct ConnectFailures {
 impl ConnectFailures {
     /// Returns the last error if its backoff has not elapsed.
     fn recent(&self, now: Instant) -> Option<LinkError> {
-        let (when, error) = self.last.as_ref()?;
-        (now.saturating_duration_since(*when) < self.backoff()).then(|| error.clone())
+        let (failed_at, error) = self.last.as_ref()?;
+        (now.saturating_duration_since(*failed_at) < self.backoff()).then(|| error.clone())
     }
 
     fn backoff(&self) -> Duration {
@@ -361,9 +361,9 @@ impl Connection {
             return Err(LinkError::ConnectionLost);
         }
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
-        let (response, receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         match self.shared.pending.lock().as_mut() {
-            Some(pending) if pending.len() < PENDING_MAX => pending.insert(id, response),
+            Some(pending) if pending.len() < PENDING_MAX => pending.insert(id, sender),
             Some(_) => return Err(LinkError::NotSent),
             None => return Err(LinkError::ConnectionLost),
         };
@@ -443,8 +443,8 @@ impl Shared {
                 Some(pending) => pending.remove(&frame.id),
                 None => return,
             };
-            if let Some(response) = waiting {
-                let _ = response.send(frame);
+            if let Some(sender) = waiting {
+                let _ = sender.send(frame);
             }
         }
     }

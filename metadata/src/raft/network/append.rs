@@ -98,7 +98,7 @@ impl InFlight {
         let offered = rpc.entries.len();
         let bytes = peer.limit.truncate(&mut rpc.entries);
         let was_truncated = rpc.entries.len() < offered;
-        let (vote, prev, last) = (rpc.vote, rpc.prev_log_id, last_of(&rpc));
+        let (vote, prev, last) = (rpc.vote, rpc.prev_log_id, last_log_id(&rpc));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started = Instant::now();
@@ -125,11 +125,11 @@ impl InFlight {
     /// Whether this request carries the first entries of `rpc`. A leader never changes its own log,
     /// so positions are enough to tell.
     fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
-        (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id) && self.last <= last_of(rpc)
+        (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id) && self.last <= last_log_id(rpc)
     }
 }
 
-fn last_of(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+fn last_log_id(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     rpc.entries.last().map(|entry| entry.log_id)
 }
 
@@ -141,18 +141,18 @@ async fn send(
     timeout: Duration,
 ) -> Result<Frame, LinkError> {
     let (control, is_bulk) = (peer.link.connection().await?, bytes > BULK_BYTES);
-    let pipe = if is_bulk {
+    let connection = if is_bulk {
         peer.bulk.connection().await?
     } else {
         Arc::clone(&control)
     };
     let outcome = tokio::select! {
         biased;
-        outcome = pipe.request_with_timeout(transfer_timeout(bytes), Kind::Append, group, encode(rpc)) => outcome,
+        outcome = connection.request_with_timeout(transfer_timeout(bytes), Kind::Append, group, encode(rpc)) => outcome,
         () = keep_alive(&control, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
     };
     if is_bulk && outcome.is_err() {
-        pipe.close();
+        connection.close();
     }
     outcome
 }
@@ -184,7 +184,7 @@ impl Client {
         let (peer, group, requested) = (
             Arc::clone(self.connections()?),
             self.shared.group,
-            last_of(&rpc),
+            last_log_id(&rpc),
         );
         let timeout_logger = TimeoutLogger::new(peer.link.address(), timeout);
         self.in_flight

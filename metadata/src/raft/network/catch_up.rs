@@ -109,11 +109,11 @@ impl Client {
             .links
             .transfers
             .take(self.shared.group, self.peer, vote);
-        if let Some(started) = copy
-            && self.resume(connection, started).await?
+        if let Some(table_copy) = copy
+            && self.resume(connection, table_copy).await?
         {
-            let index = started.meta.last_log_id.map_or(0, |id| id.index);
-            self.send_tables(connection, started).await?;
+            let index = table_copy.meta.last_log_id.map_or(0, |id| id.index);
+            self.send_tables(connection, table_copy).await?;
             *copy = None;
             // The peer's status may lag behind its response, and acting on it could start another
             // full copy.
@@ -123,8 +123,8 @@ impl Client {
             }
         }
         *copy = None;
-        let started = copy.insert(self.begin_copy(connection, vote, snapshot).await?);
-        self.send_tables(connection, started).await?;
+        let table_copy = copy.insert(self.begin_copy(connection, vote, snapshot).await?);
+        self.send_tables(connection, table_copy).await?;
         *copy = None;
         Ok(())
     }
@@ -221,15 +221,15 @@ impl Client {
         vote: Vote,
         index: u64,
     ) -> Result<(), TransferError> {
-        let mut seen = (0, Instant::now());
+        let mut last_progress = (0, Instant::now());
         loop {
             let applied = self.applied(connection).await?.unwrap_or(0);
             if applied >= index {
                 return Ok(());
             }
-            if applied > seen.0 {
-                seen = (applied, Instant::now());
-            } else if seen.1.elapsed() > APPLY_TIMEOUT.scaled() {
+            if applied > last_progress.0 {
+                last_progress = (applied, Instant::now());
+            } else if last_progress.1.elapsed() > APPLY_TIMEOUT.scaled() {
                 return Err(CallError::Rejected(
                     "the replica is not applying the entries sent to it".to_owned(),
                 )
@@ -251,7 +251,7 @@ impl Client {
     ) -> Result<bool, TransferError> {
         self.ensure_leader(vote)?;
         let leader_commit = entries.last().map(|entry| entry.log_id).or(prev);
-        let wait = transfer_timeout(entries.iter().map(entry_bytes).sum());
+        let time_limit = transfer_timeout(entries.iter().map(entry_bytes).sum());
         let rpc = AppendEntriesRequest::<TypeConfig> {
             vote,
             prev_log_id: prev,
@@ -259,7 +259,7 @@ impl Client {
             leader_commit,
         };
         match self
-            .call_on(connection, wait, Kind::Append, encode(&rpc))
+            .call_on(connection, time_limit, Kind::Append, encode(&rpc))
             .await?
         {
             AppendEntriesResponse::Success => Ok(true),
@@ -373,9 +373,9 @@ impl Client {
             Kind::SnapshotEnd,
             encode(&copy.session),
         );
-        let follows: Vote = installed.await?;
-        if follows > copy.vote {
-            Err(TransferError::Deposed(follows))
+        let peer_vote: Vote = installed.await?;
+        if peer_vote > copy.vote {
+            Err(TransferError::Deposed(peer_vote))
         } else {
             Ok(())
         }

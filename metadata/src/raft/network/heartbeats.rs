@@ -253,12 +253,12 @@ impl GroupLiveness {
             return None;
         }
         let metrics = self.raft.server_metrics().borrow().clone();
-        let leads = is_leader(&metrics);
-        let peers = leads.then(|| self.peers(&metrics)).flatten();
+        let is_leading = is_leader(&metrics);
+        let peers = is_leading.then(|| self.peers(&metrics)).flatten();
         let mut leadership = self.leadership.lock();
         let Some(peers) = peers else {
             // A new leader may have had its ticks disabled as a follower.
-            if leadership.take().is_some() || leads {
+            if leadership.take().is_some() || is_leading {
                 self.raft.runtime_config().heartbeat(true);
                 self.raft.runtime_config().tick(true);
             }
@@ -372,9 +372,9 @@ impl PeerLinks {
             .filter_map(|liveness| liveness.next_heartbeat())
         {
             for (peer, link) in peers {
-                let to = (peer, link.address().clone());
+                let destination = (peer, link.address().clone());
                 messages
-                    .entry(to)
+                    .entry(destination)
                     .or_insert_with(|| (link, Vec::new()))
                     .1
                     .push(heartbeat);
@@ -433,9 +433,9 @@ pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     loop {
         ticks.tick().await;
         in_flight.retain(|_, sending| !sending.is_finished());
-        for (to, (link, heartbeats)) in links.heartbeats() {
-            let (peer, links) = (to.0, Arc::clone(&links));
-            in_flight.entry(to).or_insert_with(|| {
+        for (destination, (link, heartbeats)) in links.heartbeats() {
+            let (peer, links) = (destination.0, Arc::clone(&links));
+            in_flight.entry(destination).or_insert_with(|| {
                 tokio::spawn(async move { links.send(peer, &link, &heartbeats, timeout).await })
             });
         }

@@ -129,10 +129,10 @@ mod tests {
 
     #[test]
     fn copy_resumes_from_received_offset() {
-        let mut lost = copy(1);
-        assert!(lost.resume(100) && lost.pending.is_some());
-        assert!(lost.resume(104) && lost.pending.is_none());
-        assert_eq!(lost.acknowledged, 104);
+        let mut interrupted = copy(1);
+        assert!(interrupted.resume(100) && interrupted.pending.is_some());
+        assert!(interrupted.resume(104) && interrupted.pending.is_none());
+        assert_eq!(interrupted.acknowledged, 104);
         assert!(!copy(1).resume(99) && !copy(1).resume(103) && !copy(1).resume(0));
     }
 

@@ -42,8 +42,8 @@ struct PeerLogs {
 
 impl VoteGuard {
     pub(in crate::raft) fn record_commit(&self, committed: Option<LogId>) {
-        let mut known = self.0.lock();
-        known.committed = known.committed.max(committed);
+        let mut logs = self.0.lock();
+        logs.committed = logs.committed.max(committed);
     }
 
     /// Rejects a candidate whose log is known to be too old, and any candidate during the first
@@ -53,9 +53,9 @@ impl VoteGuard {
         request: &VoteRequest<u64>,
         vote: Vote,
     ) -> Option<VoteResponse<u64>> {
-        let known = self.0.lock();
-        let required = known.committed.or(known.surveyed);
-        let is_informed = known.has_surveyed || known.committed.is_some();
+        let logs = self.0.lock();
+        let required = logs.committed.or(logs.surveyed);
+        let is_informed = logs.has_surveyed || logs.committed.is_some();
         (!is_informed || request.last_log_id < required).then_some(VoteResponse {
             vote,
             vote_granted: false,
@@ -91,14 +91,14 @@ pub(in crate::raft) async fn survey(
             .map(|(voter, replica)| last_log_of(&network, *voter, replica, interval));
         let newest = join_all(probes).await.into_iter().max().flatten();
         {
-            let mut known = guard.0.lock();
-            (known.surveyed, known.has_surveyed) = (known.surveyed.max(newest), true);
+            let mut logs = guard.0.lock();
+            (logs.surveyed, logs.has_surveyed) = (logs.surveyed.max(newest), true);
         }
         tokio::time::sleep(interval).await;
     }
     {
-        let mut known = guard.0.lock();
-        (known.surveyed, known.has_surveyed) = (None, true);
+        let mut logs = guard.0.lock();
+        (logs.surveyed, logs.has_surveyed) = (None, true);
     }
     std::future::pending::<()>().await;
 }
@@ -111,7 +111,7 @@ async fn last_log_of(
     replica: &Replica,
     timeout: Duration,
 ) -> Option<LogId> {
-    let probes = async {
+    let probe = async {
         let link = network.links.link(id, replica).ok()?;
         let (connection, request) = (
             link.connection().await.ok()?,
@@ -123,5 +123,5 @@ async fn last_log_of(
             .ok()?;
         response::<VoteResponse<u64>>(&frame).ok()?.last_log_id
     };
-    tokio::time::timeout(timeout, probes).await.ok()?
+    tokio::time::timeout(timeout, probe).await.ok()?
 }

@@ -59,7 +59,7 @@ impl Backfill {
         let level = INDEX_COMMANDS.level_of(&(self.command)(0));
         loop {
             // Older replicas cannot decode the command.
-            let is_known = || {
+            let is_supported = || {
                 core.cluster
                     .local_view()
                     .is_ok_and(|view| view.overview.level >= level)
@@ -67,7 +67,7 @@ impl Backfill {
             // The group may have moved to other replicas, and may move back.
             let Some(group) = core
                 .group(number)
-                .filter(|_| core.is_leader(number) && is_known())
+                .filter(|_| core.is_leader(number) && is_supported())
             else {
                 tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                 continue;

@@ -23,13 +23,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SLOTS_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
-    let mut settled = None;
+    let mut balanced_for = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if !core.is_leader(0) {
-            (settled, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
+            (balanced_for, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
             continue;
         }
         {
@@ -45,19 +45,19 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         let Ok(view) = core.cluster.local_view() else {
             continue;
         };
-        let decided_by = Some((view.map.epoch, view.pace));
+        let inputs = Some((view.map.epoch, view.rebalance_rate));
         // An older replica would not support the command, and its map would diverge.
         let is_too_old = view.overview.level == Level::FIRST;
-        if settled == decided_by || is_too_old || !view.overview.fences_pending.is_empty() {
+        if balanced_for == inputs || is_too_old || !view.overview.fences_pending.is_empty() {
             continue;
         }
-        let (map, pace) = (Arc::clone(&view.map), view.pace);
+        let (map, pace) = (Arc::clone(&view.map), view.rebalance_rate);
         // Planning a large table takes a while.
         let Ok(command) = tokio::task::spawn_blocking(move || step(&map, pace)).await else {
             continue;
         };
         let Some(command) = command else {
-            settled = decided_by;
+            balanced_for = inputs;
             continue;
         };
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -81,12 +81,12 @@ fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
         return None;
     }
     let is_busy = map.slots_moving() > concurrency / 2;
-    let rest = if is_busy {
+    let plan = if is_busy {
         extra_moves(map, concurrency)
     } else {
         next_moves(map, concurrency)
     };
-    let moves: Vec<SlotMove> = rest
+    let moves: Vec<SlotMove> = plan
         .next
         .iter()
         .map(|step| SlotMove {
@@ -101,7 +101,7 @@ fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
     }
     tracing::info!(
         slots = moves.len(),
-        left = rest.remaining,
+        left = plan.remaining,
         epoch = %map.epoch,
         "started moving slots"
     );

@@ -81,7 +81,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             )
         };
         // At the first level, gateways send no heartbeats.
-        let limits = core
+        let lease_timeout = core
             .silence_limits
             .gateway_out
             .filter(|_| view.overview.level > Level::FIRST);
@@ -89,7 +89,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             &mut core.cluster.lease_heartbeats.lock(),
             &view.overview.leases,
             Instant::now(),
-            limits,
+            lease_timeout,
         ));
         for command in commands {
             tracing::info!(?command, "failure detector issued a command");
@@ -129,7 +129,7 @@ fn node_commands(
     let leaves_enough = LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
     // Both maps are sorted by node id.
     let mut heartbeats = observations.heartbeats.iter().peekable();
-    for (&node, known) in &map.nodes {
+    for (&node, info) in &map.nodes {
         while heartbeats.next_if(|(other, _)| **other < node).is_some() {}
         let last = heartbeats
             .next_if(|(other, _)| **other == node)
@@ -147,7 +147,7 @@ fn node_commands(
         } else {
             limits.down * UNHEARD_FACTOR
         };
-        let state = match known.state {
+        let state = match info.state {
             NodeState::Up if absence > down => Some(NodeState::Down),
             NodeState::Down if absence <= limits.down && last_serving.is_some() => {
                 Some(NodeState::Up)
@@ -160,9 +160,8 @@ fn node_commands(
             .into_iter()
             .flat_map(|heartbeats| &heartbeats.poisoned)
             .filter(|target| {
-                let known = map.targets.get(target);
-                known
-                    .is_some_and(|known| known.node == node && known.state != TargetState::Poisoned)
+                let info = map.targets.get(target);
+                info.is_some_and(|info| info.node == node && info.state != TargetState::Poisoned)
             });
         commands.extend(poisoned.map(|&target| ClusterCommand::PoisonTarget { target }));
     }
@@ -196,7 +195,7 @@ fn expire_leases(
     now: Instant,
     timeout: Option<Duration>,
 ) -> Vec<ClusterCommand> {
-    holders.retain(|lease, _| leases.iter().any(|(known, _)| known == lease));
+    holders.retain(|lease, _| leases.iter().any(|(id, _)| id == lease));
     let is_expired = |lease: &LeaseId| {
         let last_seen = *holders.entry(*lease).or_insert(now);
         timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen) > timeout)
@@ -331,8 +330,8 @@ mod tests {
         fn advance_opening(&mut self, seconds: u64, node: u32, offline_disks: &[OfflineDisk]) {
             for _ in 0..seconds {
                 self.advance(1, &[node]);
-                let heartbeats = self.heartbeats.get_mut(&NodeId(node)).unwrap();
-                (heartbeats.at, heartbeats.offline_disks) = (self.now, offline_disks.to_vec());
+                let heartbeat = self.heartbeats.get_mut(&NodeId(node)).unwrap();
+                (heartbeat.at, heartbeat.offline_disks) = (self.now, offline_disks.to_vec());
             }
         }
 
@@ -340,8 +339,8 @@ mod tests {
         fn advance(&mut self, seconds: u64, silent: &[u32]) {
             for _ in 0..seconds * 2 {
                 self.now += Duration::from_millis(500);
-                let beating: Vec<u32> = self.map.nodes.keys().map(|node| node.0).collect();
-                beating
+                let nodes: Vec<u32> = self.map.nodes.keys().map(|node| node.0).collect();
+                nodes
                     .into_iter()
                     .filter(|node| !silent.contains(node))
                     .for_each(|node| self.heartbeat(node, &[]));
@@ -579,17 +578,17 @@ mod tests {
 
     #[test]
     fn only_silent_gateway_loses_its_lease() {
-        let (started, limits) = (Instant::now(), Some(Duration::from_secs(60)));
+        let (started, timeout) = (Instant::now(), Some(Duration::from_secs(60)));
         let at = |seconds| started + Duration::from_secs(seconds);
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
         let mut holders = BTreeMap::from([(LeaseId(9), started)]);
-        assert_eq!(expire_leases(&mut holders, &leases, at(0), limits), []);
+        assert_eq!(expire_leases(&mut holders, &leases, at(0), timeout), []);
         assert_eq!(holders.len(), 2, "ended leases are forgotten");
         holders.insert(LeaseId(2), at(50));
-        assert_eq!(expire_leases(&mut holders, &leases, at(60), limits), []);
+        assert_eq!(expire_leases(&mut holders, &leases, at(60), timeout), []);
         assert_eq!(expire_leases(&mut holders, &leases, at(61), None), []);
         let ended = [ClusterCommand::EndLease { lease: LeaseId(1) }];
-        assert_eq!(expire_leases(&mut holders, &leases, at(61), limits), ended);
+        assert_eq!(expire_leases(&mut holders, &leases, at(61), timeout), ended);
     }
 
     #[test]

@@ -26,16 +26,16 @@ impl JointConsensus {
     /// Spawns the second step for groups in which it is overdue. Does not block.
     pub(in crate::server) fn poll(&mut self, core: &Arc<Core>, now: Instant) {
         for group in core.groups.iter() {
-            let Some((step, _)) = joint_config(&group) else {
+            let Some((log_id, _)) = joint_config(&group) else {
                 self.0.remove(&group.id.0);
                 continue;
             };
-            let seen = self.0.entry(group.id.0).or_insert((step, now));
-            if seen.0 != step {
-                *seen = (step, now);
+            let seen = self.0.entry(group.id.0).or_insert((log_id, now));
+            if seen.0 != log_id {
+                *seen = (log_id, now);
             }
             if now.duration_since(seen.1) > SECOND_STEP_TIMEOUT.scaled() {
-                *seen = (step, now);
+                *seen = (log_id, now);
                 tokio::spawn(complete(Arc::clone(core), group.id));
             }
         }
@@ -67,10 +67,10 @@ fn joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
     }
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow();
-    let step =
-        (*metrics.membership_config.log_id()).filter(|step| metrics.last_applied >= Some(*step))?;
+    let log_id = (*metrics.membership_config.log_id())
+        .filter(|log_id| metrics.last_applied >= Some(*log_id))?;
     match &metrics.membership_config.membership().get_joint_config()[..] {
-        [_, .., voters] => Some((step, voters.clone())),
+        [_, .., voters] => Some((log_id, voters.clone())),
         _ => None,
     }
 }
@@ -89,7 +89,7 @@ mod tests {
 
     /// Takes only the first step of removing the current leader. Returns the leader and the other
     /// replica.
-    async fn half_remove_the_leader([one, other]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
+    async fn begin_leader_removal([one, other]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
         loop {
             for [leader, other] in [[one, other], [other, one]] {
                 let raft = &leader.core.cluster_group().raft;
@@ -136,7 +136,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
         let (one, two) = futures::join!(start(1, &peers, dir.path()), start(2, &peers, dir.path()));
-        let [removed, left] = timeout(TIMEOUT, half_remove_the_leader([&one, &two]))
+        let [removed, remaining] = timeout(TIMEOUT, begin_leader_removal([&one, &two]))
             .await
             .unwrap();
 
@@ -148,7 +148,7 @@ mod tests {
         let completed = async {
             let mut monitors = [JointConsensus::default(), JointConsensus::default()];
             let voters = || {
-                let metrics = left.core.cluster_group().raft.metrics();
+                let metrics = remaining.core.cluster_group().raft.metrics();
                 metrics
                     .borrow()
                     .membership_config
@@ -156,8 +156,8 @@ mod tests {
                     .get_joint_config()
                     .clone()
             };
-            while voters() != [BTreeSet::from([left.core.id])] {
-                for (server, monitor) in [removed, left].into_iter().zip(&mut monitors) {
+            while voters() != [BTreeSet::from([remaining.core.id])] {
+                for (server, monitor) in [removed, remaining].into_iter().zip(&mut monitors) {
                     monitor.poll(&server.core, Instant::now());
                     monitor.poll(
                         &server.core,
@@ -188,12 +188,12 @@ mod tests {
             .await
             .unwrap();
         assert_ne!(reported, Some(removed.core.id));
-        let gone = async {
+        let stepped_down = async {
             while removed.core.is_leader(0) {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, gone).await.unwrap();
+        timeout(TIMEOUT, stepped_down).await.unwrap();
         futures::join!(one.shutdown(), two.shutdown());
     }
 }

@@ -259,10 +259,10 @@ mod tests {
 
     #[test]
     fn single_clock_cannot_move_cluster_time() {
-        let right = Some(NOON_MS);
+        let correct = Some(NOON_MS);
         // Each clock was reported two seconds ago.
         let noon = Some(NOON_MS + 2000);
-        assert_eq!(reached(&[right; 5]), noon);
+        assert_eq!(reached(&[correct; 5]), noon);
         for wrong in [
             0,
             1,
@@ -271,16 +271,16 @@ mod tests {
             NOON_MS + 3650 * DAY_MS,
             u64::MAX,
         ] {
-            assert_eq!(reached(&[right, Some(wrong), right]), noon, "{wrong}");
+            assert_eq!(reached(&[correct, Some(wrong), correct]), noon, "{wrong}");
             assert_eq!(
-                reached(&[right, Some(wrong), right, right, Some(wrong)]),
+                reached(&[correct, Some(wrong), correct, correct, Some(wrong)]),
                 noon,
                 "{wrong}"
             );
         }
         // Seven of fourteen are not a majority.
         let ahead = Some(NOON_MS + DAY_MS);
-        let mut clocks = [right; 14];
+        let mut clocks = [correct; 14];
         clocks[..7].fill(ahead);
         assert_eq!(reached(&clocks), noon);
         clocks[7] = ahead;
@@ -289,17 +289,17 @@ mod tests {
 
     #[test]
     fn silent_nodes_and_unset_clocks_do_not_count() {
-        let (right, unset, ahead) = (Some(NOON_MS), Some(5 * DAY_MS), Some(NOON_MS + DAY_MS));
+        let (correct, unset, ahead) = (Some(NOON_MS), Some(5 * DAY_MS), Some(NOON_MS + DAY_MS));
         assert_eq!(reached(&[]), None);
-        assert_eq!(reached(&[right, None]), None);
-        assert_eq!(reached(&[right, None, None]), None);
-        assert_eq!(reached(&[right, unset, unset]), None);
+        assert_eq!(reached(&[correct, None]), None);
+        assert_eq!(reached(&[correct, None, None]), None);
+        assert_eq!(reached(&[correct, unset, unset]), None);
         assert_eq!(
-            reached(&[right, ahead, None]),
+            reached(&[correct, ahead, None]),
             Some(NOON_MS + 2000),
             "both responding nodes have reached this time"
         );
-        assert_eq!(reached(&[right]), Some(NOON_MS + 2000));
+        assert_eq!(reached(&[correct]), Some(NOON_MS + 2000));
     }
 
     #[test]
@@ -335,7 +335,7 @@ mod tests {
     fn new_leader_uses_observed_time_or_else_node_clocks() {
         let start_time = Instant::now();
         let at = |seconds| start_time + secs(seconds);
-        let (mut follower, mut started) = (TimeTracker::default(), TimeTracker::default());
+        let (mut follower, mut restarted) = (TimeTracker::default(), TimeTracker::default());
         for round in 0..3u64 {
             follower.observe(NOON_MS + 30_000 * round, at(30 * round));
             follower.observe(NOON_MS + 30_000 * round, at(30 * round + 1));
@@ -347,17 +347,17 @@ mod tests {
         );
         // Replay a log whose last entry is a month old.
         for round in 0..3u64 {
-            started.observe(NOON_MS + 30_000 * round, at(round));
+            restarted.observe(NOON_MS + 30_000 * round, at(round));
         }
         let month = NOON_MS + 30 * DAY_MS;
-        assert_eq!(started.next(month, at(40)), Some(month));
-        assert_eq!(started.next(NOON_MS - DAY_MS, at(40)), None, "never back");
+        assert_eq!(restarted.next(month, at(40)), Some(month));
+        assert_eq!(restarted.next(NOON_MS - DAY_MS, at(40)), None, "never back");
     }
 
     #[test]
     fn time_is_needed_only_for_object_lock_lifecycle_and_key_deletion() {
         let mut config = Config::default();
-        let mut has = |settings: BucketSettings| {
+        let mut needs_time = |settings: BucketSettings| {
             config.settings.insert(BucketId(1), Arc::new(settings));
             is_needed(&config.clone())
         };
@@ -365,18 +365,18 @@ mod tests {
             versioning: Versioning::Enabled,
             ..BucketSettings::default()
         };
-        assert!(!has(versioned.clone()));
-        assert!(has(BucketSettings {
+        assert!(!needs_time(versioned.clone()));
+        assert!(needs_time(BucketSettings {
             object_lock: Some(ObjectLock::default()),
             ..versioned
         }));
-        let of = |name: &str| BTreeMap::from([(name.to_owned(), String::new())]);
-        assert!(!has(BucketSettings {
-            documents: of("cors"),
+        let documents_with = |name: &str| BTreeMap::from([(name.to_owned(), String::new())]);
+        assert!(!needs_time(BucketSettings {
+            documents: documents_with("cors"),
             ..BucketSettings::default()
         }));
-        assert!(has(BucketSettings {
-            documents: of("lifecycle"),
+        assert!(needs_time(BucketSettings {
+            documents: documents_with("lifecycle"),
             ..BucketSettings::default()
         }));
         for (name, text, needed) in [

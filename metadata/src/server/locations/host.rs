@@ -13,7 +13,7 @@
 use crate::raft::Group;
 use crate::server::Core;
 use crate::server::cluster::ClusterView;
-use crate::server::splits::{BootstrapError, GroupFactory};
+use crate::server::splits::{GroupFactory, GroupFactoryError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
@@ -77,9 +77,9 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
         deadline: QUERY_TIMEOUT,
     });
     // Resume removals that a restart interrupted.
-    let mut clearing = JoinSet::new();
+    let mut removals = JoinSet::new();
     for group in core.groups.pending_cleanup() {
-        clearing.spawn(remove_group(
+        removals.spawn(remove_group(
             Arc::clone(core),
             Arc::clone(factory),
             group,
@@ -88,8 +88,8 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
     }
     loop {
         tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL.scaled()).await;
-        while let Some(cleared) = clearing.try_join_next() {
-            if let Err(error) = cleared {
+        while let Some(removal) = removals.try_join_next() {
+            if let Err(error) = removal {
                 core.fail(format!(
                     "failed to remove a metadata group that has moved away: {error}"
                 ));
@@ -112,7 +112,7 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
             // If the leader does not respond, keep the group and retry later.
             if let Ok(Some(since)) = leave(core, &metadata, &group).await {
                 let (id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
-                clearing.spawn(remove_group(core, factory, id, Some((group, since))));
+                removals.spawn(remove_group(core, factory, id, Some((group, since))));
             }
         }
     }
@@ -125,7 +125,7 @@ async fn start_group(
     factory: &GroupFactory,
     view: &ClusterView,
     group: MetaGroupId,
-) -> Result<(), BootstrapError> {
+) -> Result<(), GroupFactoryError> {
     if core.is_created_by_split(view, group) {
         return Ok(());
     }
@@ -188,11 +188,11 @@ async fn remove_group(
         }
         None => factory.left_at(id),
     };
-    let cleared = match since {
+    let removal = match since {
         Ok(since) => factory.remove_group(id, since).await,
         Err(reason) => Err(reason),
     };
-    match cleared {
+    match removal {
         Ok(()) => {
             tracing::info!(group = %id, "removed a metadata group that moved off this replica");
             core.groups.mark_cleaned_up(id.0);

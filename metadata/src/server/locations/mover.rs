@@ -45,7 +45,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             (last_sync, idle_since, stalled) = (None, Instant::now(), StalledMoves::default());
             continue;
         };
-        let done = if let Some(current) = &locations.current {
+        let result = if let Some(current) = &locations.current {
             idle_since = Instant::now();
             advance_move(&core, &metadata, current, &mut stalled, idle_since).await
         } else if last_sync
@@ -59,12 +59,12 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         } else {
             Ok(())
         };
-        if let Err(reason) = done.map_err(|error| error.to_string())
-            && let Some(left_out) = log_limiter.admit(&reason, Instant::now())
+        if let Err(reason) = result.map_err(|error| error.to_string())
+            && let Some(suppressed) = log_limiter.admit(&reason, Instant::now())
         {
             tracing::warn!(
                 why = reason,
-                left_out,
+                left_out = suppressed,
                 "failed to update metadata group locations; will retry"
             );
         }
@@ -79,10 +79,10 @@ async fn advance_move(
     stalled: &mut StalledMoves,
     now: Instant,
 ) -> Result<(), MetadataError> {
-    let done = take_step(core, metadata, current, stalled).await;
-    if stalled.should_abort(current, &done, now)
+    let result = take_step(core, metadata, current, stalled).await;
+    if stalled.should_abort(current, &result, now)
         && is_current(core, current)
-        && let Err(reason) = &done
+        && let Err(reason) = &result
     {
         let GroupMove {
             group, from, to, ..
@@ -93,7 +93,7 @@ async fn advance_move(
         );
         commit_command(core, ClusterCommand::CancelMove).await;
     }
-    done
+    result
 }
 
 async fn take_step(
@@ -190,13 +190,13 @@ async fn sync_locations(
     view: &ClusterView,
     locations: &Locations,
 ) -> Result<(), MetadataError> {
-    let mut failed = Ok(());
+    let mut result = Ok(());
     for group in view.overview.index_groups.iter().copied() {
         let members = match metadata.members_of(group).await {
             Ok(Some(members)) => members,
             Ok(None) => continue,
             Err(error) => {
-                failed = Err(error);
+                result = Err(error);
                 continue;
             }
         };
@@ -217,7 +217,7 @@ async fn sync_locations(
             .await;
         }
     }
-    failed
+    result
 }
 
 /// Starts moving a group to a less loaded replica, if there is one.
@@ -238,13 +238,13 @@ async fn rebalance(
     }
     let status = metadata.status().await?;
     // Eligible hosts respond, and are not still catching up with group 0.
-    let zero = status
+    let purged_index = status
         .group(MetaGroupId(0))
-        .map_or(0, |zero| zero.purged_index);
+        .map_or(0, |purged_index| purged_index.purged_index);
     let is_ready = |groups: &[GroupStatus]| {
-        groups
-            .iter()
-            .any(|view| view.group.0 == 0 && view.applied_index >= zero && !view.voters.is_empty())
+        groups.iter().any(|view| {
+            view.group.0 == 0 && view.applied_index >= purged_index && !view.voters.is_empty()
+        })
     };
     let ready = status
         .replicas

@@ -185,7 +185,7 @@ mod tests {
     fn voter_count_is_preserved_across_leader_changes_during_move() {
         for seed in 0..500 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (mut simulated, mut late) = (Simulation::new(), Vec::new());
+            let (mut simulated, mut delayed) = (Simulation::new(), Vec::new());
             for _ in 0..200 {
                 match random.random_range(0..10) {
                     0 => {
@@ -197,10 +197,10 @@ mod tests {
                         });
                     }
                     1 if random.random_ratio(1, 4) => simulated.run(&ClusterCommand::CancelMove),
-                    1..=5 => late.extend(simulated.next_request()),
-                    _ if late.is_empty() => {}
+                    1..=5 => delayed.extend(simulated.next_request()),
+                    _ if delayed.is_empty() => {}
                     _ => {
-                        let request = late.swap_remove(random.random_range(0..late.len()));
+                        let request = delayed.swap_remove(random.random_range(0..delayed.len()));
                         simulated.apply(request);
                     }
                 }
@@ -246,7 +246,7 @@ mod tests {
             is_cancelled: true,
             ..active.clone()
         };
-        for (now, forward_step, rollback_step) in [
+        for (membership, forward_step, rollback_step) in [
             (members(&[1, 2, 3], &[]), Step::Join, Step::Finish),
             (members(&[1, 2, 3], &[4]), Step::Join, Step::RollBack),
             (members(&[2, 3, 4], &[]), Step::Finish, Step::Finish),
@@ -256,9 +256,9 @@ mod tests {
             (members(&[1, 2, 3, 4], &[]), Step::Finish, Step::Finish),
         ] {
             assert_eq!(
-                (step(&now, &active), step(&now, &aborted)),
+                (step(&membership, &active), step(&membership, &aborted)),
                 (forward_step, rollback_step),
-                "{now:?}"
+                "{membership:?}"
             );
         }
     }

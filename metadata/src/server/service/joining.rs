@@ -30,10 +30,10 @@ pub struct JoinRequest {
 }
 
 /// Returns the response to a join request, or the reason for rejecting it. May block.
-pub type JoinHandler = Arc<dyn Fn(&JoinRequest) -> Result<Vec<u8>, HandOutError> + Send + Sync>;
+pub type JoinHandler = Arc<dyn Fn(&JoinRequest) -> Result<Vec<u8>, JoinDenied> + Send + Sync>;
 
 /// The reason for a denial. Its message is sent to the machine.
-pub type HandOutError = Box<dyn std::error::Error + Send + Sync>;
+pub type JoinDenied = Box<dyn std::error::Error + Send + Sync>;
 
 /// Serves the single request of a connection authenticated by a join token.
 pub(super) async fn serve(
@@ -83,7 +83,7 @@ pub(super) async fn serve(
 
 /// Why a machine is given nothing.
 #[derive(Debug, thiserror::Error)]
-enum GrantError {
+enum JoinPayloadError {
     #[error("this replica does not accept join requests: try another replica")]
     Disabled,
     #[error(transparent)]
@@ -91,11 +91,18 @@ enum GrantError {
     #[error(transparent)]
     Task(#[from] JoinError),
     #[error("{0}")]
-    Denied(HandOutError),
+    Denied(JoinDenied),
 }
 
-async fn join_payload(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u8>, GrantError> {
-    let handler = core.join_handler.clone().ok_or(GrantError::Disabled)?;
+async fn join_payload(
+    core: &Core,
+    token: u64,
+    request: Vec<u8>,
+) -> Result<Vec<u8>, JoinPayloadError> {
+    let handler = core
+        .join_handler
+        .clone()
+        .ok_or(JoinPayloadError::Disabled)?;
     let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
     let metadata = Metadata::unconnected_with(
         &MetadataConfig::new(cluster, key, core.replicas()),
@@ -109,5 +116,5 @@ async fn join_payload(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u
         config,
     };
     let payload = tokio::task::spawn_blocking(move || handler(&joiner));
-    payload.await?.map_err(GrantError::Denied)
+    payload.await?.map_err(JoinPayloadError::Denied)
 }

@@ -137,20 +137,21 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         group.raft.ensure_linearizable().await.map_err(drop)?;
         // Ask the Raft core directly. Its metrics may lag behind what it has sent, and a replica
         // that is reported as a non-member deletes its data.
-        let known = group.raft.with_raft_state(|state| {
-            let known = &state.membership_state;
-            let is_committed = known.committed().log_id() == known.effective().log_id();
-            is_committed.then(|| Arc::clone(known.effective()))
+        let state_membership = group.raft.with_raft_state(|state| {
+            let state_membership = &state.membership_state;
+            let is_committed =
+                state_membership.committed().log_id() == state_membership.effective().log_id();
+            is_committed.then(|| Arc::clone(state_membership.effective()))
         });
-        known.await.map_err(drop)
+        state_membership.await.map_err(drop)
     };
-    let Some(known) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation)
+    let Some(state_membership) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation)
         .await
         .map_err(drop)??
     else {
         return Ok(None);
     };
-    let membership = known.membership();
+    let membership = state_membership.membership();
     let [voters] = &membership.get_joint_config()[..] else {
         return Ok(None);
     };
@@ -160,7 +161,7 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         voters: voters.clone(),
         learners,
     };
-    Ok((*known.log_id()).map(members))
+    Ok((*state_membership.log_id()).map(members))
 }
 
 async fn apply_change(
@@ -188,7 +189,7 @@ async fn apply_change(
         } => {
             let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
-                (_, now) if now == index => {
+                (_, current) if current == index => {
                     replace_voters(group, added, BTreeSet::from([removed])).await
                 }
                 _ => Ok(()),
@@ -460,7 +461,7 @@ async fn find_replacement(
     let is_known = |response: &GreetedPeer| known.is_none_or(|known| known == response.incarnation);
     let elsewhere = || responses.iter().filter(|(member, ..)| *member != id);
     let Some((_, lost, new_member)) = elsewhere().find(|(.., response)| is_known(response)) else {
-        let itself = responses
+        let own_entry = responses
             .iter()
             .find(|(member, _, response)| *member == id && is_known(response));
         return if elsewhere().next().is_some() {
@@ -470,7 +471,7 @@ async fn find_replacement(
         {
             // Either it is already a voter, or the lost replica did not host this group.
             Ok(None)
-        } else if let Some((_, replica, _)) = itself.filter(|_| is_index_group) {
+        } else if let Some((_, replica, _)) = own_entry.filter(|_| is_index_group) {
             Ok(Some(Replacement {
                 replica: replica.clone(),
                 lost: BTreeSet::new(),
@@ -669,7 +670,7 @@ mod tests {
                 group: MetaGroupId(1),
             };
             let groups = loop {
-                let _rejected_while_it_is_split = other.cluster(split.clone()).await;
+                let _result = other.cluster(split.clone()).await;
                 let view = core.cluster.local_view().unwrap();
                 if view.overview.index_groups.len() > metadata.index_groups().len() {
                     break view.overview.index_groups.clone();

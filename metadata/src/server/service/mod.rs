@@ -108,11 +108,11 @@ async fn serve(
         .with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
     let hello = ours.to_bytes();
     let key = &core.identity.key;
-    let key_of = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
+    let key_for_hello = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
         Some(token) => JoinToken::new(key, token).key(),
         None => key.clone(),
     };
-    let handshake = handshake::accept_session_with(&mut stream, key_of, &hello);
+    let handshake = handshake::accept_session_with(&mut stream, key_for_hello, &hello);
     let handshake = peer
         .unless_evicted(tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), handshake))
         .await;
@@ -324,8 +324,8 @@ impl Connection {
     }
 
     fn heartbeat(&self, id: u64, heartbeat: Heartbeat) {
-        let leads = self.core.is_leader(0);
-        if leads {
+        let is_leader = self.core.is_leader(0);
+        if is_leader {
             let Heartbeat {
                 node,
                 epoch: _,
@@ -339,9 +339,10 @@ impl Connection {
                 clock_ms,
                 metrics,
             } = heartbeat;
-            let (at, mut all) = (Instant::now(), self.core.cluster.heartbeats.lock());
+            let (at, mut heartbeats) = (Instant::now(), self.core.cluster.heartbeats.lock());
             let last_serving = if is_opening {
-                all.get(&node)
+                heartbeats
+                    .get(&node)
                     .and_then(|last_heartbeat| last_heartbeat.last_serving)
             } else {
                 Some(at)
@@ -359,14 +360,14 @@ impl Connection {
                 metrics,
                 clock,
             };
-            all.insert(node, last_heartbeat);
-            drop(all);
+            heartbeats.insert(node, last_heartbeat);
+            drop(heartbeats);
             self.core
                 .cluster
                 .levels
                 .set_node_level(node, self.max_level);
         }
-        if leads && self.core.cluster_group().has_quorum() {
+        if is_leader && self.core.cluster_group().has_quorum() {
             let known = *self.core.cluster.versions().borrow();
             let response = HeartbeatResponse {
                 epoch: known.epoch,
@@ -378,7 +379,7 @@ impl Connection {
         } else {
             // A leader without a quorum may have been replaced, and cannot name its successor. The
             // node must find the new leader, or it will be marked down.
-            let failure = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !leads));
+            let failure = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
             self.outbox.enqueue(|out| failure.write(out, id, 0));
         }
         self.outbox.schedule_flush();
@@ -395,15 +396,15 @@ async fn cluster_command(request: &Request) {
         .as_ref()
         .is_some_and(|command| quota::is_exceeded_by(&request.core, command))
     {
-        let changes = matches!(command, Some(ClusterCommand::ChangeBucket { .. }));
-        let error = if changes {
+        let is_bucket_change = matches!(command, Some(ClusterCommand::ChangeBucket { .. }));
+        let error = if is_bucket_change {
             ClusterRejection::SettingTooLong
         } else {
             ClusterRejection::TooManyBuckets
         };
         return request.respond(&ClusterReply::Err(error));
     }
-    let returning = match command {
+    let returning_node = match command {
         Some(
             ClusterCommand::RegisterNode { node, .. }
             | ClusterCommand::SetNodeState {
@@ -415,7 +416,7 @@ async fn cluster_command(request: &Request) {
     };
     // Reset before the commit, so that the failure detector cannot act in between, and again
     // afterwards, since the commit may be slow.
-    reset_heartbeat(&request.core, returning);
+    reset_heartbeat(&request.core, returning_node);
     match request
         .core
         .cluster_group()
@@ -423,7 +424,7 @@ async fn cluster_command(request: &Request) {
         .await
     {
         Ok(CommandReply::Cluster(reply, fence)) => {
-            reset_heartbeat(&request.core, returning);
+            reset_heartbeat(&request.core, returning_node);
             let mut versions = request.core.cluster.versions();
             let fenced = versions.wait_for(|versions| fence == 0 || versions.fences_done >= fence);
             match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fenced).await {
@@ -467,10 +468,10 @@ async fn watch(request: &Request) {
         return request.reject("failed to decode the watch request");
     };
     let mut versions = request.core.cluster.versions();
-    let changed = versions.wait_for(|now| now.epoch > epoch || now.config > config);
+    let changed = versions.wait_for(|current| current.epoch > epoch || current.config > config);
     let _ = tokio::time::timeout(WATCH_TIMEOUT.scaled(), changed).await;
-    let now = *request.core.cluster.versions().borrow();
-    request.respond(&(now.epoch, now.config));
+    let current = *request.core.cluster.versions().borrow();
+    request.respond(&(current.epoch, current.config));
 }
 
 /// Responds with a digest of this replica's tables and their applied index. Also works on

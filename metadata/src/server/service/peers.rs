@@ -311,9 +311,9 @@ mod tests {
             }
         };
         timeout(TIMEOUT, quiet).await.unwrap();
-        let followed = servers.iter().filter(|server| server.core.is_leader(1));
+        let leaders = servers.iter().filter(|server| server.core.is_leader(1));
         assert!(
-            followed
+            leaders
                 .map(|server| server.core.group(1).unwrap().has_quorum())
                 .eq([true])
         );

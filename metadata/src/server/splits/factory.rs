@@ -16,7 +16,7 @@ use tokio::task::JoinError;
 
 /// Why a group cannot be started or removed on this replica.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::server) enum BootstrapError {
+pub(in crate::server) enum GroupFactoryError {
     #[error(transparent)]
     Group(#[from] GroupError),
     #[error(transparent)]
@@ -51,7 +51,7 @@ impl GroupFactory {
         group: MetaGroupId,
         log: LogStore,
         machine: StateMachine,
-    ) -> Result<Group, BootstrapError> {
+    ) -> Result<Group, GroupFactoryError> {
         let config = GroupConfig {
             group,
             replica: self.replica,
@@ -73,9 +73,9 @@ impl GroupFactory {
         &self,
         group: MetaGroupId,
         tables: Tables,
-    ) -> Result<Group, BootstrapError> {
+    ) -> Result<Group, GroupFactoryError> {
         let (machine, applied) = self.open(group, move |_| Ok(tables)).await?;
-        let applied = applied.ok_or(BootstrapError::NothingApplied)?;
+        let applied = applied.ok_or(GroupFactoryError::NothingApplied)?;
         let mut log = self.new_log(group)?;
         log.purge(applied).await.map_err(Box::new)?;
         let vote = Vote::new(applied.leader_id.term, applied.leader_id.node_id);
@@ -88,7 +88,7 @@ impl GroupFactory {
     pub(in crate::server) async fn start_empty(
         &self,
         group: MetaGroupId,
-    ) -> Result<Group, BootstrapError> {
+    ) -> Result<Group, GroupFactoryError> {
         let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
         let empty = move |path: PathBuf| {
             remove_dir(&path)?;
@@ -101,12 +101,12 @@ impl GroupFactory {
 
     /// Creates an empty log, which keeps the previous vote if this replica hosted the group before.
     fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
-        let kept = self.database.load_departed(group.0)?;
+        let retained = self.database.load_departed(group.0)?;
         Ok(LogStore::new(
             group.0,
             Arc::clone(&self.database),
             self.writer.clone(),
-            kept,
+            retained,
         ))
     }
 
@@ -116,7 +116,7 @@ impl GroupFactory {
         &self,
         group: MetaGroupId,
         since: u64,
-    ) -> Result<(), BootstrapError> {
+    ) -> Result<(), GroupFactoryError> {
         let (pending, cleaned_up) = (
             Departure {
                 since,
@@ -135,16 +135,16 @@ impl GroupFactory {
     }
 
     /// Returns the log index at which this replica was no longer a member of a departed group.
-    pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, BootstrapError> {
-        let kept = self.database.load_departed(group.0)?;
-        Ok(kept.departure.map_or(0, |departure| departure.since))
+    pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, GroupFactoryError> {
+        let retained = self.database.load_departed(group.0)?;
+        Ok(retained.departure.map_or(0, |departure| departure.since))
     }
 
     async fn open(
         &self,
         group: MetaGroupId,
         tables: impl FnOnce(PathBuf) -> Result<Tables, TableError> + Send + 'static,
-    ) -> Result<(StateMachine, Option<crate::raft_types::LogId>), BootstrapError> {
+    ) -> Result<(StateMachine, Option<crate::raft_types::LogId>), GroupFactoryError> {
         let dir = self.dir.clone();
         let opened = tokio::task::spawn_blocking(move || {
             let machine = StateMachine::open(group, tables(tables_dir(&dir, group.0))?, &dir)?;

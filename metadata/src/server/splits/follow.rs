@@ -2,7 +2,7 @@
 //! group, and starting the child group.
 
 use super::copy::{CopyError, GroupCopy, Progress};
-use super::factory::{BootstrapError, GroupFactory, remove_dir};
+use super::factory::{GroupFactory, GroupFactoryError, remove_dir};
 use super::{FREE_BYTES_MIN, LogRequirement};
 use crate::raft::tables_dir;
 use crate::server::Core;
@@ -47,9 +47,9 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
     let mut log_limiter = LogLimiter::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
-        let done = follower.step().await;
+        let result = follower.step().await;
         follower.update_log_pin();
-        let Err(error) = done else { continue };
+        let Err(error) = result else { continue };
         let reason = error.to_string();
         if let Some(suppressed) = log_limiter.admit(&reason, Instant::now()) {
             tracing::warn!(
@@ -70,7 +70,7 @@ enum SplitError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     #[error(transparent)]
-    Bootstrap(#[from] BootstrapError),
+    Bootstrap(#[from] GroupFactoryError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error(transparent)]
@@ -371,13 +371,13 @@ impl SplitFollower {
 
 /// Resolves when this split is no longer in its copying phase.
 async fn wait_until_cancelled(core: &Core, groups: (MetaGroupId, MetaGroupId)) {
-    let is_requested = |view: Arc<ClusterView>| {
+    let is_copying = |view: Arc<ClusterView>| {
         let is_same_split = |split: &Split| {
             (split.parent, split.child) == groups && split.phase == SplitPhase::Copying
         };
         view.splits.current.as_ref().is_some_and(is_same_split)
     };
-    while core.cluster.local_view().is_ok_and(is_requested) {
+    while core.cluster.local_view().is_ok_and(is_copying) {
         tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
     }
 }

@@ -64,7 +64,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         if leader != cluster_leader.0 {
             cluster_leader = (leader, started);
         }
-        let has_worked = match &view.splits.current {
+        let made_progress = match &view.splits.current {
             Some(split) => {
                 let since = leader_since
                     .get(&split.parent.0)
@@ -82,7 +82,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             None => false,
         };
         // Leave half of the time to clients.
-        let pause = if has_worked {
+        let pause = if made_progress {
             started.elapsed()
         } else {
             POLL_INTERVAL.scaled()
@@ -151,12 +151,12 @@ async fn advance_split(
                     next.push(commit(core, group, command));
                 }
             }
-            let has_worked = join_all(next).await.contains(&true);
+            let made_progress = join_all(next).await.contains(&true);
             if is_done && core.is_leader(parent.0) {
                 tracing::info!(%parent, %child, "finished splitting a metadata group");
                 commit_cluster_command(metadata, ClusterCommand::SplitDone { group: child }).await;
             }
-            has_worked
+            made_progress
         }
     }
 }

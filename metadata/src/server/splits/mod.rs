@@ -11,7 +11,7 @@ mod factory;
 mod follow;
 mod lead;
 
-pub(super) use factory::{BootstrapError, GroupFactory};
+pub(super) use factory::{GroupFactory, GroupFactoryError};
 pub(super) use follow::run as follow;
 pub(super) use lead::run as lead;
 

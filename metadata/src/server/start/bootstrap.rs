@@ -68,9 +68,15 @@ pub(in crate::server) async fn run(
 /// Returns the members in group 0's first entry, waiting until Raft has loaded it.
 async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
-    let is_read =
-        metrics.wait_for(|now| now.membership_config.membership().nodes().next().is_some());
-    let Ok(metrics) = is_read.await else {
+    let loaded = metrics.wait_for(|current| {
+        current
+            .membership_config
+            .membership()
+            .nodes()
+            .next()
+            .is_some()
+    });
+    let Ok(metrics) = loaded.await else {
         return BTreeMap::new();
     };
     metrics

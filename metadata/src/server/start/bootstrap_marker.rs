@@ -143,8 +143,9 @@ pub(in crate::server) async fn resolve_empty_store(
 /// Resolves once this replica is a member of the cluster.
 async fn wait_until_member(core: &Core) {
     let mut metrics = core.cluster_group().raft.metrics();
-    let is_member = metrics.wait_for(|now| {
-        now.membership_config
+    let is_member = metrics.wait_for(|current| {
+        current
+            .membership_config
             .membership()
             .get_node(&core.id)
             .is_some()

@@ -58,8 +58,11 @@ impl ReplicaDirectory {
         let writer = Writer::start(Arc::clone(&database))?;
         let mut groups = Vec::new();
         // A group created by a split counts as started once it has a vote.
-        let has_started =
-            |group: &&u16| loaded.get(*group).is_some_and(|found| found.vote.is_some());
+        let has_started = |group: &&u16| {
+            loaded
+                .get(*group)
+                .is_some_and(|log_state| log_state.vote.is_some())
+        };
         let split_groups = loaded
             .keys()
             .filter(|group| **group > identity.index_groups)
@@ -70,27 +73,27 @@ impl ReplicaDirectory {
         // A group that has moved back has tables or a log again. It may have acknowledged entries
         // in that log, even if the tables are missing.
         let has_left = |group: &u16| {
-            let Some(found) = loaded.get(group) else {
+            let Some(log_state) = loaded.get(group) else {
                 return false;
             };
             let is_empty = || {
-                let has_log = found.last.is_some() || found.purged.is_some();
+                let has_log = log_state.last.is_some() || log_state.purged.is_some();
                 !has_log && !tables_dir(dir, *group).exists()
             };
-            found
+            log_state
                 .departure
                 .is_some_and(|departed| !departed.is_cleaned_up || is_empty())
         };
         let (departed, numbers): (BTreeSet<u16>, BTreeSet<u16>) =
             numbers.into_iter().partition(has_left);
         for group in numbers.into_iter().map(MetaGroupId) {
-            let found = loaded.remove(&group.0).unwrap_or_default();
+            let log_state = loaded.remove(&group.0).unwrap_or_default();
             let damaged = |reason| StartError::DamagedTables {
                 group,
                 dir: dir.to_owned(),
                 reason,
             };
-            let opened = open_tables(group, &database, dir, found.purged);
+            let opened = open_tables(group, &database, dir, log_state.purged);
             let (machine, applied) =
                 opened.map_err(|error| match error {
                     StartError::Table(
@@ -105,7 +108,7 @@ impl ReplicaDirectory {
             {
                 return Err(damaged(reason));
             }
-            let log = LogStore::new(group.0, Arc::clone(&database), writer.clone(), found);
+            let log = LogStore::new(group.0, Arc::clone(&database), writer.clone(), log_state);
             groups.push(OpenGroup {
                 group,
                 log,
@@ -140,7 +143,7 @@ fn open_tables(
     Err(match group.0 {
         0 => StoreError::Damaged {
             dir: dir.to_owned(),
-            what: format!("the tables of group 0: {what}"),
+            reason: format!("the tables of group 0: {what}"),
         }
         .into(),
         _ => TableError::Damaged(what.to_owned()).into(),

@@ -359,10 +359,10 @@ async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: 
         if bugs::COMPILED_IN && std::fs::remove_file(dir.join(RAFT_PANIC_FILE)).is_ok() {
             core.groups.iter().for_each(|group| group.inject_panic());
         }
-        let free = database.free_disk_bytes().unwrap_or(u64::MAX);
+        let free_bytes = database.free_disk_bytes().unwrap_or(u64::MAX);
         for group in core.groups.iter() {
-            let needed = splits::pinned_log_index(&core, &group, free);
-            group.checkpoint_if_due(needed).await;
+            let pinned_index = splits::pinned_log_index(&core, &group, free_bytes);
+            group.checkpoint_if_due(pinned_index).await;
         }
         joint_consensus.poll(&core, Instant::now());
         core.incoming_snapshots.expire(Instant::now());

@@ -72,9 +72,9 @@ pub(in crate::server) async fn reset_with_new_id(
 /// directory is rejected later. Earlier versions did not record the configured id; it is added
 /// while `replace_lost` is set.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
-    let found = Identity::peek(&config.dir).filter(|found| found.cluster == config.cluster);
-    let Some(id) = found
-        .map(|found| found.replica)
+    let stored = Identity::peek(&config.dir).filter(|stored| stored.cluster == config.cluster);
+    let Some(id) = stored
+        .map(|stored| stored.replica)
         .filter(|id| *id != config.id)
     else {
         return false;

@@ -128,14 +128,14 @@ pub(super) fn finish_in_series(
         lost,
         keep_from_ms,
     } = finished;
-    let is_safe = match lost {
+    let is_valid = match lost {
         Some(_) => {
             backup.number == full.last_started
                 && known.kept.iter().all(|kept| kept.number != backup.number)
         }
         None => backup.number > known.highest() && *series == full.series && *series != 0,
     };
-    if !is_safe || backup.number > known.last_started {
+    if !is_valid || backup.number > known.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost) = lost {

@@ -17,7 +17,7 @@ pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
 pub(super) fn set_mark(
     cluster: &mut ClusterTxn<'_>,
     replaces: Option<u128>,
-    bootstrap: StateMark,
+    new_mark: StateMark,
 ) -> Result<ClusterReply, TableError> {
     let known = load(cluster.table)?;
     if let Some(known) = known.filter(|known| Some(known.mark) != replaces) {
@@ -27,7 +27,7 @@ pub(super) fn set_mark(
         cluster.table,
         Space::State,
         keys::state(tag::BOOTSTRAP_MARK),
-        &bootstrap,
+        &new_mark,
     )?;
-    Ok(Ok(ClusterDone::StateMark(bootstrap)))
+    Ok(Ok(ClusterDone::StateMark(new_mark)))
 }

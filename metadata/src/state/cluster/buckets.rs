@@ -46,15 +46,15 @@ pub(super) fn create(
     }
     let key = keys::state_text(tag::BUCKET_NAME, name.as_str());
     if let Some(row) = rows::get::<BucketRow>(cluster.table, Space::State, &key)? {
-        let yours = row.bucket.owner == owner;
-        return Ok(Err(if yours {
+        let is_same_owner = row.bucket.owner == owner;
+        return Ok(Err(if is_same_owner {
             ClusterRejection::BucketOwnedByYou
         } else {
             ClusterRejection::BucketExists
         }));
     }
-    if !may_own_another(cluster, owner)?
-        || cluster.is_full_for([ConfigKey::Bucket(name.clone())])?
+    if !is_below_bucket_limit(cluster, owner)?
+        || cluster.would_exceed_limit([ConfigKey::Bucket(name.clone())])?
     {
         return Ok(Err(ClusterRejection::TooManyBuckets));
     }
@@ -117,7 +117,7 @@ pub(super) fn close(
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     if row.bucket.state == BucketState::Closing {
-        cluster.wait_for_all();
+        cluster.wait_for_all_fences();
         return Ok(Ok(ClusterDone::Closing { round: row.round }));
     }
     cluster.counters.round += 1;
@@ -206,7 +206,7 @@ fn unindex(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableErr
     owners::record(cluster, &bucket.owner, usage, Usage::default())
 }
 
-fn may_own_another(cluster: &ClusterTxn<'_>, owner: &str) -> Result<bool, TableError> {
+fn is_below_bucket_limit(cluster: &ClusterTxn<'_>, owner: &str) -> Result<bool, TableError> {
     let limit = identities::quota(cluster.table, owner)?
         .buckets
         .unwrap_or(BUCKETS_PER_USER_MAX as u64);

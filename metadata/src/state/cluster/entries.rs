@@ -80,7 +80,7 @@ impl ClusterTxn<'_> {
 
     /// Whether writing these entries would exceed [`CONFIG_ENTRIES_MAX`]. Existing ones can always
     /// be changed.
-    pub(super) fn is_full_for(
+    pub(super) fn would_exceed_limit(
         &self,
         keys: impl IntoIterator<Item = ConfigKey>,
     ) -> Result<bool, TableError> {

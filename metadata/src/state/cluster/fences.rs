@@ -108,7 +108,7 @@ pub(super) fn mark_committed(
 impl ClusterTxn<'_> {
     /// Makes the response wait for all fences so far. Used by commands whose change was already
     /// made.
-    pub(super) fn wait_for_all(&mut self) {
+    pub(super) fn wait_for_all_fences(&mut self) {
         let Counters { fence, .. } = self.counters;
         self.awaited_fence = fence;
     }

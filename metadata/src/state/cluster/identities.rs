@@ -104,7 +104,7 @@ fn exceeded_limit(
             .iter()
             .map(|user| ConfigKey::User(user.access_key.clone()));
         return Ok(cluster
-            .is_full_for(documents.chain(users))?
+            .would_exceed_limit(documents.chain(users))?
             .then_some(ClusterRejection::TooManyBuckets));
     }
     let mut replaced = 0;

@@ -68,16 +68,16 @@ pub fn apply_cluster(
     command: &ClusterCommand,
 ) -> Result<ClusterApplied, TableError> {
     if let Some(id) = id
-        && let Some(first) = rows::get(table, Space::Replies, &keys::command(id))?
+        && let Some(recorded) = rows::get(table, Space::Replies, &keys::command(id))?
     {
-        return Ok(first);
+        return Ok(recorded);
     }
     let mut cluster = ClusterTxn::load(table)?;
     let before = cluster.counters;
     let reply = cluster.run(command)?;
     if reply.is_err() {
         // A rejection reveals state whose fences may not have reached every group yet.
-        cluster.wait_for_all();
+        cluster.wait_for_all_fences();
     }
     let applied = ClusterApplied {
         reply,
@@ -138,7 +138,7 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
         Ok(())
     })?;
     let cluster = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
-    let (bootstrap, level, scrub) = (
+    let (state_mark, level, scrub) = (
         bootstrap_mark::load(table)?,
         cluster_level(table)?,
         last_scrub(table)?,
@@ -151,7 +151,7 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
         fences_pending,
         last_fence,
         fences_done,
-        state_mark: bootstrap,
+        state_mark,
         level,
         scrub,
         time_ms,
@@ -264,8 +264,8 @@ impl<'a> ClusterTxn<'a> {
             } => map::mark_slots_repaired(self, *target, *epoch, slots),
             ClusterCommand::SetStateMark {
                 replaces,
-                state_mark: bootstrap,
-            } => bootstrap_mark::set_mark(self, *replaces, *bootstrap),
+                state_mark,
+            } => bootstrap_mark::set_mark(self, *replaces, *state_mark),
             ClusterCommand::BeginBackup { after } => backups::begin(self, *after),
             ClusterCommand::FinishBackup { backup } => backups::finish(self, backup),
             ClusterCommand::BeginFullBackup { after } => backups::begin_full(self, *after),
@@ -279,9 +279,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
             ClusterCommand::CloseNode { node } => growth::close(self, *node),
-            ClusterCommand::SetRebalanceRate { rate: pace } => {
-                growth::set_rebalance_rate(self, pace)
-            }
+            ClusterCommand::SetRebalanceRate { rate } => growth::set_rebalance_rate(self, rate),
             ClusterCommand::SplitGroup { group } => splitting::begin(self, *group),
             ClusterCommand::GroupCopied {
                 group,
@@ -303,8 +301,8 @@ impl<'a> ClusterTxn<'a> {
                 since,
             } => locations::record_location(self, *group, replicas, *since),
             ClusterCommand::CancelMove => moving::cancel(self),
-            ClusterCommand::SpreadGroups { is_enabled: is_on } => {
-                locations::set_auto_balance(self, *is_on)
+            ClusterCommand::SpreadGroups { is_enabled } => {
+                locations::set_auto_balance(self, *is_enabled)
             }
         }
     }
@@ -345,10 +343,10 @@ impl<'a> ClusterTxn<'a> {
     /// Also bumps the config version, because config watchers pick up the level with it.
     fn raise_level(&mut self, level: Level) -> Result<ClusterReply, TableError> {
         if level > self.level {
-            let tracked_entries = self.tracks_entries();
+            let was_tracking_entries = self.tracks_entries();
             self.level = level;
             rows::put(self.table, Space::State, keys::state(tag::LEVEL), &level)?;
-            if self.tracks_entries() && !tracked_entries {
+            if self.tracks_entries() && !was_tracking_entries {
                 self.count_entries()?;
                 buckets::index_all(self)?;
             }
@@ -499,10 +497,10 @@ impl Counters {
 fn for_each_row<T: serde::de::DeserializeOwned>(
     table: &dyn Table,
     tag: u8,
-    mut row: impl FnMut(&[u8], T) -> Result<(), TableError>,
+    mut visit: impl FnMut(&[u8], T) -> Result<(), TableError>,
 ) -> Result<(), TableError> {
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
-        row(key, rows::decode(value)?)?;
+        visit(key, rows::decode(value)?)?;
         Ok(Scan::Continue)
     })
 }

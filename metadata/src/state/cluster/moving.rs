@@ -23,7 +23,8 @@ pub(super) fn begin(
     {
         return Ok(Err(ClusterRejection::SplitInProgress(split.parent)));
     }
-    let can_move = |at: &Location| at.replicas.contains(&from) && !at.replicas.contains(&to);
+    let can_move =
+        |location: &Location| location.replicas.contains(&from) && !location.replicas.contains(&to);
     let exists = (1..=splitting::group_count(cluster.table)?).contains(&group.0);
     if !exists || from == to || !locations.groups.get(&group).is_none_or(can_move) {
         return Ok(Err(ClusterRejection::CannotMove(group)));

@@ -94,11 +94,11 @@ pub fn prepare_restored_state(
 /// Only unambiguous pairs are recorded, because a disk that is temporarily absent is not lost.
 fn record_replacements(
     cluster: &mut ClusterTxn<'_>,
-    found: &[(NodeId, TargetId)],
+    present_targets: &[(NodeId, TargetId)],
 ) -> Result<(), TableError> {
     let map = map::load(cluster.table)?;
-    let present: BTreeSet<TargetId> = found.iter().map(|(_, target)| *target).collect();
-    let nodes: BTreeSet<NodeId> = found.iter().map(|(node, _)| *node).collect();
+    let present: BTreeSet<TargetId> = present_targets.iter().map(|(_, target)| *target).collect();
+    let nodes: BTreeSet<NodeId> = present_targets.iter().map(|(node, _)| *node).collect();
     let known: Vec<TargetId> = map.targets.keys().copied().collect();
     let replaced: BTreeSet<TargetId> = replaced::replaced_by(cluster.table, &known)?
         .into_iter()
@@ -110,7 +110,7 @@ fn record_replacements(
         let lost: Vec<TargetId> = map.targets.keys().copied().filter(is_lost).collect();
         let is_new =
             |id: &TargetId| *id >= replaced::FIRST_ASSIGNED_ID && !map.targets.contains_key(id);
-        let new = found
+        let new = present_targets
             .iter()
             .filter(|(owner, id)| *owner == node && is_new(id));
         let new: Vec<TargetId> = new.map(|(_, id)| *id).collect();

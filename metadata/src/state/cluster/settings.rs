@@ -131,7 +131,7 @@ pub(super) fn change(
         return Ok(Err(error));
     }
     if settings == before {
-        cluster.wait_for_all();
+        cluster.wait_for_all_fences();
     } else {
         save(cluster, bucket, &settings)?;
         owners::record(

@@ -19,7 +19,7 @@ pub(super) fn allocate(
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
     let key = keys::state_number(tag::SHARES, bucket.0);
-    let known: u64 = rows::get(cluster.table, Space::State, &key)?.unwrap_or(0);
+    let stored_revision: u64 = rows::get(cluster.table, Space::State, &key)?.unwrap_or(0);
     // The groups may have a later revision than group 0 after a restore from a backup that started
     // before that revision. A caller that is unaware of a split would leave the new group without a
     // limit.
@@ -28,7 +28,7 @@ pub(super) fn allocate(
         splitting::was_split(cluster.table)?,
     );
     let includes = |group| shares.iter().any(|(listed, _)| *listed == group);
-    if revision < known || (was_split && !(1..=groups).map(MetaGroupId).all(includes)) {
+    if revision < stored_revision || (was_split && !(1..=groups).map(MetaGroupId).all(includes)) {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
     let revision = revision.saturating_add(1);

@@ -13,7 +13,7 @@ impl ClusterTxn<'_> {
         if let Err(error) = self.check_user(user)? {
             return Ok(Err(error));
         }
-        if self.is_full_for([ConfigKey::User(user.access_key.clone())])? {
+        if self.would_exceed_limit([ConfigKey::User(user.access_key.clone())])? {
             return Ok(Err(ClusterRejection::TooManyBuckets));
         }
         self.save_user(user)?;

@@ -83,10 +83,10 @@ fn split_by_part(
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut extents = extents.iter();
     let take = |part: &PartRef| {
-        let (mut taken, mut missing) = (Vec::new(), part.bytes);
-        while missing > 0 {
+        let (mut taken, mut remaining) = (Vec::new(), part.bytes);
+        while remaining > 0 {
             let extent = extents.next()?;
-            missing = missing.checked_sub(extent.bytes.into())?;
+            remaining = remaining.checked_sub(extent.bytes.into())?;
             taken.push(*extent);
         }
         Some(taken)

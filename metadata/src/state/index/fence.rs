@@ -157,15 +157,17 @@ fn prune_replies(
     if from >= below {
         return Ok(false);
     }
-    let at = |sequence| keys::command(CommandId { lease, sequence });
-    let (end, mut pruned) = (at(below), Vec::new());
-    group.table.scan(Space::Replies, &at(from), &mut |key, _| {
-        if key >= end.as_slice() || pruned.len() == REPLIES_PER_ROUND {
-            return Ok(Scan::Stop);
-        }
-        pruned.push(key.to_vec());
-        Ok(Scan::Continue)
-    })?;
+    let reply_key = |sequence| keys::command(CommandId { lease, sequence });
+    let (end, mut pruned) = (reply_key(below), Vec::new());
+    group
+        .table
+        .scan(Space::Replies, &reply_key(from), &mut |key, _| {
+            if key >= end.as_slice() || pruned.len() == REPLIES_PER_ROUND {
+                return Ok(Scan::Stop);
+            }
+            pruned.push(key.to_vec());
+            Ok(Scan::Continue)
+        })?;
     let last = pruned
         .last()
         .filter(|_| pruned.len() == REPLIES_PER_ROUND)
@@ -181,13 +183,13 @@ fn prune_replies(
 /// Its replies are kept for a while, so that retries of earlier commands still get their original
 /// outcome.
 fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
-    let mut all = rows::leases(group.table)?;
-    let Some(row) = all.get_mut(&lease).filter(|row| row.ended.is_none()) else {
+    let mut leases = rows::leases(group.table)?;
+    let Some(row) = leases.get_mut(&lease).filter(|row| row.ended.is_none()) else {
         return Ok(());
     };
     row.ended = Some(number);
     rows::put(group.table, Space::State, keys::lease(lease), row)?;
-    let mut ended: Vec<(u64, LeaseId)> = all
+    let mut ended: Vec<(u64, LeaseId)> = leases
         .iter()
         .filter_map(|(&lease, row)| Some((row.ended?, lease)))
         .collect();

@@ -119,12 +119,12 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn new(key_prefix: Vec<u8>, rows: usize, key_of: fn(&[u8]) -> Option<String>) -> Self {
+    fn new(key_prefix: Vec<u8>, readahead: usize, key_of: fn(&[u8]) -> Option<String>) -> Self {
         Self {
             start: key_prefix.clone(),
             key_prefix,
             buffered: VecDeque::new(),
-            readahead: rows,
+            readahead,
             is_done: false,
             key_of,
         }
@@ -199,17 +199,17 @@ impl<'a> Cursors<'a> {
     fn new(
         table: &'a dyn Table,
         request: &'a VersionsRequest,
-        rows: usize,
+        readahead: usize,
     ) -> Result<Self, TableError> {
         let (bucket, prefix) = (request.bucket, request.prefix.as_str());
-        let plain = |row: &[u8]| {
+        let parse_current = |row: &[u8]| {
             row.get(8..)
                 .and_then(|key| String::from_utf8(key.to_vec()).ok())
         };
-        let current = Cursor::new(keys::object(bucket, prefix), rows, plain);
+        let current = Cursor::new(keys::object(bucket, prefix), readahead, parse_current);
         let noncurrent = Cursor::new(
             keys::noncurrent_of_prefix(bucket, prefix),
-            rows,
+            readahead,
             keys::parse_noncurrent,
         );
         Ok(Self {

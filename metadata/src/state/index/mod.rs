@@ -438,8 +438,8 @@ fn check_bucket_and_key(
     })
 }
 
-fn malformed(what: &str) -> IndexRejection {
-    IndexRejection::Malformed(what.to_owned())
+fn malformed(reason: &str) -> IndexRejection {
+    IndexRejection::Malformed(reason.to_owned())
 }
 
 /// Unwraps a check, or returns its rejection as `Ok(Err(..))`.

@@ -76,11 +76,11 @@ pub(super) fn put_part(
         Usage::parts(part.size)
     )?);
     admitted.write(group.table)?;
-    let at = open_key(object, upload);
+    let upload_key = open_key(object, upload);
     usage::record_change(
         group.table,
         object.0,
-        UsageRow::Upload(&at),
+        UsageRow::Upload(&upload_key),
         before,
         Usage::parts(part.size),
     )?;
@@ -181,15 +181,15 @@ pub(super) fn complete(
             }
         }
     };
-    let at = open_key(bucket_and_key, upload);
+    let upload_key = open_key(bucket_and_key, upload);
     usage::record_change(
         group.table,
         bucket_and_key.0,
-        UsageRow::Upload(&at),
+        UsageRow::Upload(&upload_key),
         parts,
         Usage::default(),
     )?;
-    group.table.remove(Space::Uploads, &at);
+    group.table.remove(Space::Uploads, &upload_key);
     if !leftover.is_empty() {
         release(
             group,
@@ -213,7 +213,7 @@ pub(super) fn abort(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
     reject!(check_open(group, object, upload)?);
-    let (at, (bytes, _)) = (
+    let (upload_key, (bytes, _)) = (
         open_key(object, upload),
         usage::parts_bytes(group.table, upload)?,
     );
@@ -221,11 +221,11 @@ pub(super) fn abort(
     usage::record_change(
         group.table,
         object.0,
-        UsageRow::Upload(&at),
+        UsageRow::Upload(&upload_key),
         parts,
         Usage::default(),
     )?;
-    group.table.remove(Space::Uploads, &at);
+    group.table.remove(Space::Uploads, &upload_key);
     release(group, id, 0, Released::Upload(upload))?;
     Ok(Ok(IndexDone::Done))
 }

@@ -80,7 +80,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             version,
             range,
         } => {
-            let manifest = version_of(table, (*bucket, key), *version, None)?;
+            let manifest = find_manifest(table, (*bucket, key), *version, None)?;
             IndexResponse::Segments(
                 manifest
                     .map(|manifest| segments(table, &manifest, *range))
@@ -144,7 +144,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             id,
             range,
         } => {
-            let manifest = version_of(table, (*bucket, key), *version, Some(*id))?;
+            let manifest = find_manifest(table, (*bucket, key), *version, Some(*id))?;
             IndexResponse::Segments(
                 manifest
                     .map(|manifest| segments(table, &manifest, *range))
@@ -166,7 +166,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             after,
             limit,
         } => {
-            let manifest = version_of(table, (*bucket, key), *version, Some(*id))?;
+            let manifest = find_manifest(table, (*bucket, key), *version, Some(*id))?;
             let parts = manifest
                 .map(|manifest| object_parts(table, &manifest, *after, *limit))
                 .transpose()?;
@@ -267,7 +267,7 @@ fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectVi
 
 /// Finds a manifest by the command that created it: the current version, a noncurrent one, or a
 /// replaced one that is still readable.
-fn version_of(
+fn find_manifest(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
     version: CommandId,
@@ -340,28 +340,28 @@ fn segments(
     manifest: &Manifest,
     range: (u64, u64),
 ) -> Result<Vec<Segment>, TableError> {
-    let mut found = SegmentCollector {
+    let mut collector = SegmentCollector {
         table,
         range,
         offset: 0,
         found: Vec::new(),
     };
     match &manifest.body {
-        Body::Extents(extents) => found.add(extents)?,
+        Body::Extents(extents) => collector.add(extents)?,
         Body::Parts { upload, parts } => {
             for part in parts {
-                if found.is_done() {
+                if collector.is_done() {
                     break;
                 }
-                if found.offset + part.bytes <= range.0 {
-                    found.offset += part.bytes;
+                if collector.offset + part.bytes <= range.0 {
+                    collector.offset += part.bytes;
                     continue;
                 }
-                found.add(&part_row(table, *upload, part)?.extents)?;
+                collector.add(&part_row(table, *upload, part)?.extents)?;
             }
         }
     }
-    Ok(found.found)
+    Ok(collector.found)
 }
 
 struct SegmentCollector<'a> {
@@ -413,9 +413,9 @@ fn uploads(
     after: Option<&(String, Option<UploadId>)>,
     limit: u32,
 ) -> Result<Vec<UploadView>, TableError> {
-    let within = keys::uploads_of_prefix(upload_tag::OPEN, bucket, prefix);
+    let key_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket, prefix);
     let start = match after {
-        None => within.clone(),
+        None => key_prefix.clone(),
         Some((key, None)) => keys::prefix_end(keys::uploads_of_key(upload_tag::OPEN, bucket, key)),
         Some((key, Some(upload))) => {
             let mut start = keys::upload(upload_tag::OPEN, bucket, key, *upload);
@@ -428,8 +428,8 @@ fn uploads(
     rows::scan_prefix(
         table,
         Space::Uploads,
-        &within,
-        &within.clone().max(start),
+        &key_prefix,
+        &key_prefix.clone().max(start),
         &mut |key, value| {
             if owned_slots
                 .as_ref()

@@ -149,23 +149,23 @@ fn free_version(
     else {
         return Ok(None);
     };
-    let left = match &manifest.body {
+    let progress = match &manifest.body {
         Body::Extents(extents) => free_extents(group, extents, done, budget)?,
         Body::Parts { upload, parts } => {
             let numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
-            let left = free_parts(group, *upload, &numbers, done, budget)?;
-            if left.is_none() {
+            let progress = free_parts(group, *upload, &numbers, done, budget)?;
+            if progress.is_none() {
                 let completed = keys::upload(upload_tag::COMPLETED, bucket, &name, *upload);
                 group.table.remove(Space::Uploads, &completed);
             }
-            left
+            progress
         }
     };
-    if left.is_none() {
+    if progress.is_none() {
         group.table.remove(Space::Past, &key);
         *budget = budget.saturating_sub(1);
     }
-    Ok(left)
+    Ok(progress)
 }
 
 fn free_extents(
@@ -232,13 +232,13 @@ fn free_lease(
     lease: LeaseId,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let left = free_rows(group, Space::Replies, &lease.0.to_be_bytes(), budget)?;
-    if left.is_none() {
+    let progress = free_rows(group, Space::Replies, &lease.0.to_be_bytes(), budget)?;
+    if progress.is_none() {
         group
             .table
             .remove(Space::State, &keys::state_number(tag::LEASE, lease.0));
     }
-    Ok(left)
+    Ok(progress)
 }
 
 /// Removes the rows whose keys begin with `prefix`.

@@ -35,17 +35,17 @@ pub(super) fn find(
     let start = after.map_or(Vec::new(), |after| [after, &[0]].concat());
     let (mut small, mut rows, mut last, mut more) = (Vec::new(), 0, None, false);
     let owned_slots = slots::ownership_filter(table)?;
-    table.scan(Space::Objects, &start, &mut |at, value| {
+    table.scan(Space::Objects, &start, &mut |row_key, value| {
         more = rows == limit.min(ROWS_MAX);
         if more {
             return Ok(Scan::Stop);
         }
-        (rows, last) = (rows + 1, Some(at.to_vec()));
+        (rows, last) = (rows + 1, Some(row_key.to_vec()));
         // `parse_version` skips the rows that only point to a key's null version.
         let is_owned = owned_slots
             .as_ref()
-            .is_none_or(|owned_slots| owned_slots.owns_row(at));
-        if let Some((bucket, key)) = keys::parse_version(at).filter(|_| is_owned) {
+            .is_none_or(|owned_slots| owned_slots.owns_row(row_key));
+        if let Some((bucket, key)) = keys::parse_version(row_key).filter(|_| is_owned) {
             let VersionRow {
                 attributes,
                 manifest,
@@ -91,9 +91,9 @@ fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> b
     let shard_bytes = shard_bytes(row.data_bytes as usize);
     let shard_of = |at: u32| at / shard_bytes as u32;
     let shards = shard_of(offset + bytes.max(&1) - 1) - shard_of(*offset) + 1;
-    let stripe = (TOTAL_SHARDS * record_bytes(shard_bytes)) as u64;
-    let disk = stripe * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
-    shards > SHARDS_MAX || disk > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
+    let stripe_disk_bytes = (TOTAL_SHARDS * record_bytes(shard_bytes)) as u64;
+    let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
+    shards > SHARDS_MAX || disk_bytes > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }
 
 /// Rebinds a version to the extents `to`, provided that it still has the extents `from`.

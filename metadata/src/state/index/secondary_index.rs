@@ -167,12 +167,12 @@ pub(super) fn ids_of(
         items: found,
         up_to: upto,
     } = scan_range(table, &selectors, range, limit)?;
-    let of_group = |(stripe, selector)| match selector {
+    let group_entry = |(stripe, selector)| match selector {
         StripeSelector::Group(group) => Some((stripe, group)),
         StripeSelector::OverrideFrom(..) | StripeSelector::OverrideOn(_) => None,
     };
     Ok(Some(StripePage {
-        items: found.into_iter().filter_map(of_group).collect(),
+        items: found.into_iter().filter_map(group_entry).collect(),
         up_to: upto,
     }))
 }

@@ -80,9 +80,9 @@ pub(super) fn divide(
         SlotMap::load(group.table, this_group)?,
         SlotMap::new(this_group, assignment),
     );
-    let had = |slot| before.as_ref().is_none_or(|before| before.owns(slot));
+    let was_owned = |slot| before.as_ref().is_none_or(|before| before.owns(slot));
     let changed: Vec<u16> = (0..KEY_SLOTS)
-        .filter(|slot| had(*slot) != after.owns(*slot))
+        .filter(|slot| was_owned(*slot) != after.owns(*slot))
         .collect();
     after.save(group.table);
     rows::put(
@@ -170,12 +170,13 @@ pub fn is_trimmed(table: &dyn Table, since: ConfigVersion) -> Result<bool, Table
 /// that group.
 pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let at: Option<TrimProgress> = rows::get(group.table, Space::State, &keys::state(tag::TRIM))?;
+    let progress: Option<TrimProgress> =
+        rows::get(group.table, Space::State, &keys::state(tag::TRIM))?;
     let owned_slots = slots::ownership_filter(group.table)?;
-    let (Some(at), Some(owned_slots)) = (at, owned_slots) else {
+    let (Some(progress), Some(owned_slots)) = (progress, owned_slots) else {
         return Ok(Ok(IndexDone::Done));
     };
-    let next = match at {
+    let next = match progress {
         TrimProgress::Versions(upto) => trim_versions(group, &owned_slots, &upto, limit)?,
         TrimProgress::Uploads(upto) => trim_uploads(group, &owned_slots, &upto, limit)?,
     };
@@ -229,10 +230,10 @@ fn trim_versions(
     let (found, last) = foreign_rows(group.table, Space::Objects, (&[], upto), limit, |key| {
         owned_slots.owns_row(key)
     })?;
-    for (at, value) in found {
-        group.table.remove(Space::Objects, &at);
+    for (row_key, value) in found {
+        group.table.remove(Space::Objects, &row_key);
         // Skip the rows that only point to a key's null version.
-        let Some((bucket, key)) = keys::parse_version(&at) else {
+        let Some((bucket, key)) = keys::parse_version(&row_key) else {
             continue;
         };
         let VersionRow {
@@ -272,13 +273,13 @@ fn trim_uploads(
     upto: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
-    let within = (&[upload_tag::OPEN][..], upto);
-    let (found, last) = foreign_rows(group.table, Space::Uploads, within, limit, |key| {
+    let range = (&[upload_tag::OPEN][..], upto);
+    let (found, last) = foreign_rows(group.table, Space::Uploads, range, limit, |key| {
         owned_slots.owns_upload(key)
     })?;
-    for (at, _) in found {
-        group.table.remove(Space::Uploads, &at);
-        if let Some((_, upload)) = keys::parse_upload(&at) {
+    for (row_key, _) in found {
+        group.table.remove(Space::Uploads, &row_key);
+        if let Some((_, upload)) = keys::parse_upload(&row_key) {
             release(group, upload.0, 0, Released::Upload(upload))?;
         }
     }

@@ -30,13 +30,13 @@ pub(super) struct Admitted(Vec<AdmittedRow>);
 
 struct AdmittedRow {
     row: StripeRow,
-    is_known: bool,
+    exists: bool,
 }
 
 impl Admitted {
     pub(super) fn write(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        for AdmittedRow { row, is_known } in &self.0 {
-            secondary_index::update(table, is_known.then_some(row), Some(row))?;
+        for AdmittedRow { row, exists } in &self.0 {
+            secondary_index::update(table, exists.then_some(row), Some(row))?;
             rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), row)?;
         }
         Ok(())
@@ -102,8 +102,8 @@ fn admit(
     sent: &StripeRow,
     live: u64,
 ) -> Result<Result<AdmittedRow, IndexRejection>, TableError> {
-    let known: Option<StripeRow> = rows::get(group.table, Space::Stripes, &sent.id.to_bytes())?;
-    let live = known
+    let existing: Option<StripeRow> = rows::get(group.table, Space::Stripes, &sent.id.to_bytes())?;
+    let live = existing
         .as_ref()
         .map_or(0, |row| u64::from(row.live_bytes))
         .saturating_add(live);
@@ -113,17 +113,17 @@ fn admit(
     if live_bytes == 0 {
         return Ok(Err(malformed("a stripe is not referenced by any extent")));
     }
-    if let Some(known) = known {
-        let same = known.digests == sent.digests
-            && known.data_bytes == sent.data_bytes
-            && known.group == sent.group;
-        return Ok(if same {
+    if let Some(existing) = existing {
+        let is_same = existing.digests == sent.digests
+            && existing.data_bytes == sent.data_bytes
+            && existing.group == sent.group;
+        return Ok(if is_same {
             Ok(AdmittedRow {
                 row: StripeRow {
                     live_bytes,
-                    ..known
+                    ..existing
                 },
-                is_known: true,
+                exists: true,
             })
         } else {
             Err(malformed("a stripe differs from its existing row"))
@@ -142,9 +142,10 @@ fn admit(
         ..sent.clone()
     };
     if row.epoch < group.head.moves_until && !is_planted(Bug::NoEpochCheck) {
-        let late = moved_since(group.table, &group.head, row.group, row.epoch)?;
+        let moved = moved_since(group.table, &group.head, row.group, row.epoch)?;
         row.overrides.extend(
-            late.into_iter()
+            moved
+                .into_iter()
                 .filter(|(index, _)| sent.override_for(*index).is_none())
                 .map(|(index, target)| Override { index, target }),
         );
@@ -161,10 +162,7 @@ fn admit(
             }));
         }
     }
-    Ok(Ok(AdmittedRow {
-        row,
-        is_known: false,
-    }))
+    Ok(Ok(AdmittedRow { row, exists: false }))
 }
 
 /// Returns the placement group's slots whose target has changed since `epoch`, each with its target

@@ -112,13 +112,13 @@ fn change(
     removed: Usage,
     added: Usage,
 ) -> Result<(), TableError> {
-    let known = load(table, bucket)?;
+    let stored = load(table, bucket)?;
     save(
         table,
         bucket,
         &BucketUsage {
-            used: known.used.plus(added).minus(removed),
-            ..known
+            used: stored.used.plus(added).minus(removed),
+            ..stored
         },
     )
 }
@@ -208,14 +208,14 @@ pub(super) fn set_share(
         .iter()
         .find(|(share_group, _)| *share_group == group.head.group)
         .map(|(_, share)| *share);
-    let known = load(group.table, bucket)?;
+    let stored = load(group.table, bucket)?;
     save(
         group.table,
         bucket,
         &BucketUsage {
             share: share.unwrap_or_default(),
             revision,
-            ..known
+            ..stored
         },
     )
 }

@@ -238,16 +238,16 @@ fn add(
         ..row.attributes
     };
     let row = VersionRow { attributes, ..row };
-    let at = row.key_at(object, !is_marker);
+    let row_key = row.key_at(object, !is_marker);
     usage::record_change(
         group.table,
         object.0,
-        UsageRow::Version(&at),
+        UsageRow::Version(&row_key),
         Usage::default(),
         row.usage(),
     )?;
     if !is_marker {
-        row.put(group.table, at)?;
+        row.put(group.table, row_key)?;
     } else if !is_planted(Bug::MarkerLost) {
         put_noncurrent(group, object, &row)?;
     }
@@ -419,15 +419,16 @@ fn check_conditions(
 ) -> Result<Result<(), IndexRejection>, TableError> {
     let head = found.map(|found| ManifestHead::from_manifest(&found.row.manifest));
     reject!(satisfies(head.as_ref(), &conditions.object));
-    let is = |requested: Option<u64>, is: fn(&Manifest) -> u64| {
+    let matches = |requested: Option<u64>, matches: fn(&Manifest) -> u64| {
         // As in S3, these conditions hold for a missing object.
-        requested
-            .is_none_or(|requested| found.is_none_or(|found| is(&found.row.manifest) == requested))
+        requested.is_none_or(|requested| {
+            found.is_none_or(|found| matches(&found.row.manifest) == requested)
+        })
     };
-    let has = |tags: &Vec<_>| found.is_none_or(|found| found.row.attributes.tags == *tags);
-    let holds = is(conditions.size, |manifest| manifest.size)
-        && conditions.tags.as_ref().is_none_or(has)
-        && is(conditions.modified_s, |manifest| {
+    let has_tags = |tags: &Vec<_>| found.is_none_or(|found| found.row.attributes.tags == *tags);
+    let holds = matches(conditions.size, |manifest| manifest.size)
+        && conditions.tags.as_ref().is_none_or(has_tags)
+        && matches(conditions.modified_s, |manifest| {
             manifest.modified_ms / 1000
         })
         && (!conditions.is_only_version || is_only_version(group.table, object)?)
@@ -522,11 +523,11 @@ fn unlink(
     object: ObjectPath<'_>,
     FoundVersion { row, is_current }: FoundVersion,
 ) -> Result<(), TableError> {
-    let at = row.key_at(object, is_current);
+    let row_key = row.key_at(object, is_current);
     usage::record_change(
         group.table,
         object.0,
-        UsageRow::Version(&at),
+        UsageRow::Version(&row_key),
         row.usage(),
         Usage::default(),
     )?;

@@ -72,28 +72,30 @@ fn info(number: u64) -> BackupInfo {
 
 #[test]
 fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
-    let mut zero = GroupZero::new();
+    let mut group_zero = GroupZero::new();
     assert_eq!(
-        zero.run(ClusterCommand::BeginBackup { after: 0 }),
+        group_zero.run(ClusterCommand::BeginBackup { after: 0 }),
         Ok(ClusterDone::Backup(1))
     );
     assert_eq!(
-        zero.run(ClusterCommand::BeginBackup { after: 0 }),
+        group_zero.run(ClusterCommand::BeginBackup { after: 0 }),
         Err(ClusterRejection::BackupAlreadyStarted)
     );
     for number in 2..=9 {
-        zero.run(ClusterCommand::BeginBackup { after: number - 1 })
+        group_zero
+            .run(ClusterCommand::BeginBackup { after: number - 1 })
             .unwrap();
         if number != 8 {
-            zero.run(ClusterCommand::FinishBackup {
-                backup: info(number),
-            })
-            .unwrap();
+            group_zero
+                .run(ClusterCommand::FinishBackup {
+                    backup: info(number),
+                })
+                .unwrap();
         }
     }
-    let overtaken = zero.run(ClusterCommand::FinishBackup { backup: info(8) });
-    assert_eq!(overtaken, Err(ClusterRejection::BackupSuperseded));
-    let known = backups(&zero.table).unwrap();
+    let superseded = group_zero.run(ClusterCommand::FinishBackup { backup: info(8) });
+    assert_eq!(superseded, Err(ClusterRejection::BackupSuperseded));
+    let known = backups(&group_zero.table).unwrap();
     assert_eq!(
         known
             .kept
@@ -153,32 +155,32 @@ impl GroupZero {
 
 #[test]
 fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
-    let mut zero = GroupZero::new();
-    let increment = zero.begin(false);
-    let rejected = zero.run(finished(increment, 1, false, 0));
+    let mut group_zero = GroupZero::new();
+    let increment = group_zero.begin(false);
+    let rejected = group_zero.run(finished(increment, 1, false, 0));
     assert_eq!(
         rejected,
         Err(ClusterRejection::BackupSuperseded),
         "an incremental backup needs a full one"
     );
-    let first = zero.begin(true);
-    zero.run(finished(first, 10, true, 0)).unwrap();
+    let first = group_zero.begin(true);
+    group_zero.run(finished(first, 10, true, 0)).unwrap();
     for applied in [20, 30] {
-        let number = zero.begin(false);
-        zero.run(finished(number, applied, false, 0)).unwrap();
+        let number = group_zero.begin(false);
+        group_zero.run(finished(number, applied, false, 0)).unwrap();
     }
     // Taken at log index 35, but finished after the next incremental backup.
-    let second = zero.begin(true);
-    let next = zero.begin(false);
-    zero.run(finished(next, 40, false, 0)).unwrap();
-    let series = backup_series(&zero.table).unwrap();
+    let second = group_zero.begin(true);
+    let next = group_zero.begin(false);
+    group_zero.run(finished(next, 40, false, 0)).unwrap();
+    let series = backup_series(&group_zero.table).unwrap();
     assert!(
         series.is_full_in_progress()
             && !series.is_obsolete(second)
             && series.is_obsolete(increment)
     );
-    zero.run(finished(second, 35, true, 0)).unwrap();
-    let series = backup_series(&zero.table).unwrap();
+    group_zero.run(finished(second, 35, true, 0)).unwrap();
+    let series = backup_series(&group_zero.table).unwrap();
     assert!(!series.is_full_in_progress());
     let newest = series.backups.newest().unwrap();
     assert_eq!(
@@ -186,30 +188,31 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
         (next, 1),
         "the incremental backup was taken later"
     );
-    assert_eq!(zero.kept(), [2, 3, 4, 5, 6]);
+    assert_eq!(group_zero.kept(), [2, 3, 4, 5, 6]);
     // A full backup that was presumed dead and superseded.
-    let (dead, third) = (zero.begin(true), zero.begin(true));
+    let (dead, third) = (group_zero.begin(true), group_zero.begin(true));
     assert_eq!(
-        zero.run(finished(dead, 50, true, 0)),
+        group_zero.run(finished(dead, 50, true, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
-    zero.run(finished(third, 50, true, 45)).unwrap();
+    group_zero.run(finished(third, 50, true, 45)).unwrap();
     assert_eq!(
-        zero.kept(),
+        group_zero.kept(),
         [5, 6, 8],
         "restoring to 45 needs the second full backup and its successors"
     );
     // At least two full backups are kept whatever the retention, and at most `FULL_KEPT_MAX`.
     for at in 0..10 {
-        let number = zero.begin(true);
-        zero.run(finished(
-            number,
-            60 + at,
-            true,
-            if at < 8 { 0 } else { u64::MAX },
-        ))
-        .unwrap();
-        let full = backup_series(&zero.table).unwrap().full.kept.len();
+        let number = group_zero.begin(true);
+        group_zero
+            .run(finished(
+                number,
+                60 + at,
+                true,
+                if at < 8 { 0 } else { u64::MAX },
+            ))
+            .unwrap();
+        let full = backup_series(&group_zero.table).unwrap().full.kept.len();
         assert_eq!(
             full,
             if at < 8 {
@@ -220,10 +223,10 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
         );
     }
     let late = ClusterCommand::FinishBackup {
-        backup: info(zero.begin(false)),
+        backup: info(group_zero.begin(false)),
     };
     assert_eq!(
-        zero.run(late),
+        group_zero.run(late),
         Err(ClusterRejection::BackupSuperseded),
         "the backup was started below level 3"
     );
@@ -231,20 +234,20 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
 
 #[test]
 fn restore_keeps_needed_backups_and_starts_new_series() {
-    let mut zero = GroupZero::new();
-    let full = zero.begin(true);
-    zero.run(finished(full, 10, true, 0)).unwrap();
-    let cut = zero.table.clone();
+    let mut group_zero = GroupZero::new();
+    let full = group_zero.begin(true);
+    group_zero.run(finished(full, 10, true, 0)).unwrap();
+    let cut = group_zero.table.clone();
     // The restored state predates the second full backup, on which it depends.
-    let (second, increment) = (zero.begin(true), zero.begin(false));
-    zero.table = cut;
+    let (second, increment) = (group_zero.begin(true), group_zero.begin(false));
+    group_zero.table = cut;
     let newest = BackupInfo {
         applied: vec![(MetaGroupId(1), 30)],
         ..info(increment)
     };
-    prepare_restored_state(&mut zero.table, &UsedIds::default(), Some(newest), 0).unwrap();
-    restore_series(&mut zero.table, &[info(second)]).unwrap();
-    let series = backup_series(&zero.table).unwrap();
+    prepare_restored_state(&mut group_zero.table, &UsedIds::default(), Some(newest), 0).unwrap();
+    restore_series(&mut group_zero.table, &[info(second)]).unwrap();
+    let series = backup_series(&group_zero.table).unwrap();
     assert_eq!(
         (series.backups.newest().unwrap().number, series.full.series),
         (increment, 0)
@@ -254,44 +257,49 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
             .iter()
             .all(|needed| !series.is_obsolete(*needed))
     );
-    let next = zero.begin(false);
+    let next = group_zero.begin(false);
     assert_eq!(
-        zero.run(finished(next, 40, false, 0)),
+        group_zero.run(finished(next, 40, false, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
 }
 
 #[test]
 fn restore_never_reissues_ids() {
-    let mut zero = GroupZero::new();
-    zero.register(1, &[11]).unwrap();
-    zero.register(2, &[21]).unwrap();
-    let Ok(ClusterDone::Lease(old)) = zero.run(ClusterCommand::GrantLease { holder: "a".into() })
+    let mut group_zero = GroupZero::new();
+    group_zero.register(1, &[11]).unwrap();
+    group_zero.register(2, &[21]).unwrap();
+    let Ok(ClusterDone::Lease(old)) =
+        group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("no lease")
     };
-    let epoch = cluster_map(&zero.table).unwrap().epoch;
+    let epoch = cluster_map(&group_zero.table).unwrap().epoch;
     let targets = vec![(NodeId(1), TargetId(11)), (NodeId(2), TargetId(1_000_003))];
     let in_use = UsedIds {
         lease: LeaseId(old.0 + 50),
         backup: 30,
         targets,
     };
-    assert_eq!(last_backup_before_restore(&zero.table).unwrap(), None);
-    let backup = zero.table.clone();
-    prepare_restored_state(&mut zero.table, &in_use, Some(info(12)), 0).unwrap();
-    assert_eq!(last_backup_before_restore(&zero.table).unwrap(), Some(30));
+    assert_eq!(last_backup_before_restore(&group_zero.table).unwrap(), None);
+    let backup = group_zero.table.clone();
+    prepare_restored_state(&mut group_zero.table, &in_use, Some(info(12)), 0).unwrap();
+    assert_eq!(
+        last_backup_before_restore(&group_zero.table).unwrap(),
+        Some(30)
+    );
 
-    let overview = query_cluster(&zero.table).unwrap();
+    let overview = query_cluster(&group_zero.table).unwrap();
     assert!(overview.leases.is_empty() && !overview.fences_pending.is_empty());
-    assert!(cluster_map(&zero.table).unwrap().epoch > epoch);
-    let Ok(ClusterDone::Lease(new)) = zero.run(ClusterCommand::GrantLease { holder: "a".into() })
+    assert!(cluster_map(&group_zero.table).unwrap().epoch > epoch);
+    let Ok(ClusterDone::Lease(new)) =
+        group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("no lease")
     };
     assert!(new > in_use.lease);
     assert_eq!(
-        zero.run(ClusterCommand::BeginBackup { after: 30 }),
+        group_zero.run(ClusterCommand::BeginBackup { after: 30 }),
         Ok(ClusterDone::Backup(31))
     );
     // A second restore of the same backup must look newer to processes that saw the first.
@@ -309,8 +317,8 @@ fn restore_never_reissues_ids() {
         "{first:?} {second:?}"
     );
     // A disk that replaced a lost one after the backup is recognised when it registers.
-    zero.register(2, &[1_000_003]).unwrap();
-    let map = cluster_map(&zero.table).unwrap();
+    group_zero.register(2, &[1_000_003]).unwrap();
+    let map = cluster_map(&group_zero.table).unwrap();
     assert!(
         map.is_lost(TargetId(21))
             && !map.is_lost(TargetId(11))
@@ -320,22 +328,26 @@ fn restore_never_reissues_ids() {
 
 #[test]
 fn restore_detects_replaced_disk_after_earlier_replacements() {
-    let mut zero = GroupZero::new();
-    zero.register(1, &[11, 12]).unwrap();
+    let mut group_zero = GroupZero::new();
+    group_zero.register(1, &[11, 12]).unwrap();
     let replace = ClusterCommand::ReplaceTarget {
         node: NodeId(1),
         target: TargetId(11),
     };
-    let Ok(ClusterDone::Target(second)) = zero.run(replace) else {
+    let Ok(ClusterDone::Target(second)) = group_zero.run(replace) else {
         panic!("no new id")
     };
-    zero.register(1, &[second.0, 12]).unwrap();
-    assert!(cluster_map(&zero.table).unwrap().is_lost(TargetId(11)));
+    group_zero.register(1, &[second.0, 12]).unwrap();
+    assert!(
+        cluster_map(&group_zero.table)
+            .unwrap()
+            .is_lost(TargetId(11))
+    );
     // The replacement was also lost, after the backup.
     let third = TargetId(second.0 + 1);
     let targets = vec![(NodeId(1), TargetId(12)), (NodeId(1), third)];
     prepare_restored_state(
-        &mut zero.table,
+        &mut group_zero.table,
         &UsedIds {
             targets,
             ..UsedIds::default()
@@ -344,25 +356,25 @@ fn restore_detects_replaced_disk_after_earlier_replacements() {
         0,
     )
     .unwrap();
-    zero.register(1, &[12, third.0]).unwrap();
-    let map = cluster_map(&zero.table).unwrap();
+    group_zero.register(1, &[12, third.0]).unwrap();
+    let map = cluster_map(&group_zero.table).unwrap();
     assert!(map.is_lost(second) && !map.is_lost(third) && !map.is_lost(TargetId(12)));
 }
 
 #[test]
 fn fences_resume_unless_a_group_is_too_far_behind() {
-    let (mut zero, groups) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
+    let (mut group_zero, groups) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
     let mut replicas = groups.map(super::cluster::empty_replica);
     for (group, replica) in groups.into_iter().zip(&mut replicas) {
-        zero.apply_fences(group, replica);
+        group_zero.apply_fences(group, replica);
     }
     // The second group receives no further fences.
-    zero.register(1, &[11]).unwrap();
-    zero.apply_fences(groups[0], &mut replicas[0]);
+    group_zero.register(1, &[11]).unwrap();
+    group_zero.apply_fences(groups[0], &mut replicas[0]);
     let number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
     let (ahead, behind) = (number(&replicas[0]), number(&replicas[1]));
     assert!(ahead > behind);
-    let mut restored = zero.table.clone();
+    let mut restored = group_zero.table.clone();
     let fenced = [(groups[0], ahead), (groups[1], behind)];
     assert_eq!(resume_fences(&mut restored, &fenced).unwrap(), None);
     prepare_restored_state(&mut restored, &UsedIds::default(), None, 0).unwrap();
@@ -379,12 +391,12 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
     // A group is ahead of group 0; then a group needs fences that group 0 has already pruned.
     let inconsistent = [(groups[0], ahead + 1), (groups[1], behind)];
     assert_eq!(
-        resume_fences(&mut zero.table.clone(), &inconsistent).unwrap(),
+        resume_fences(&mut group_zero.table.clone(), &inconsistent).unwrap(),
         Some(groups[0])
     );
-    zero.apply_fences(groups[1], &mut replicas[1]);
+    group_zero.apply_fences(groups[1], &mut replicas[1]);
     assert_eq!(
-        resume_fences(&mut zero.table, &fenced).unwrap(),
+        resume_fences(&mut group_zero.table, &fenced).unwrap(),
         Some(groups[1])
     );
 }

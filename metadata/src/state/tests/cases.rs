@@ -214,10 +214,10 @@ fn foreign_key_is_rejected_once_slots_are_known() {
     let outcomes: Vec<bool> = (2..40)
         .map(|sequence| {
             let name = format!("key-{sequence}");
-            let ours = tenfour_types::key_slot(BUCKET, &name).is_multiple_of(2);
+            let is_owned = tenfour_types::key_slot(BUCKET, &name).is_multiple_of(2);
             let reply = replica.apply(&put_envelope(id(1, sequence), &name, 5, etag(1)));
-            assert_eq!(reply.is_ok(), ours, "{name}");
-            ours
+            assert_eq!(reply.is_ok(), is_owned, "{name}");
+            is_owned
         })
         .collect();
     assert!(outcomes.contains(&true) && outcomes.contains(&false));
@@ -295,7 +295,7 @@ fn objects_can_share_a_stripe() {
         };
         assert_eq!(replica.run(id, put), Ok(IndexDone::Done));
     }
-    assert_eq!(replica.live(), [(row.id, 30)]);
+    assert_eq!(replica.live_bytes(), [(row.id, 30)]);
     for (at, (name, left)) in [
         ("b", vec![(row.id, 20)]),
         ("a", vec![(row.id, 10)]),
@@ -308,7 +308,7 @@ fn objects_can_share_a_stripe() {
             .run(id(1, at as u64 + 10), delete_command(name))
             .unwrap();
         replica.release_all();
-        assert_eq!(replica.live(), left);
+        assert_eq!(replica.live_bytes(), left);
     }
 }
 
@@ -451,18 +451,18 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
         Ok(IndexDone::Done),
         "delivered again"
     );
-    assert_eq!(replica.live(), [(row.id, 40)]);
+    assert_eq!(replica.live_bytes(), [(row.id, 40)]);
     for (sequence, name) in [(4, "a"), (5, "c")] {
         replica.run(id(1, sequence), delete_command(name)).unwrap();
     }
     replica.release_all();
-    assert_eq!(replica.live(), []);
+    assert_eq!(replica.live_bytes(), []);
     // The stripe's last object is committed after the others have been created and deleted.
     assert_eq!(
         replica.apply(&put(6, "d", 11_712, 50, Precondition::None)),
         Ok(IndexDone::Done)
     );
-    assert_eq!(replica.live(), [(row.id, 50)]);
+    assert_eq!(replica.live_bytes(), [(row.id, 50)]);
     assert_eq!(replica.object("d"), Some((id(1, 6), 50)));
     let mut other = put(7, "e", 0, 1, Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut other.command {

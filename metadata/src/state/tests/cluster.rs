@@ -55,7 +55,7 @@ impl GroupZero {
             .unwrap()
             .reply
     }
-    fn create(&mut self, name: &str, owner: &str) -> ClusterReply {
+    fn create_bucket(&mut self, name: &str, owner: &str) -> ClusterReply {
         let name = BucketName::new(name).unwrap();
         self.run(ClusterCommand::CreateBucket {
             name,
@@ -133,18 +133,18 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         .run(ClusterCommand::PutUser { user: user("eve") })
         .unwrap();
     assert_eq!(
-        group_0.create("photos", "nobody"),
+        group_0.create_bucket("photos", "nobody"),
         Err(ClusterRejection::NoSuchUser)
     );
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else {
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.create_bucket("photos", "root") else {
         panic!()
     };
     assert_eq!(
-        group_0.create("photos", "root"),
+        group_0.create_bucket("photos", "root"),
         Err(ClusterRejection::BucketOwnedByYou)
     );
     assert_eq!(
-        group_0.create("photos", "eve"),
+        group_0.create_bucket("photos", "eve"),
         Err(ClusterRejection::BucketExists)
     );
     let version = cluster_config(&group_0.table).unwrap().version;
@@ -185,7 +185,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         group_0.run(finish(second, true)),
         Err(ClusterRejection::NoSuchBucket)
     );
-    let Ok(ClusterDone::Bucket(next)) = group_0.create("photos", "eve") else {
+    let Ok(ClusterDone::Bucket(next)) = group_0.create_bucket("photos", "eve") else {
         panic!()
     };
     assert_ne!(next.id, bucket.id);
@@ -251,8 +251,8 @@ fn removed_users_buckets_go_to_root() {
             },
         })
         .unwrap();
-    group_0.create("photos", "eve").unwrap();
-    group_0.create("others", "root").unwrap();
+    group_0.create_bucket("photos", "eve").unwrap();
+    group_0.create_bucket("others", "root").unwrap();
     group_0
         .run(ClusterCommand::RemoveUser {
             access_key: "eve".into(),
@@ -277,13 +277,15 @@ fn buckets_per_owner_are_limited() {
         .run(ClusterCommand::PutUser { user: user("eve") })
         .unwrap();
     for number in 0..1000 {
-        group_0.create(&format!("bucket-{number}"), "root").unwrap();
+        group_0
+            .create_bucket(&format!("bucket-{number}"), "root")
+            .unwrap();
     }
     assert_eq!(
-        group_0.create("one-more", "root"),
+        group_0.create_bucket("one-more", "root"),
         Err(ClusterRejection::TooManyBuckets)
     );
-    assert!(group_0.create("one-more", "eve").is_ok());
+    assert!(group_0.create_bucket("one-more", "eve").is_ok());
 }
 
 #[test]
@@ -374,7 +376,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     else {
         panic!()
     };
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else {
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.create_bucket("photos", "root") else {
         panic!()
     };
     assert_eq!(

@@ -31,7 +31,7 @@ fn put_user(group_0: &mut GroupZero, name: &str) -> ClusterReply {
     group_0.run(ClusterCommand::PutUser { user })
 }
 
-fn try_create(
+fn try_create_bucket(
     group_0: &mut GroupZero,
     name: &str,
     owner: &str,
@@ -47,13 +47,13 @@ fn try_create(
     }
 }
 
-fn create(group_0: &mut GroupZero, count: usize, owner: &str) -> Vec<BucketId> {
+fn create_buckets(group_0: &mut GroupZero, count: usize, owner: &str) -> Vec<BucketId> {
     (0..count)
-        .map(|number| try_create(group_0, &format!("{owner}-{number}"), owner).unwrap())
+        .map(|number| try_create_bucket(group_0, &format!("{owner}-{number}"), owner).unwrap())
         .collect()
 }
 
-fn remove(group_0: &mut GroupZero, bucket: BucketId) {
+fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
     let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
@@ -68,7 +68,12 @@ fn remove(group_0: &mut GroupZero, bucket: BucketId) {
 }
 
 /// Sets a document that takes `bytes` together with its name.
-fn set(group_0: &mut GroupZero, bucket: BucketId, name: &str, bytes: usize) -> ClusterReply {
+fn set_document(
+    group_0: &mut GroupZero,
+    bucket: BucketId,
+    name: &str,
+    bytes: usize,
+) -> ClusterReply {
     let change = BucketChange::Document {
         name: name.to_owned(),
         text: Some("x".repeat(bytes - name.len())),
@@ -91,21 +96,24 @@ fn set_identity(group_0: &mut GroupZero, name: &str, text: Option<&str>) -> Clus
 }
 
 #[test]
-fn a_full_owner_blocks_neither_access_control_nor_other_owners() {
+fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
     let mut group_0 = GroupZero::new();
     for name in ["team", "admin"] {
         put_user(&mut group_0, name).unwrap();
     }
     let (buckets, other) = (
-        create(&mut group_0, 66, "team"),
-        create(&mut group_0, 1, "root")[0],
+        create_buckets(&mut group_0, 66, "team"),
+        create_buckets(&mut group_0, 1, "root")[0],
     );
     let large = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
     for bucket in &buckets[..64] {
-        assert_eq!(set(&mut group_0, *bucket, "lifecycle", large), DONE);
+        assert_eq!(
+            set_document(&mut group_0, *bucket, "lifecycle", large),
+            DONE
+        );
     }
     assert_eq!(
-        set(
+        set_document(
             &mut group_0,
             buckets[64],
             "lifecycle",
@@ -113,11 +121,17 @@ fn a_full_owner_blocks_neither_access_control_nor_other_owners() {
         ),
         DONE
     );
-    assert_eq!(set(&mut group_0, buckets[64], "cors", 10), OWNER_FULL);
-
-    assert_eq!(set(&mut group_0, buckets[0], "policy", 20 << 10), DONE);
     assert_eq!(
-        set(&mut group_0, buckets[0], "publicAccessBlock", 300),
+        set_document(&mut group_0, buckets[64], "cors", 10),
+        OWNER_FULL
+    );
+
+    assert_eq!(
+        set_document(&mut group_0, buckets[0], "policy", 20 << 10),
+        DONE
+    );
+    assert_eq!(
+        set_document(&mut group_0, buckets[0], "publicAccessBlock", 300),
         DONE
     );
     assert_eq!(
@@ -126,25 +140,34 @@ fn a_full_owner_blocks_neither_access_control_nor_other_owners() {
     );
     assert_eq!(put_user(&mut group_0, "new"), DONE);
     assert_eq!(
-        set(&mut group_0, other, "lifecycle", BUCKET_SETTINGS_BYTES_MAX),
+        set_document(&mut group_0, other, "lifecycle", BUCKET_SETTINGS_BYTES_MAX),
         DONE
     );
     assert_eq!(
-        set(&mut group_0, other, "cors", 10),
+        set_document(&mut group_0, other, "cors", 10),
         Err(ClusterRejection::BucketSettingsTooLarge)
     );
-    assert_eq!(set(&mut group_0, other, "policy", 20 << 10), DONE);
+    assert_eq!(set_document(&mut group_0, other, "policy", 20 << 10), DONE);
 
     // Removing a bucket or shrinking its rules frees exactly that much.
-    remove(&mut group_0, buckets[0]);
+    remove_bucket(&mut group_0, buckets[0]);
     assert_eq!(
-        set(&mut group_0, buckets[64], "lifecycle", large + 1),
+        set_document(&mut group_0, buckets[64], "lifecycle", large + 1),
         OWNER_FULL
     );
-    assert_eq!(set(&mut group_0, buckets[64], "lifecycle", large), DONE);
-    assert_eq!(set(&mut group_0, buckets[1], "lifecycle", large - 10), DONE);
-    assert_eq!(set(&mut group_0, buckets[2], "cors", 11), OWNER_FULL);
-    assert_eq!(set(&mut group_0, buckets[2], "cors", 10), DONE);
+    assert_eq!(
+        set_document(&mut group_0, buckets[64], "lifecycle", large),
+        DONE
+    );
+    assert_eq!(
+        set_document(&mut group_0, buckets[1], "lifecycle", large - 10),
+        DONE
+    );
+    assert_eq!(
+        set_document(&mut group_0, buckets[2], "cors", 11),
+        OWNER_FULL
+    );
+    assert_eq!(set_document(&mut group_0, buckets[2], "cors", 10), DONE);
 
     // Root inherits the buckets and has a higher limit; a new user of the same key starts from
     // zero.
@@ -153,10 +176,13 @@ fn a_full_owner_blocks_neither_access_control_nor_other_owners() {
             access_key: "team".into(),
         })
         .unwrap();
-    assert_eq!(set(&mut group_0, buckets[65], "lifecycle", large), DONE);
+    assert_eq!(
+        set_document(&mut group_0, buckets[65], "lifecycle", large),
+        DONE
+    );
     put_user(&mut group_0, "team").unwrap();
-    let fresh = try_create(&mut group_0, "fresh", "team").unwrap();
-    assert_eq!(set(&mut group_0, fresh, "lifecycle", large), DONE);
+    let fresh = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
+    assert_eq!(set_document(&mut group_0, fresh, "lifecycle", large), DONE);
 }
 
 #[test]
@@ -168,14 +194,14 @@ fn level_3_keeps_its_limits_and_rows_until_it_is_raised() {
         Some("buckets=20"),
     )
     .unwrap();
-    let buckets = create(&mut group_0, 20, "root");
+    let buckets = create_buckets(&mut group_0, 20, "root");
     assert_eq!(
-        set(&mut group_0, buckets[0], "lifecycle", 300 << 10),
+        set_document(&mut group_0, buckets[0], "lifecycle", 300 << 10),
         Err(ClusterRejection::SettingTooLong)
     );
     let replies: Vec<_> = buckets
         .iter()
-        .map(|bucket| set(&mut group_0, *bucket, "lifecycle", 200 << 10))
+        .map(|bucket| set_document(&mut group_0, *bucket, "lifecycle", 200 << 10))
         .collect();
     assert_eq!(
         replies[16..18],
@@ -200,13 +226,16 @@ fn level_3_keeps_its_limits_and_rows_until_it_is_raised() {
     group_0
         .run(ClusterCommand::RaiseLevel { level: Level(4) })
         .unwrap();
-    assert_eq!(set(&mut group_0, buckets[19], "lifecycle", 300 << 10), DONE);
     assert_eq!(
-        try_create(&mut group_0, "more", "root"),
+        set_document(&mut group_0, buckets[19], "lifecycle", 300 << 10),
+        DONE
+    );
+    assert_eq!(
+        try_create_bucket(&mut group_0, "more", "root"),
         Err(ClusterRejection::TooManyBuckets)
     );
-    remove(&mut group_0, buckets[0]);
-    assert!(try_create(&mut group_0, "more", "root").is_ok());
+    remove_bucket(&mut group_0, buckets[0]);
+    assert!(try_create_bucket(&mut group_0, "more", "root").is_ok());
     let count =
         rows::get::<u64>(&group_0.table, Space::State, &keys::state(tag::ENTRY_COUNT)).unwrap();
     assert_eq!(
@@ -217,7 +246,7 @@ fn level_3_keeps_its_limits_and_rows_until_it_is_raised() {
 }
 
 #[test]
-fn a_quota_can_raise_the_number_of_buckets() {
+fn quota_can_raise_bucket_limit() {
     let mut group_0 = GroupZero::new();
     set_identity(
         &mut group_0,
@@ -225,17 +254,17 @@ fn a_quota_can_raise_the_number_of_buckets() {
         Some("buckets=1001"),
     )
     .unwrap();
-    create(&mut group_0, 1001, "root");
+    create_buckets(&mut group_0, 1001, "root");
     assert_eq!(
-        try_create(&mut group_0, "more", "root"),
+        try_create_bucket(&mut group_0, "more", "root"),
         Err(ClusterRejection::TooManyBuckets)
     );
 }
 
 #[test]
-fn a_full_cluster_still_changes_what_exists() {
+fn existing_entries_can_change_at_entry_limit() {
     let mut group_0 = GroupZero::new();
-    let bucket = create(&mut group_0, 1, "root")[0];
+    let bucket = create_buckets(&mut group_0, 1, "root")[0];
     set_identity(&mut group_0, "user/a", Some("old")).unwrap();
     rows::put(
         &mut group_0.table,
@@ -253,7 +282,7 @@ fn a_full_cluster_still_changes_what_exists() {
         Err(ClusterRejection::TooManyBuckets)
     );
     assert_eq!(
-        try_create(&mut group_0, "more", "root"),
+        try_create_bucket(&mut group_0, "more", "root"),
         Err(ClusterRejection::TooManyBuckets)
     );
     assert_eq!(put_user(&mut group_0, "root"), DONE);
@@ -263,19 +292,22 @@ fn a_full_cluster_still_changes_what_exists() {
     );
     assert_eq!(set_identity(&mut group_0, "user/a", None), DONE);
     assert_eq!(put_user(&mut group_0, "new"), DONE);
-    assert_eq!(set(&mut group_0, bucket, "policy", 100), DONE);
+    assert_eq!(set_document(&mut group_0, bucket, "policy", 100), DONE);
 }
 
 #[test]
-fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
+fn incremental_updates_reproduce_current_config() {
     let mut group_0 = GroupZero::new();
     for name in ["admin", "team"] {
         put_user(&mut group_0, name).unwrap();
     }
-    let buckets = create(&mut group_0, 3, "team");
+    let buckets = create_buckets(&mut group_0, 3, "team");
     type Step<'a> = (&'a dyn Fn(&mut GroupZero), usize);
     let steps: [Step<'_>; 7] = [
-        (&|group_0| drop(set(group_0, buckets[0], "policy", 100)), 1),
+        (
+            &|group_0| drop(set_document(group_0, buckets[0], "policy", 100)),
+            1,
+        ),
         (
             &|group_0| {
                 drop(set_identity(
@@ -287,7 +319,7 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
             1,
         ),
         (&|group_0| drop(put_user(group_0, "other")), 1),
-        (&|group_0| remove(group_0, buckets[0]), 2),
+        (&|group_0| remove_bucket(group_0, buckets[0]), 2),
         (
             &|group_0| {
                 drop(group_0.run(ClusterCommand::RemoveUser {
@@ -296,7 +328,10 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
             },
             4,
         ),
-        (&|group_0| drop(try_create(group_0, "team-0", "other")), 2),
+        (
+            &|group_0| drop(try_create_bucket(group_0, "team-0", "other")),
+            2,
+        ),
         (
             &|group_0| {
                 let (group, voters) = (MetaGroupId(3), [1].into());
@@ -363,8 +398,8 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
 fn pages_and_updates_are_bounded() {
     let mut group_0 = GroupZero::new();
     let before = cluster_config(&group_0.table).unwrap();
-    for bucket in create(&mut group_0, 6, "root") {
-        set(&mut group_0, bucket, "lifecycle", 600 << 10).unwrap();
+    for bucket in create_buckets(&mut group_0, 6, "root") {
+        set_document(&mut group_0, bucket, "lifecycle", 600 << 10).unwrap();
     }
     set_identity(&mut group_0, "user/a", Some("text")).unwrap();
     let current = cluster_config(&group_0.table).unwrap();
@@ -399,16 +434,16 @@ fn the_change_log_is_trimmed_and_reports_gaps() {
         put_user(&mut group_0, "team").unwrap();
     }
     let version = cluster_config(&group_0.table).unwrap().version.0;
-    let reaches = |group_0: &GroupZero, known| {
+    let has_updates_since = |group_0: &GroupZero, known| {
         config_updates(&group_0.table, ConfigVersion(known))
             .unwrap()
             .is_some()
     };
     assert!(
-        reaches(&group_0, version - CONFIG_LOG_VERSIONS)
-            && !reaches(&group_0, version - CONFIG_LOG_VERSIONS - 1)
+        has_updates_since(&group_0, version - CONFIG_LOG_VERSIONS)
+            && !has_updates_since(&group_0, version - CONFIG_LOG_VERSIONS - 1)
     );
-    assert!(reaches(&group_0, version) && !reaches(&group_0, version + 1));
+    assert!(has_updates_since(&group_0, version) && !has_updates_since(&group_0, version + 1));
     crate::state::prepare_restored_state(
         &mut group_0.table,
         &tenfour_metadata_client::backup::UsedIds::default(),
@@ -417,7 +452,7 @@ fn the_change_log_is_trimmed_and_reports_gaps() {
     )
     .unwrap();
     assert!(
-        !reaches(&group_0, version) && !reaches(&group_0, version + 1),
+        !has_updates_since(&group_0, version) && !has_updates_since(&group_0, version + 1),
         "a restore should force a full reload"
     );
 }

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{Body, Versioning};
 
 fn new_version(target: &str, kind: EventKind) -> NewVersion {
-    let notice = EventNotification {
+    let notification = EventNotification {
         kind,
         user: "alice".into(),
         address: "127.0.0.1".into(),
@@ -22,7 +22,7 @@ fn new_version(target: &str, kind: EventKind) -> NewVersion {
     NewVersion {
         versioning: Versioning::Enabled,
         nonce: 9,
-        notification: Some(notice),
+        notification: Some(notification),
         ..NewVersion::default()
     }
 }
@@ -132,12 +132,12 @@ fn delete_emits_event_unless_object_is_missing() {
     // A duplicate command emits no second event.
     replica.run(id(1, 2), delete(None)).unwrap();
     let events = page(&replica, "one", 9).events;
-    let reported: Vec<_> = events
+    let summary: Vec<_> = events
         .iter()
         .map(|event| (event.notification.kind, event.etag.is_some()))
         .collect();
     assert_eq!(
-        reported,
+        summary,
         [(EventKind::Put, true), (EventKind::MarkerCreated, false)]
     );
 }

@@ -20,13 +20,13 @@ fn stripe_states(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
     match replica.query(&IndexQuery::StripeStates {
         stripes: stripes.to_vec(),
     }) {
-        IndexResponse::StripeStates(dispositions) => dispositions,
+        IndexResponse::StripeStates(states) => states,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn stripe_is_gone_only_when_no_commit_can_reference_it() {
+fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     let mut replica = Replica::new();
     let mut put = put_command(id(1, 3), "k", 5, etag(1), Precondition::None);
     let shard_override = Override {
@@ -59,15 +59,15 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
         stripe_id(1, 4000),
         stripe_id(2, 1),
     ];
-    let (open, gone) = (StripeState::Undecided, StripeState::Garbage);
+    let (undecided, garbage) = (StripeState::Undecided, StripeState::Garbage);
     assert_eq!(
         stripe_states(&replica, &queried),
         [
             referenced.clone(),
-            gone.clone(),
-            gone.clone(),
-            open.clone(),
-            open
+            garbage.clone(),
+            garbage.clone(),
+            undecided.clone(),
+            undecided
         ]
     );
     let late = put_command(id(1, 5), "l", 5, etag(1), Precondition::None);
@@ -103,11 +103,11 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
     replica.run(id(1, 6), delete_command("k")).unwrap();
     assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [referenced]);
     replica.release_all();
-    assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [gone]);
+    assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [garbage]);
 }
 
 #[test]
-fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
+fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_garbage() {
     let mut replica = Replica::new();
     replica
         .run(
@@ -168,16 +168,16 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
 }
 
 #[test]
-fn bootstrap_mark_is_replaced_only_by_compare_and_swap() {
+fn state_mark_is_replaced_only_by_compare_and_swap() {
     let mut group_0 = GroupZero::new();
-    let bootstrap = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().state_mark;
-    assert_eq!(bootstrap(&group_0), None);
+    let state_mark = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().state_mark;
+    assert_eq!(state_mark(&group_0), None);
     let [first, second, all] = [(1, false), (2, false), (1, true)]
         .map(|(mark, adopts_all)| StateMark { mark, adopts_all });
-    let mut set_mark = |replaces, bootstrap| {
+    let mut set_mark = |replaces, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
             replaces,
-            state_mark: bootstrap,
+            state_mark,
         })
     };
     assert_eq!(set_mark(None, first), Ok(ClusterDone::StateMark(first)));
@@ -192,14 +192,14 @@ fn bootstrap_mark_is_replaced_only_by_compare_and_swap() {
         set_mark(Some(1), second),
         Ok(ClusterDone::StateMark(second))
     );
-    assert_eq!(bootstrap(&group_0), Some(second));
+    assert_eq!(state_mark(&group_0), Some(second));
 }
 
 #[test]
 fn lease_holder_sees_pending_and_releasable_rows() {
     let mut replica = Replica::new();
-    let waiting = |replica: &Replica| match replica.query(&IndexQuery::PendingRelease) {
-        IndexResponse::PendingRelease(waiting) => waiting,
+    let pending_release = |replica: &Replica| match replica.query(&IndexQuery::PendingRelease) {
+        IndexResponse::PendingRelease(pending_release) => pending_release,
         other => panic!("{other:?}"),
     };
     replica
@@ -208,23 +208,23 @@ fn lease_holder_sees_pending_and_releasable_rows() {
             put_command(id(1, 1), "k", 9000 * MIB, etag(1), Precondition::None),
         )
         .unwrap();
-    assert_eq!(waiting(&replica), None);
+    assert_eq!(pending_release(&replica), None);
     replica.run(id(1, 2), delete_command("k")).unwrap();
     let since = replica.index;
     let held = Some(PendingRelease {
         since,
         is_releasable: false,
     });
-    assert_eq!(waiting(&replica), held);
+    assert_eq!(pending_release(&replica), held);
     replica.watermark(1, 0, since).unwrap();
     assert_eq!(
-        waiting(&replica),
+        pending_release(&replica),
         held,
         "the other lease may still be reading"
     );
     replica.watermark(2, 0, since).unwrap();
     let mut rounds = 0;
-    while let Some(left) = waiting(&replica) {
+    while let Some(left) = pending_release(&replica) {
         assert_eq!(
             left,
             PendingRelease {
@@ -239,5 +239,5 @@ fn lease_holder_sees_pending_and_releasable_rows() {
         (2..9).contains(&rounds),
         "900 stripes should be released in batches: {rounds}"
     );
-    assert_eq!(replica.live(), []);
+    assert_eq!(replica.live_bytes(), []);
 }

@@ -36,11 +36,11 @@ fn slots_of(map: &ClusterMap, node: u32) -> usize {
 
 /// Reports all moving slots as repaired.
 fn repair_all(group_0: &mut GroupZero) {
-    let now = map(group_0);
-    for &target in now.targets.keys() {
+    let current_map = map(group_0);
+    for &target in current_map.targets.keys() {
         let slots = (0..)
             .map(GroupId)
-            .zip(&now.groups)
+            .zip(&current_map.groups)
             .flat_map(|(group, row)| {
                 ShardIndex::all()
                     .zip(&row.slots)
@@ -51,7 +51,7 @@ fn repair_all(group_0: &mut GroupZero) {
         group_0
             .run(ClusterCommand::SlotsRepaired {
                 target,
-                epoch: now.epoch,
+                epoch: current_map.epoch,
                 slots,
             })
             .unwrap();
@@ -64,8 +64,8 @@ fn repair_all(group_0: &mut GroupZero) {
 fn rebalance(group_0: &mut GroupZero) -> usize {
     let mut moved = 0;
     loop {
-        let now = map(group_0);
-        let moves: Vec<SlotMove> = next_moves(&now, 40)
+        let current_map = map(group_0);
+        let moves: Vec<SlotMove> = next_moves(&current_map, 40)
             .next
             .iter()
             .map(|step| SlotMove {
@@ -81,7 +81,7 @@ fn rebalance(group_0: &mut GroupZero) -> usize {
         moved += moves.len();
         group_0
             .run(ClusterCommand::MoveSlots {
-                epoch: now.epoch,
+                epoch: current_map.epoch,
                 moves,
             })
             .unwrap();
@@ -130,9 +130,9 @@ fn stale_or_invalid_step_moves_nothing() {
             nodes: vec![NodeId(15)],
         })
         .unwrap();
-    let now = map(&group_0);
+    let before = map(&group_0);
     let (group, index) = (GroupId(0), ShardIndex::new(0).unwrap());
-    let from = now.groups[0].slots[0].target;
+    let from = before.groups[0].slots[0].target;
     let step = |epoch, from, to| ClusterCommand::MoveSlots {
         epoch,
         moves: vec![SlotMove {
@@ -143,29 +143,31 @@ fn stale_or_invalid_step_moves_nothing() {
         }],
     };
     assert_eq!(
-        group_0.run(step(Epoch(now.epoch.0 - 1), from, 15)),
+        group_0.run(step(Epoch(before.epoch.0 - 1), from, 15)),
         Err(ClusterRejection::StaleMap)
     );
     for no_op in [
-        step(now.epoch, TargetId(99), 15),
-        step(now.epoch, from, 99),
-        step(now.epoch, from, 16),
+        step(before.epoch, TargetId(99), 15),
+        step(before.epoch, from, 99),
+        step(before.epoch, from, 16),
     ] {
-        assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(now.epoch)));
+        assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(before.epoch)));
     }
-    group_0.run(step(now.epoch, from, 15)).unwrap();
-    let then = map(&group_0);
+    group_0.run(step(before.epoch, from, 15)).unwrap();
+    let after = map(&group_0);
     assert_eq!(
         (
-            then.groups[0].slots[0].target,
-            &then.groups[0].slots[0].sources[..]
+            after.groups[0].slots[0].target,
+            &after.groups[0].slots[0].sources[..]
         ),
         (TargetId(15), &[from][..])
     );
-    group_0.run(step(then.epoch, TargetId(15), from.0)).unwrap();
+    group_0
+        .run(step(after.epoch, TargetId(15), from.0))
+        .unwrap();
     assert_eq!(
         map(&group_0).groups,
-        then.groups,
+        after.groups,
         "an unrepaired slot should not move again"
     );
 }
@@ -316,7 +318,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         panic!()
     };
     group_0.register(15, &[15]).unwrap();
-    let before = map(&group_0).epoch;
+    let old_epoch = map(&group_0).epoch;
     group_0
         .run(ClusterCommand::ReplaceNode {
             from: NodeId(5),
@@ -329,7 +331,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         Err(ClusterRejection::NodeStillNeeded { .. })
     ));
     repair_all(&mut group_0);
-    let now = map(&group_0).epoch;
+    let current_epoch = map(&group_0).epoch;
     group_0.apply_fences(GROUP, &mut replica);
     let config = GroupHead::load(&replica.table).unwrap().config;
     let put = |replica: &mut Replica, sequence, epoch| {
@@ -341,17 +343,17 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         replica.apply(&put)
     };
     assert!(
-        put(&mut replica, 1, before).is_ok(),
+        put(&mut replica, 1, old_epoch).is_ok(),
         "the shard on node 5 should become an override"
     );
     group_0.run(close).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert!(matches!(
-        put(&mut replica, 2, before),
+        put(&mut replica, 2, old_epoch),
         Err(IndexRejection::StaleEpoch { .. })
     ));
     assert!(
-        put(&mut replica, 3, now).is_ok(),
+        put(&mut replica, 3, current_epoch).is_ok(),
         "a stripe placed by the current map has no shard on node 5"
     );
     group_0
@@ -361,7 +363,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert!(
-        put(&mut replica, 4, before).is_ok(),
+        put(&mut replica, 4, old_epoch).is_ok(),
         "readmitting the node should reopen it"
     );
     let state = |state| ClusterCommand::SetNodeState {
@@ -375,13 +377,13 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert!(matches!(
-        put(&mut replica, 5, before),
+        put(&mut replica, 5, old_epoch),
         Err(IndexRejection::StaleEpoch { .. })
     ));
     group_0.run(state(NodeState::Up)).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert!(
-        put(&mut replica, 6, before).is_ok(),
+        put(&mut replica, 6, old_epoch).is_ok(),
         "returning the node to service should reopen it"
     );
 }

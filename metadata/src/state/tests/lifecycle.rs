@@ -77,12 +77,12 @@ fn version_that_is_current_again_is_not_expired_as_noncurrent() {
         other => panic!("{other:?}"),
     };
     let [first, second] = [1, 2].map(|sequence| version(sequence, put(sequence)));
-    let delete = |version: VersionId, is_replaced| IndexCommand::DeleteVersion {
+    let delete = |version: VersionId, is_noncurrent| IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key("k"),
         version: Some(VersionRef::Id(version)),
         conditions: Conditions {
-            is_noncurrent: is_replaced,
+            is_noncurrent,
             ..Conditions::default()
         },
         marker: new(9),

@@ -29,8 +29,8 @@ fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
 }
 
 /// Computes a listing page from all keys, as S3 defines it.
-fn naive(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) {
-    let roll = |key: &String| {
+fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) {
+    let roll_up = |key: &String| {
         let rest = key.strip_prefix(&request.prefix)?;
         let delimiter = request.delimiter.as_deref().unwrap_or_default();
         let common = if delimiter.is_empty() {
@@ -42,7 +42,7 @@ fn naive(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) 
             key[..request.prefix.len() + at + delimiter.len()].to_owned()
         }))
     };
-    let entries: BTreeSet<String> = keys.iter().filter_map(roll).collect();
+    let entries: BTreeSet<String> = keys.iter().filter_map(roll_up).collect();
     let after = |entry: &&String| request.after.as_ref().is_none_or(|after| *entry > after);
     let entries: Vec<String> = entries.iter().filter(after).cloned().collect();
     let limit = request.limit as usize;
@@ -72,7 +72,7 @@ proptest! {
         let request = ListRequest { bucket: BUCKET, prefix, delimiter, after, limit: most };
         let page = list(&table, &request);
         let found: Vec<String> = page.entries.iter().map(|entry| entry.sort_key().to_owned()).collect();
-        prop_assert_eq!((found, page.has_more), naive(&keys, &request));
+        prop_assert_eq!((found, page.has_more), naive_listing(&keys, &request));
         for entry in &page.entries {
             let rolled = matches!(entry, ListEntry::CommonPrefix(_));
             let whole = keys.contains(entry.sort_key());

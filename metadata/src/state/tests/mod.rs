@@ -331,7 +331,7 @@ impl Replica {
         };
         let view = view?;
         assert_eq!(
-            covered(&view.segments),
+            covered_bytes(&view.segments),
             view.manifest.size,
             "{name}: the segments should cover the whole object"
         );
@@ -339,7 +339,7 @@ impl Replica {
     }
 
     /// Returns the number of readable bytes of a version, or `None` if it is unknown.
-    pub(super) fn readable(&self, name: &str, version: CommandId) -> Option<u64> {
+    pub(super) fn readable_bytes(&self, name: &str, version: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
         let IndexResponse::Segments(segments) = self.query(&IndexQuery::Segments {
             bucket: BUCKET,
@@ -349,10 +349,10 @@ impl Replica {
         }) else {
             panic!("unexpected response type")
         };
-        segments.map(|segments| covered(&segments))
+        segments.map(|segments| covered_bytes(&segments))
     }
 
-    pub(super) fn live(&self) -> Vec<(StripeId, u32)> {
+    pub(super) fn live_bytes(&self) -> Vec<(StripeId, u32)> {
         let IndexResponse::Stripes(rows) = self.query(&IndexQuery::Stripes {
             after: None,
             limit: u32::MAX,
@@ -365,7 +365,7 @@ impl Replica {
     }
 
     /// Counts the usage of up to `limit` more rows, or of all rows if `limit` is `u32::MAX`.
-    pub(super) fn count(&mut self, limit: u32) {
+    pub(super) fn count_usage(&mut self, limit: u32) {
         let commands = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..commands {
             self.run(id(0, 0), IndexCommand::CountUsage { limit })
@@ -374,7 +374,7 @@ impl Replica {
     }
 
     /// Returns the bucket's usage, or `None` while counting is incomplete.
-    pub(super) fn used(&self) -> Option<Usage> {
+    pub(super) fn usage(&self) -> Option<Usage> {
         let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage {
             buckets: vec![BUCKET],
         }) else {
@@ -406,14 +406,14 @@ impl Replica {
     }
 }
 
-pub(super) fn covered(segments: &[Segment]) -> u64 {
-    let mut at = 0;
+pub(super) fn covered_bytes(segments: &[Segment]) -> u64 {
+    let mut offset = 0;
     for segment in segments {
         assert_eq!(
             (segment.object_offset, segment.row.id),
-            (at, segment.extent.stripe)
+            (offset, segment.extent.stripe)
         );
-        at += u64::from(segment.extent.bytes);
+        offset += u64::from(segment.extent.bytes);
     }
-    at
+    offset
 }

@@ -100,8 +100,8 @@ struct Model {
     uploads: BTreeMap<UploadId, (String, Parts)>,
     completed: BTreeMap<UploadId, (CommandId, ETag)>,
     replies: BTreeMap<CommandId, IndexReply>,
-    below: BTreeMap<u64, u64>,
-    ended: bool,
+    commands_below: BTreeMap<u64, u64>,
+    is_lease_2_ended: bool,
     closed: bool,
     config: u64,
 }
@@ -112,10 +112,10 @@ impl Model {
         if let Some(reply) = self.replies.get(&envelope.id) {
             return reply.clone();
         }
-        if self.ended && lease == 2 {
+        if self.is_lease_2_ended && lease == 2 {
             return Err(IndexRejection::LeaseEnded);
         }
-        if envelope.id.sequence < self.below.get(&lease).copied().unwrap_or(0) {
+        if envelope.id.sequence < self.commands_below.get(&lease).copied().unwrap_or(0) {
             return Err(IndexRejection::BelowWatermark);
         }
         if envelope.config.0 < self.config {
@@ -244,7 +244,7 @@ impl Model {
 
     fn check(&self, key: &ObjectKey, precondition: &Precondition) -> Result<(), IndexRejection> {
         let stored = self.objects.get(key.as_str());
-        let (holds, needs_one) = match precondition {
+        let (holds, requires_object) = match precondition {
             Precondition::None => (true, false),
             Precondition::Absent => (stored.is_none(), false),
             Precondition::Present => (stored.is_some(), true),
@@ -257,7 +257,7 @@ impl Model {
         };
         match (holds, stored) {
             (true, _) => Ok(()),
-            (false, None) if needs_one => Err(IndexRejection::NoSuchKey),
+            (false, None) if requires_object => Err(IndexRejection::NoSuchKey),
             (false, _) => Err(IndexRejection::PreconditionFailed),
         }
     }
@@ -321,7 +321,7 @@ impl Harness {
             } => self.watermark(lease, commands, reads),
             Op::EndLease => {
                 self.replica.fence(Fence::LeaseEnded(LeaseId(2)));
-                self.model.ended = true;
+                self.model.is_lease_2_ended = true;
             }
             Op::Close => {
                 self.replica.fence(Fence::BucketClosed(BUCKET));
@@ -341,7 +341,7 @@ impl Harness {
                     .run(id(0, 0), IndexCommand::ListStripes { limit })
                     .unwrap();
             }
-            Op::Count { limit } => self.replica.count(limit),
+            Op::Count { limit } => self.replica.count_usage(limit),
             ref client => {
                 if let Some((id, command)) = self.command(client) {
                     // Every seventh command uses the previous configuration version.
@@ -382,9 +382,9 @@ impl Harness {
         };
         let reads_below = if reads { self.replica.index } else { 0 };
         let reply = self.replica.watermark(lease, below, reads_below);
-        assert_eq!(reply.is_err(), self.model.ended && lease == 2);
+        assert_eq!(reply.is_err(), self.model.is_lease_2_ended && lease == 2);
         if reply.is_ok() {
-            let known = self.model.below.entry(lease).or_default();
+            let known = self.model.commands_below.entry(lease).or_default();
             *known = (*known).max(below);
             let known = *known;
             self.model
@@ -530,15 +530,15 @@ impl Harness {
             .map(|(_, bytes)| bytes)
             .sum();
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
-        self.replica.count(u32::MAX);
-        let held = Usage {
+        self.replica.count_usage(u32::MAX);
+        let expected = Usage {
             objects: self.model.objects.len() as u64,
             bytes: objects + parts,
         };
-        assert_eq!(self.replica.used(), Some(held));
+        assert_eq!(self.replica.usage(), Some(expected));
         let live: u64 = self
             .replica
-            .live()
+            .live_bytes()
             .iter()
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();

@@ -4,7 +4,7 @@ use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
 use tenfour_types::limits::PART_BYTES_MIN;
 
-fn open(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {
+fn create_upload(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {
     replica.run(id(1, sequence), create_command(name)).unwrap();
     UploadId(id(1, sequence))
 }
@@ -19,18 +19,18 @@ fn replaced_version_is_readable_until_all_leases_advance() {
         .apply(&put_envelope(id(1, 2), "k", 7, etag(2)))
         .unwrap();
     let replaced_at = replica.index;
-    assert_eq!(replica.readable("k", id(1, 1)), Some(25 * MIB));
-    assert_eq!(replica.readable("other", id(1, 1)), None);
+    assert_eq!(replica.readable_bytes("k", id(1, 1)), Some(25 * MIB));
+    assert_eq!(replica.readable_bytes("other", id(1, 1)), None);
     replica.watermark(1, 0, replaced_at).unwrap();
     replica.watermark(2, 0, replaced_at - 1).unwrap();
     assert_eq!(
-        replica.readable("k", id(1, 1)),
+        replica.readable_bytes("k", id(1, 1)),
         Some(25 * MIB),
         "a read of lease 2 may still be running"
     );
     replica.watermark(2, 0, replaced_at).unwrap();
-    assert_eq!(replica.readable("k", id(1, 1)), None);
-    assert_eq!(replica.live().len(), 1);
+    assert_eq!(replica.readable_bytes("k", id(1, 1)), None);
+    assert_eq!(replica.live_bytes().len(), 1);
     assert_eq!(
         (replica.rows(Space::Past), replica.rows(Space::Released)),
         (0, 0)
@@ -39,15 +39,15 @@ fn replaced_version_is_readable_until_all_leases_advance() {
     // An ended lease holds nothing back, and neither does one granted after the replacement.
     replica.run(id(1, 3), delete_command("k")).unwrap();
     replica.watermark(1, 0, replica.index).unwrap();
-    assert_eq!(replica.readable("k", id(1, 2)), Some(7));
+    assert_eq!(replica.readable_bytes("k", id(1, 2)), Some(7));
     replica.fence(Fence::LeaseGranted(LeaseId(3)));
     replica.fence(Fence::LeaseEnded(LeaseId(2)));
-    assert_eq!(replica.readable("k", id(1, 2)), None);
-    assert_eq!(replica.live(), []);
+    assert_eq!(replica.readable_bytes("k", id(1, 2)), None);
+    assert_eq!(replica.live_bytes(), []);
 }
 
 #[test]
-fn a_watermark_cannot_run_ahead_of_the_log() {
+fn watermark_cannot_run_ahead_of_log() {
     let mut replica = Replica::new();
     replica.watermark(1, 0, u64::MAX).unwrap();
     replica.watermark(2, 0, u64::MAX).unwrap();
@@ -57,7 +57,7 @@ fn a_watermark_cannot_run_ahead_of_the_log() {
     replica
         .apply(&put_envelope(id(1, 2), "k", 7, etag(1)))
         .unwrap();
-    assert_eq!(replica.readable("k", id(1, 1)), Some(7));
+    assert_eq!(replica.readable_bytes("k", id(1, 1)), Some(7));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
     replica.watermark(1, 0, index).unwrap();
     replica.watermark(2, 0, index).unwrap();
     assert_eq!(
-        replica.readable("huge", id(1, 1)),
+        replica.readable_bytes("huge", id(1, 1)),
         None,
         "a partly released version should be unreadable"
     );
@@ -81,7 +81,10 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
     replica.watermark(1, 0, index).unwrap();
     assert_eq!(replica.rows(Space::Stripes), left - 256);
     replica.release_all();
-    assert_eq!((replica.live().len(), replica.rows(Space::Past)), (0, 0));
+    assert_eq!(
+        (replica.live_bytes().len(), replica.rows(Space::Past)),
+        (0, 0)
+    );
 
     // Even if leases rarely publish watermarks, the release queue holds no more than what they hold
     // back.
@@ -105,7 +108,7 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
 #[test]
 fn complete_upload_is_atomic() {
     let mut replica = Replica::new();
-    let upload = open(&mut replica, 1, "k");
+    let upload = create_upload(&mut replica, 1, "k");
     let part = |number, sequence, bytes| (number, id(1, sequence), bytes);
     for (sequence, number, bytes) in [
         (2, 1, 12 * MIB),
@@ -182,7 +185,7 @@ fn complete_upload_is_atomic() {
     // The replaced part and the unlisted part are released; the others stay live.
     replica.release_all();
     let live: u64 = replica
-        .live()
+        .live_bytes()
         .iter()
         .map(|(_, bytes)| u64::from(*bytes))
         .sum();
@@ -208,7 +211,7 @@ fn complete_upload_is_atomic() {
         completed
     );
     replica.release_all();
-    assert_eq!(replica.live(), []);
+    assert_eq!(replica.live_bytes(), []);
     assert_eq!(
         (replica.rows(Space::Parts), replica.rows(Space::Uploads)),
         (0, 0)
@@ -218,9 +221,9 @@ fn complete_upload_is_atomic() {
 }
 
 #[test]
-fn an_aborted_upload_leaves_nothing() {
+fn aborted_upload_leaves_no_rows() {
     let mut replica = Replica::new();
-    let upload = open(&mut replica, 1, "k");
+    let upload = create_upload(&mut replica, 1, "k");
     for number in 1..=600 {
         let id = id(1, 1 + u64::from(number));
         replica
@@ -251,13 +254,16 @@ fn an_aborted_upload_leaves_nothing() {
         Err(IndexRejection::NoSuchUpload)
     );
     replica.release_all();
-    assert_eq!((replica.live().len(), replica.rows(Space::Parts)), (0, 0));
+    assert_eq!(
+        (replica.live_bytes().len(), replica.rows(Space::Parts)),
+        (0, 0)
+    );
 }
 
 #[test]
 fn partly_released_multipart_object_is_unreadable() {
     let mut replica = Replica::new();
-    let upload = open(&mut replica, 1, "k");
+    let upload = create_upload(&mut replica, 1, "k");
     let parts: Vec<_> = (1..=400)
         .map(|number| (number, id(1, 1 + u64::from(number)), PART_BYTES_MIN))
         .collect();
@@ -275,7 +281,7 @@ fn partly_released_multipart_object_is_unreadable() {
     replica.run(id(1, 501), delete_command("k")).unwrap();
     // One response holds only a page of segments.
     assert_eq!(
-        replica.readable("k", id(1, 500)),
+        replica.readable_bytes("k", id(1, 500)),
         Some(256 * PART_BYTES_MIN)
     );
     let index = replica.index;
@@ -286,11 +292,11 @@ fn partly_released_multipart_object_is_unreadable() {
         "{}",
         replica.rows(Space::Parts)
     );
-    assert_eq!(replica.readable("k", id(1, 500)), None);
+    assert_eq!(replica.readable_bytes("k", id(1, 500)), None);
     replica.release_all();
     assert_eq!(
         (
-            replica.live().len(),
+            replica.live_bytes().len(),
             replica.rows(Space::Parts),
             replica.rows(Space::Uploads)
         ),
@@ -304,7 +310,7 @@ fn uploads_and_parts_are_listed_in_pages() {
     let names = ["a", "a", "a/1", "b", "a\0x"];
     let uploads: Vec<UploadId> = (1..)
         .zip(names)
-        .map(|(sequence, name)| open(&mut replica, sequence, name))
+        .map(|(sequence, name)| create_upload(&mut replica, sequence, name))
         .collect();
     let page = |prefix: &str, after: Option<(&str, Option<UploadId>)>, limit| {
         let after = after.map(|(key, upload)| (key.to_owned(), upload));
@@ -322,12 +328,18 @@ fn uploads_and_parts_are_listed_in_pages() {
             .map(|view| (view.key, view.upload))
             .collect::<Vec<_>>()
     };
-    let at = |index: usize| (names[index].to_owned(), uploads[index]);
-    assert_eq!(page("", None, 100), [at(0), at(1), at(4), at(2), at(3)]);
-    assert_eq!(page("", None, 2), [at(0), at(1)]);
-    assert_eq!(page("a", Some(("a", Some(uploads[0]))), 2), [at(1), at(4)]);
-    assert_eq!(page("a", Some(("a", None)), 9), [at(4), at(2)]);
-    assert_eq!(page("b", Some(("a", None)), 9), [at(3)]);
+    let entry = |index: usize| (names[index].to_owned(), uploads[index]);
+    assert_eq!(
+        page("", None, 100),
+        [entry(0), entry(1), entry(4), entry(2), entry(3)]
+    );
+    assert_eq!(page("", None, 2), [entry(0), entry(1)]);
+    assert_eq!(
+        page("a", Some(("a", Some(uploads[0]))), 2),
+        [entry(1), entry(4)]
+    );
+    assert_eq!(page("a", Some(("a", None)), 9), [entry(4), entry(2)]);
+    assert_eq!(page("b", Some(("a", None)), 9), [entry(3)]);
     assert_eq!(page("", Some(("b", None)), 9), []);
 
     for number in 1..=5 {
@@ -414,21 +426,21 @@ fn large_object_segments_are_paginated() {
     replica
         .apply(&put_envelope(id(1, 1), "k", size, etag(1)))
         .unwrap();
-    let (mut at, mut pages) = (0, 0);
-    while at < size {
+    let (mut offset, mut pages) = (0, 0);
+    while offset < size {
         let query = IndexQuery::Segments {
             bucket: BUCKET,
             key: key("k"),
             version: id(1, 1),
-            range: (at, size),
+            range: (offset, size),
         };
         let IndexResponse::Segments(Some(segments)) = replica.query(&query) else {
             panic!()
         };
-        assert_eq!(segments[0].object_offset, at);
+        assert_eq!(segments[0].object_offset, offset);
         let last = segments.last().unwrap();
-        at = last.object_offset + u64::from(last.extent.bytes);
+        offset = last.object_offset + u64::from(last.extent.bytes);
         pages += 1;
     }
-    assert_eq!((at, pages), (size, 3));
+    assert_eq!((offset, pages), (size, 3));
 }

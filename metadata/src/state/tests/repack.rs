@@ -19,11 +19,12 @@ fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
             panic!("unexpected response type")
         };
         let RepackPage {
-            candidates: more,
+            candidates,
             after: next,
         } = page;
         found.extend(
-            more.into_iter()
+            candidates
+                .into_iter()
                 .map(|object| object.key.as_str().to_owned()),
         );
         if next.is_none() {
@@ -179,7 +180,7 @@ fn repack_preserves_object_and_releases_old_extents() {
         "the version should be unchanged"
     );
     assert_eq!(
-        replica.live().len(),
+        replica.live_bytes().len(),
         2,
         "the old stripe should stay for readers"
     );
@@ -190,7 +191,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     );
     replica.release_all();
     assert_eq!(
-        replica.live(),
+        replica.live_bytes(),
         [(stripe(id(1, 2), 0, IMAGE_BYTES).0.id, IMAGE_BYTES)]
     );
 
@@ -206,7 +207,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     replica.release_all();
     assert_eq!(
         replica
-            .live()
+            .live_bytes()
             .iter()
             .map(|(_, bytes)| *bytes)
             .collect::<Vec<_>>(),

@@ -26,7 +26,7 @@ fn map(group_0: &GroupZero) -> Arc<ClusterMap> {
     cluster_map(&group_0.table).unwrap()
 }
 
-fn replace(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
+fn replace_target(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
     let command = ClusterCommand::ReplaceTarget {
         node: NodeId(node),
         target: TargetId(target),
@@ -38,7 +38,7 @@ fn replace(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
 }
 
 /// Returns the target's slots that still await repair.
-fn moving(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)> {
+fn moving_slots(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)> {
     let slots = (0..)
         .map(GroupId)
         .zip(&map.groups)
@@ -68,14 +68,14 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
         Err(ClusterRejection::TargetRejected(TargetId(5))),
         "another node's"
     );
-    let first = replace(&mut group_0, 5, 5);
+    let first = replace_target(&mut group_0, 5, 5);
     assert!(!before.targets.contains_key(&first));
     assert_eq!(
-        replace(&mut group_0, 5, 5),
+        replace_target(&mut group_0, 5, 5),
         first,
         "an unregistered replacement id should be reused"
     );
-    let other = replace(&mut group_0, 6, 6);
+    let other = replace_target(&mut group_0, 6, 6);
     assert_ne!(other, first);
     assert_eq!(
         map(&group_0),
@@ -87,7 +87,7 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
     let after = map(&group_0);
     assert_eq!(after.epoch, Epoch(before.epoch.0 + 1));
     assert_eq!(after.targets[&TargetId(5)].state, TargetState::Poisoned);
-    let slots = moving(&after, first);
+    let slots = moving_slots(&after, first);
     assert_eq!(slots.len(), 16, "one slot per placement group should move");
     assert_eq!(
         tenfour_placement::diff(&before.groups, &after.groups).len(),
@@ -103,9 +103,9 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
     }
 
     // The replacement is lost too, and is replaced under the originally configured id.
-    let second = replace(&mut group_0, 5, 5);
+    let second = replace_target(&mut group_0, 5, 5);
     assert!(second != first && second != other);
-    assert_eq!(replace(&mut group_0, 5, first.0), second);
+    assert_eq!(replace_target(&mut group_0, 5, first.0), second);
     group_0.register(5, &[second.0]).unwrap();
     let map = map(&group_0);
     assert_eq!(map.targets[&first].state, TargetState::Poisoned);
@@ -128,10 +128,10 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
 #[test]
 fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     let mut group_0 = fourteen_nodes();
-    let next = replace(&mut group_0, 5, 5);
-    group_0.register(5, &[next.0]).unwrap();
+    let replacement = replace_target(&mut group_0, 5, 5);
+    group_0.register(5, &[replacement.0]).unwrap();
     let moved = map(&group_0);
-    let slots = moving(&moved, next);
+    let slots = moving_slots(&moved, replacement);
     let repaired = |epoch, target, slots: &[(GroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
         target,
         epoch,
@@ -139,11 +139,11 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     };
     let early = Epoch(moved.epoch.0 - 1);
     for no_op in [
-        repaired(early, next, &slots),
+        repaired(early, replacement, &slots),
         repaired(moved.epoch, TargetId(6), &slots),
         repaired(
             moved.epoch,
-            next,
+            replacement,
             &[(GroupId(99), ShardIndex::new(0).unwrap())],
         ),
     ] {
@@ -155,34 +155,38 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     };
     group_0.run(state(9, NodeState::Down)).unwrap();
     group_0
-        .run(repaired(moved.epoch, next, &slots[..10]))
+        .run(repaired(moved.epoch, replacement, &slots[..10]))
         .unwrap();
-    assert_eq!(moving(&map(&group_0), next), slots[10..]);
+    assert_eq!(moving_slots(&map(&group_0), replacement), slots[10..]);
 
     // The remaining slots move away and back, so the earlier repair report no longer applies.
     group_0.run(state(5, NodeState::Out)).unwrap();
     group_0.run(state(5, NodeState::Up)).unwrap();
     let back = map(&group_0);
-    let again = moving(&back, next);
+    let again = moving_slots(&back, replacement);
     assert!(!again.is_empty());
-    group_0.run(repaired(moved.epoch, next, &slots)).unwrap();
-    assert_eq!(moving(&map(&group_0), next), again);
-    group_0.run(repaired(back.epoch, next, &again)).unwrap();
-    assert_eq!(moving(&map(&group_0), next), []);
+    group_0
+        .run(repaired(moved.epoch, replacement, &slots))
+        .unwrap();
+    assert_eq!(moving_slots(&map(&group_0), replacement), again);
+    group_0
+        .run(repaired(back.epoch, replacement, &again))
+        .unwrap();
+    assert_eq!(moving_slots(&map(&group_0), replacement), []);
 }
 
 #[test]
 fn repaired_slots_create_epoch_without_moves() {
     let mut group_0 = fourteen_nodes();
     let mut replica = empty_replica(GROUP);
-    let next = replace(&mut group_0, 5, 5);
-    group_0.register(5, &[next.0]).unwrap();
+    let replacement = replace_target(&mut group_0, 5, 5);
+    group_0.register(5, &[replacement.0]).unwrap();
     let moved = map(&group_0);
     group_0.apply_fences(GROUP, &mut replica);
-    let slots = moving(&moved, next);
+    let slots = moving_slots(&moved, replacement);
     group_0
         .run(ClusterCommand::SlotsRepaired {
-            target: next,
+            target: replacement,
             epoch: moved.epoch,
             slots,
         })
@@ -200,10 +204,10 @@ fn repaired_slots_create_epoch_without_moves() {
 /// have overrides for shards 3 and 4.
 fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
-    let at = |index| ShardIndex::new(index).unwrap();
+    let shard_index = |index| ShardIndex::new(index).unwrap();
     let moves = vec![SlotMove {
         group: GroupId(0),
-        index: at(4),
+        index: shard_index(4),
         from: TargetId(40),
         to: TargetId(41),
     }];
@@ -225,7 +229,7 @@ fn replica_with_overrides() -> Replica {
             if sequence < 3 {
                 stripes[0].overrides = [(3, 77), (4, 78)]
                     .map(|(index, target)| Override {
-                        index: at(index),
+                        index: shard_index(index),
                         target: TargetId(target),
                     })
                     .to_vec();
@@ -245,7 +249,11 @@ fn stripe_of(sequence: u64) -> StripeId {
 }
 
 /// Lists the stripes with overrides, each with its overridden shard indexes.
-fn listed(replica: &Replica, after: Option<StripeId>, limit: u32) -> Vec<(StripeId, Vec<usize>)> {
+fn stripes_with_overrides(
+    replica: &Replica,
+    after: Option<StripeId>,
+    limit: u32,
+) -> Vec<(StripeId, Vec<usize>)> {
     let query = IndexQuery::StripesWithOverrides { after, limit };
     let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response
     else {
@@ -280,9 +288,12 @@ fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCom
 fn override_is_cleared_only_if_it_and_home_are_unchanged() {
     let mut replica = replica_with_overrides();
     let both = [(stripe_of(1), vec![3, 4]), (stripe_of(2), vec![3, 4])];
-    assert_eq!(listed(&replica, None, 9), both);
-    assert_eq!(listed(&replica, None, 1), both[..1]);
-    assert_eq!(listed(&replica, Some(stripe_of(1)), 9), both[1..]);
+    assert_eq!(stripes_with_overrides(&replica, None, 9), both);
+    assert_eq!(stripes_with_overrides(&replica, None, 1), both[..1]);
+    assert_eq!(
+        stripes_with_overrides(&replica, Some(stripe_of(1)), 9),
+        both[1..]
+    );
     let mut send = |command| replica.run(id(0, 0), command);
     // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
     // slot that has since moved.
@@ -304,7 +315,7 @@ fn override_is_cleared_only_if_it_and_home_are_unchanged() {
         ),
         "an epoch newer than the group's should be rejected"
     );
-    assert_eq!(listed(&replica, None, 9), both);
+    assert_eq!(stripes_with_overrides(&replica, None, 9), both);
 
     let mut send = |command| replica.run(id(0, 0), command);
     assert_eq!(
@@ -317,14 +328,14 @@ fn override_is_cleared_only_if_it_and_home_are_unchanged() {
         "sent twice"
     );
     assert_eq!(
-        listed(&replica, None, 9),
+        stripes_with_overrides(&replica, None, 9),
         [(stripe_of(1), vec![4]), (stripe_of(2), vec![3])]
     );
     replica
         .run(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)]))
         .unwrap();
     assert_eq!(
-        listed(&replica, None, 9),
+        stripes_with_overrides(&replica, None, 9),
         [(stripe_of(1), vec![4])],
         "this slot has not moved since that epoch"
     );
@@ -376,7 +387,7 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     };
     let targets: Vec<Vec<u32>> = rows
         .iter()
-        .map(|row| row.overrides.iter().map(|away| away.target.0).collect())
+        .map(|row| row.overrides.iter().map(|entry| entry.target.0).collect())
         .collect();
     assert_eq!(targets, [[50, 78], [77, 78]]);
 }
@@ -386,5 +397,8 @@ fn released_stripe_leaves_no_override_mark() {
     let mut replica = replica_with_overrides();
     replica.run(id(1, 10), delete_command("k1")).unwrap();
     replica.release_all();
-    assert_eq!(listed(&replica, None, 9), [(stripe_of(2), vec![3, 4])]);
+    assert_eq!(
+        stripes_with_overrides(&replica, None, 9),
+        [(stripe_of(2), vec![3, 4])]
+    );
 }

@@ -104,11 +104,11 @@ fn index_is_backfilled_during_concurrent_changes() {
                 index: row.overrides[0].index,
                 target: row.overrides[0].target,
             });
-        let home = IndexCommand::BringHome {
+        let clear_overrides = IndexCommand::BringHome {
             epoch: Epoch(0),
             shards: overridden.into_iter().collect(),
         };
-        replica.run(id(0, 0), home).unwrap();
+        replica.run(id(0, 0), clear_overrides).unwrap();
         replica.watermark(2, 0, replica.index).unwrap();
         replica.watermark(1, 0, replica.index).unwrap();
     }
@@ -116,7 +116,7 @@ fn index_is_backfilled_during_concurrent_changes() {
     replica.release_all();
     let rows = rows(&replica);
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
-    let is_at = |row: &StripeRow, selector: &StripeSelector| match *selector {
+    let matches_selector = |row: &StripeRow, selector: &StripeSelector| match *selector {
         StripeSelector::Group(group) => row.group == group,
         StripeSelector::OverrideFrom(group, index) => {
             row.group == group && row.override_for(index).is_some()
@@ -142,7 +142,11 @@ fn index_is_backfilled_during_concurrent_changes() {
     {
         let expected: Vec<StripeId> = rows
             .iter()
-            .filter(|row| selectors.iter().any(|selector| is_at(row, selector)))
+            .filter(|row| {
+                selectors
+                    .iter()
+                    .any(|selector| matches_selector(row, selector))
+            })
             .map(|row| row.id)
             .collect();
         for limit in [1, 3, 1000] {

@@ -156,18 +156,20 @@ fn only_effective_changes_are_fenced() {
 #[test]
 fn settings_are_removed_with_their_bucket() {
     let mut group_0 = GroupZero::new();
-    let has = BucketSettings {
+    let versioned = BucketSettings {
         versioning: Versioning::Enabled,
         ..BucketSettings::default()
     };
-    let bucket = create(&mut group_0, "photos", has.clone()).unwrap().id;
+    let bucket = create(&mut group_0, "photos", versioned.clone())
+        .unwrap()
+        .id;
     let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
     };
     assert_eq!(
         settings(&group_0, bucket),
-        has,
+        versioned,
         "a closing bucket should keep its settings"
     );
     group_0

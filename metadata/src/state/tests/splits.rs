@@ -26,20 +26,20 @@ fn slots() -> Vec<u16> {
     (0..KEY_SLOTS).skip(1).step_by(2).collect()
 }
 
-fn leaves(name: &str) -> bool {
+fn moves_to_child(name: &str) -> bool {
     key_slot(BUCKET, name) % 2 == 1
 }
 
-/// Returns `count` keys that either move to the child or stay in the parent.
+/// Returns `count_usage` keys that either move to the child or stay in the parent.
 fn names(count: usize, is_leaving: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
-        .filter(|name| leaves(name) == is_leaving)
+        .filter(|name| moves_to_child(name) == is_leaving)
         .take(count)
         .collect()
 }
 
-fn listed(replica: &Replica) -> Vec<String> {
+fn list_keys(replica: &Replica) -> Vec<String> {
     let request = ListRequest {
         bucket: BUCKET,
         prefix: String::new(),
@@ -57,15 +57,15 @@ fn listed(replica: &Replica) -> Vec<String> {
         .collect()
 }
 
-fn live(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
+fn total_live_bytes(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
     let mut sums = BTreeMap::new();
-    for (stripe, bytes) in replicas.iter().flat_map(|replica| replica.live()) {
+    for (stripe, bytes) in replicas.iter().flat_map(|replica| replica.live_bytes()) {
         *sums.entry(stripe).or_default() += bytes;
     }
     sums
 }
 
-fn used(replica: &Replica) -> BucketUsage {
+fn bucket_usage(replica: &Replica) -> BucketUsage {
     let IndexResponse::Usage(Some(usage)) = replica.query(&IndexQuery::Usage {
         buckets: vec![BUCKET],
     }) else {
@@ -74,7 +74,7 @@ fn used(replica: &Replica) -> BucketUsage {
     usage[0]
 }
 
-fn check(replica: &Replica) {
+fn assert_consistent(replica: &Replica) {
     assert!(is_usage_consistent(&replica.table).unwrap());
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
@@ -127,7 +127,7 @@ fn trim(replica: &mut Replica) {
         replica
             .run(id(0, 0), IndexCommand::Trim { limit: 3 })
             .unwrap();
-        check(replica);
+        assert_consistent(replica);
     }
     panic!("never trimmed");
 }
@@ -139,7 +139,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     parent
         .run(id(0, 0), IndexCommand::ListStripes { limit: 9 })
         .unwrap();
-    parent.count(u32::MAX);
+    parent.count_usage(u32::MAX);
     let (stay, leave) = (names(9, false), names(9, true));
     let mut sequence = 0;
     let mut next = || {
@@ -208,17 +208,17 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         changes: Vec::new(),
     };
     whole.release_all();
-    let all = live(&[&whole]);
+    let all = total_live_bytes(&[&whole]);
     for replica in [&parent, &child] {
-        check(replica);
+        assert_consistent(replica);
     }
-    let (ours, theirs) = (used(&parent).used, used(&child).used);
-    assert_eq!((ours.objects, theirs.objects), (9, 9));
-    assert_eq!(ours.bytes, 8 * 7 + 40 + 11 * MIB);
-    assert_eq!(theirs.bytes, 6 * 7 + 40 + 9 + 22 * MIB);
+    let (parent_usage, child_usage) = (bucket_usage(&parent).used, bucket_usage(&child).used);
+    assert_eq!((parent_usage.objects, child_usage.objects), (9, 9));
+    assert_eq!(parent_usage.bytes, 8 * 7 + 40 + 11 * MIB);
+    assert_eq!(child_usage.bytes, 6 * 7 + 40 + 9 + 22 * MIB);
     for _ in 0..2 {
         assert_eq!(
-            (listed(&parent), listed(&child)),
+            (list_keys(&parent), list_keys(&child)),
             (stay.clone(), leave.clone())
         );
         assert_eq!(child.object(&leave[3]), Some((later, 9)));
@@ -227,14 +227,17 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     }
     for replica in [&mut parent, &mut child] {
         replica.release_all();
-        check(replica);
+        assert_consistent(replica);
     }
     assert_eq!(
-        live(&[&parent, &child]),
+        total_live_bytes(&[&parent, &child]),
         all,
         "every extent should be counted in exactly one group"
     );
-    assert_eq!((used(&parent).used, used(&child).used), (ours, theirs));
+    assert_eq!(
+        (bucket_usage(&parent).used, bucket_usage(&child).used),
+        (parent_usage, child_usage)
+    );
     assert_eq!(
         (parent.rows(Space::Parts), child.rows(Space::Parts)),
         (1, 2)
@@ -259,7 +262,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 #[test]
 fn replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
-    parent.count(u32::MAX);
+    parent.count_usage(u32::MAX);
     let name = &names(1, true)[0];
     let (first, second) = (id(1, 1), id(1, 2));
     let put = put_command(first, name, 7, etag(1), Precondition::Absent);
@@ -272,7 +275,7 @@ fn replies_survive_split_and_child_accepts_new_commands() {
     child.run(second, delete_command(name)).unwrap();
     assert_eq!(child.object(name), None);
     assert_eq!(
-        child.readable(name, first),
+        child.readable_bytes(name, first),
         Some(7),
         "a read that started in the parent should be able to continue"
     );
@@ -298,7 +301,7 @@ fn replies_survive_split_and_child_accepts_new_commands() {
 #[test]
 fn split_preserves_total_quota() {
     let mut parent = Replica::new();
-    parent.count(u32::MAX);
+    parent.count_usage(u32::MAX);
     for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(4, true))) {
         let put = id(1, sequence);
         parent
@@ -326,13 +329,16 @@ fn split_preserves_total_quota() {
         },
         revision: 4,
     };
-    assert_eq!([used(&parent), used(&child)], [usage(2, 4), usage(4, 6)]);
+    assert_eq!(
+        [bucket_usage(&parent), bucket_usage(&child)],
+        [usage(2, 4), usage(4, 6)]
+    );
 }
 
 #[test]
 fn both_groups_recount_if_leaving_usage_is_unknown() {
     let mut parent = Replica::new();
-    parent.count(u32::MAX);
+    parent.count_usage(u32::MAX);
     for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(3, true))) {
         let put = id(1, sequence);
         parent
@@ -355,17 +361,17 @@ fn both_groups_recount_if_leaving_usage_is_unknown() {
         changes: Vec::new(),
     };
     split_off(&mut child.table, CHILD).unwrap();
-    assert_eq!(parent.used(), None);
+    assert_eq!(parent.usage(), None);
     for (replica, objects) in [(&mut parent, 2), (&mut child, 3)] {
-        replica.count(u32::MAX);
+        replica.count_usage(u32::MAX);
         assert_eq!(
-            replica.used(),
+            replica.usage(),
             Some(Usage {
                 objects,
                 bytes: 10 * objects
             })
         );
-        check(replica);
+        assert_consistent(replica);
     }
     let moved = ObjectKey::new(&names(1, true)[0]).unwrap();
     let command = IndexCommand::DeleteObject {

@@ -72,7 +72,7 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
     replies
 }
 
-fn stream(store: &impl Store) -> Vec<u8> {
+fn snapshot_bytes(store: &impl Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     write_snapshot(&*store.freeze().unwrap(), &mut bytes).unwrap();
     bytes
@@ -97,9 +97,9 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     let replies = fill(&memory);
     assert!(replies.iter().filter(|reply| reply.is_ok()).count() > 1000);
     assert!(replies == fill(&fjall) && replies == fill(&sled));
-    let snapshot = stream(&memory);
+    let snapshot = snapshot_bytes(&memory);
     assert!(snapshot.len() > 200_000);
-    assert!(snapshot == stream(&fjall) && snapshot == stream(&sled));
+    assert!(snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled));
 
     let expected = memory.read(|table| digest(table)).unwrap();
     for (name, into) in [
@@ -115,7 +115,7 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
     let sled = sled_store(&dir.path().join("sled"));
     assert!(
-        snapshot == stream(&fjall) && snapshot == stream(&sled),
+        snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled),
         "the snapshots should be unchanged after a restart"
     );
     let blobs = dir.path().join("sled/blobs");

@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::cluster::{
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, QuotaShare};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 
-fn share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
+fn set_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
     let shares = vec![
         (MetaGroupId(2), QuotaShare::default()),
         (GROUP, QuotaShare { objects, bytes }),
@@ -24,7 +24,7 @@ fn share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
     });
 }
 
-fn rejected(objects: u64, bytes: u64) -> IndexReply {
+fn quota_exceeded(objects: u64, bytes: u64) -> IndexReply {
     Err(IndexRejection::QuotaExceeded(Usage { objects, bytes }))
 }
 
@@ -35,32 +35,32 @@ fn put(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> IndexRepl
 #[test]
 fn quota_share_is_enforced_to_the_byte() {
     let mut replica = Replica::new();
-    replica.count(u32::MAX);
-    share(&mut replica, Some(2), Some(10));
-    assert_eq!(put(&mut replica, 1, "a", 11), rejected(1, 11));
+    replica.count_usage(u32::MAX);
+    set_share(&mut replica, Some(2), Some(10));
+    assert_eq!(put(&mut replica, 1, "a", 11), quota_exceeded(1, 11));
     put(&mut replica, 2, "a", 7).unwrap();
-    assert_eq!(put(&mut replica, 3, "b", 4), rejected(1, 4));
+    assert_eq!(put(&mut replica, 3, "b", 4), quota_exceeded(1, 4));
     assert_eq!(
         replica.rows(Space::Stripes),
         1,
         "a rejected PUT should leave no stripe row"
     );
     put(&mut replica, 4, "a", 10).unwrap();
-    assert_eq!(put(&mut replica, 5, "a", 11), rejected(0, 1));
+    assert_eq!(put(&mut replica, 5, "a", 11), quota_exceeded(0, 1));
     put(&mut replica, 6, "b", 0).unwrap();
-    assert_eq!(put(&mut replica, 7, "c", 0), rejected(1, 0));
+    assert_eq!(put(&mut replica, 7, "c", 0), quota_exceeded(1, 0));
     assert_eq!(
         put(&mut replica, 5, "a", 11),
-        rejected(0, 1),
+        quota_exceeded(0, 1),
         "a duplicate should get the recorded rejection"
     );
 
     // When usage is over the share, writes that do not increase it are still accepted.
-    share(&mut replica, Some(0), Some(0));
+    set_share(&mut replica, Some(0), Some(0));
     put(&mut replica, 8, "a", 9).unwrap();
-    assert_eq!(put(&mut replica, 9, "a", 10), rejected(0, 1));
+    assert_eq!(put(&mut replica, 9, "a", 10), quota_exceeded(0, 1));
     replica.run(id(1, 10), delete_command("a")).unwrap();
-    assert_eq!(replica.used(), Some(Usage::object(0)));
+    assert_eq!(replica.usage(), Some(Usage::object(0)));
     replica.fence(Fence::QuotaShares {
         bucket: BUCKET,
         revision: 2,
@@ -72,8 +72,8 @@ fn quota_share_is_enforced_to_the_byte() {
 #[test]
 fn parts_count_on_upload_and_not_again_on_complete() {
     let mut replica = Replica::new();
-    replica.count(u32::MAX);
-    share(&mut replica, Some(1), Some(10 * MIB));
+    replica.count_usage(u32::MAX);
+    set_share(&mut replica, Some(1), Some(10 * MIB));
     let upload = UploadId(id(1, 1));
     replica.run(upload.0, create_command("k")).unwrap();
     let mut part = |sequence, number, size| {
@@ -83,13 +83,13 @@ fn parts_count_on_upload_and_not_again_on_complete() {
         )
     };
     part(2, 1, 6 * MIB).unwrap();
-    assert_eq!(part(3, 2, 5 * MIB), rejected(0, 5 * MIB));
+    assert_eq!(part(3, 2, 5 * MIB), quota_exceeded(0, 5 * MIB));
     part(4, 2, 4 * MIB).unwrap();
     part(5, 1, 5 * MIB).unwrap();
-    assert_eq!(replica.used(), Some(Usage::parts(9 * MIB)));
+    assert_eq!(replica.usage(), Some(Usage::parts(9 * MIB)));
     let complete = complete_command(id(1, 6), "k", upload, &[(1, id(1, 5), 5 * MIB)]);
     replica.run(id(1, 6), complete).unwrap();
-    assert_eq!(replica.used(), Some(Usage::object(5 * MIB)));
+    assert_eq!(replica.usage(), Some(Usage::object(5 * MIB)));
     let other = UploadId(id(1, 7));
     replica.run(other.0, create_command("l")).unwrap();
     replica
@@ -98,7 +98,7 @@ fn parts_count_on_upload_and_not_again_on_complete() {
     let complete = complete_command(id(1, 9), "l", other, &[(1, id(1, 8), 3)]);
     assert_eq!(
         replica.run(id(1, 9), complete),
-        rejected(1, 0),
+        quota_exceeded(1, 0),
         "completion should be rejected, but keep the parts"
     );
     replica.run(id(1, 10), delete_command("k")).unwrap();
@@ -108,14 +108,14 @@ fn parts_count_on_upload_and_not_again_on_complete() {
             complete_command(id(1, 11), "l", other, &[(1, id(1, 8), 3)]),
         )
         .unwrap();
-    assert_eq!(replica.used(), Some(Usage::object(3)));
+    assert_eq!(replica.usage(), Some(Usage::object(3)));
 }
 
 #[test]
 fn replaced_versions_count_and_a_delete_is_never_rejected() {
     let mut replica = Replica::new();
-    replica.count(u32::MAX);
-    share(&mut replica, Some(2), Some(10));
+    replica.count_usage(u32::MAX);
+    set_share(&mut replica, Some(2), Some(10));
     let put = |replica: &mut Replica, sequence| {
         let id = id(1, sequence);
         replica.run(
@@ -127,10 +127,10 @@ fn replaced_versions_count_and_a_delete_is_never_rejected() {
         panic!()
     };
     put(&mut replica, 2).unwrap();
-    assert_eq!(put(&mut replica, 3), rejected(1, 5));
+    assert_eq!(put(&mut replica, 3), quota_exceeded(1, 5));
     replica.run(id(1, 4), delete_version("k", None)).unwrap();
     assert_eq!(
-        replica.used(),
+        replica.usage(),
         Some(Usage {
             objects: 3,
             bytes: 10
@@ -141,7 +141,7 @@ fn replaced_versions_count_and_a_delete_is_never_rejected() {
         .run(id(1, 5), delete_version("k", Some(VersionRef::Id(first))))
         .unwrap();
     assert_eq!(
-        replica.used(),
+        replica.usage(),
         Some(Usage {
             objects: 2,
             bytes: 5
@@ -160,11 +160,11 @@ fn usage_is_backfilled_during_concurrent_changes() {
     replica
         .run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000))
         .unwrap();
-    assert_eq!(replica.used(), None);
+    assert_eq!(replica.usage(), None);
     let mut changes_meanwhile = 0;
     for sequence in 43..=82 {
-        changes_meanwhile += u64::from(replica.used().is_none());
-        replica.count(1);
+        changes_meanwhile += u64::from(replica.usage().is_none());
+        replica.count_usage(1);
         put(
             &mut replica,
             sequence,
@@ -187,10 +187,10 @@ fn usage_is_backfilled_during_concurrent_changes() {
         assert!(is_usage_consistent(&replica.table).unwrap());
     }
     assert!(changes_meanwhile > 9, "{changes_meanwhile}");
-    replica.count(u32::MAX);
+    replica.count_usage(u32::MAX);
     assert!(
         replica
-            .used()
+            .usage()
             .is_some_and(|usage| usage.bytes > 1005 && usage.objects > 10)
     );
     assert!(is_usage_consistent(&replica.table).unwrap());
@@ -210,11 +210,11 @@ fn upload_with_many_parts_is_counted_in_its_own_step() {
         }
     }
     // These steps count the (empty) versions and the first upload.
-    replica.count(4);
-    replica.count(4);
-    assert_eq!(replica.used(), None);
-    replica.count(4);
-    assert_eq!(replica.used(), Some(Usage::parts(6)));
+    replica.count_usage(4);
+    replica.count_usage(4);
+    assert_eq!(replica.usage(), None);
+    replica.count_usage(4);
+    assert_eq!(replica.usage(), Some(Usage::parts(6)));
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     };
     let bucket = bucket.id;
     let allocate_quota = |quota, bucket, revision, bytes| {
-        let share = QuotaShare {
+        let set_share = QuotaShare {
             objects: None,
             bytes: Some(bytes),
         };
@@ -240,7 +240,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
             bucket,
             quota,
             revision,
-            shares: vec![(GROUP, share)],
+            shares: vec![(GROUP, set_share)],
         }
     };
     let old = Quota {
@@ -275,7 +275,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
         Err(ClusterRejection::NoSuchBucket)
     );
     group_0.apply_fences(GROUP, &mut replica);
-    replica.count(u32::MAX);
+    replica.count_usage(u32::MAX);
     let known = |replica: &Replica| match replica.query(&IndexQuery::Usage {
         buckets: vec![bucket],
     }) {

@@ -64,7 +64,10 @@ fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
 }
 
 /// Computes a page as S3 defines it, from the ordered list of all versions.
-fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionListEntry>, bool) {
+fn naive_listing(
+    all: &[VersionListEntry],
+    request: &VersionsRequest,
+) -> (Vec<VersionListEntry>, bool) {
     let is_after = |key: &str, id: VersionId| {
         let Some((after, version)) = &request.after else {
             return true;
@@ -144,7 +147,7 @@ proptest! {
         });
         let request = VersionsRequest { prefix, delimiter, after, ..request(None, most) };
         let page = list(&replica.table, &request);
-        prop_assert_eq!((page.entries, page.is_truncated), naive(&versions(&replica), &request));
+        prop_assert_eq!((page.entries, page.is_truncated), naive_listing(&versions(&replica), &request));
     }
 
     #[test]

@@ -16,7 +16,7 @@ const NAMES: [&str; 4] = ["a", "a\0", "a/b", "ü"];
 /// Initial cluster time.
 const NOW_MS: u64 = 1000;
 /// Retention period of new versions that have one.
-const RETAINED_MS: u64 = 100;
+const RETENTION_MS: u64 = 100;
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -56,7 +56,7 @@ enum Op {
         lease: u64,
     },
     Versioning {
-        keeps: bool,
+        is_enabled: bool,
     },
     AdvanceTime,
     AcknowledgeEvents {
@@ -82,7 +82,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         3 => (upload, 0..9usize).prop_map(|(upload, kind)| Op::Complete { upload, kind }),
         5 => (0..64usize).prop_map(|which| Op::Repeat { which }),
         4 => (1..3u64).prop_map(|lease| Op::Watermark { lease }),
-        3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|keeps| Op::Versioning { keeps }),
+        3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::Versioning { is_enabled }),
         2 => Just(Op::AdvanceTime),
         1 => (0..9u64).prop_map(|upto| Op::AcknowledgeEvents { upto }),
         3 => (1..4u32).prop_map(|limit| Op::Count { limit }),
@@ -142,7 +142,7 @@ struct RemovedVersion {
     name: String,
     version: Version,
     /// Log index of the removal.
-    at: u64,
+    removed_at: u64,
 }
 
 type Parts = BTreeMap<u32, (CommandId, u64)>;
@@ -477,16 +477,16 @@ impl Model {
         event: Option<EventKind>,
     ) -> Result<(), IndexRejection> {
         let id = version.attributes.id;
-        let keeps = new.versioning == Versioning::Enabled;
+        let is_enabled = new.versioning == Versioning::Enabled;
         let null = self
             .position(name, Some(VersionRef::Null))
-            .filter(|_| !keeps);
+            .filter(|_| !is_enabled);
         if let Some(at) = null {
             self.check_lock(&self.keys[name][at], false)?;
         }
         let versions = self.keys.entry(name.to_owned()).or_default();
         if id != VersionId::default() {
-            assert_eq!(id.nonce, if keeps { new.nonce } else { 0 });
+            assert_eq!(id.nonce, if is_enabled { new.nonce } else { 0 });
             assert!(
                 versions
                     .iter()
@@ -502,7 +502,7 @@ impl Model {
             self.removed.push(RemovedVersion {
                 name: name.to_owned(),
                 version: removed,
-                at: self.index,
+                removed_at: self.index,
             });
         }
         versions.insert(0, version);
@@ -522,7 +522,7 @@ impl Model {
         self.removed.push(RemovedVersion {
             name: name.to_owned(),
             version: removed,
-            at: self.index,
+            removed_at: self.index,
         });
         Ok(())
     }
@@ -664,16 +664,16 @@ impl Harness {
                 self.replica.watermark(lease, 0, index).unwrap();
                 self.reads_below[lease as usize - 1] = index;
             }
-            Op::Count { limit } => self.replica.count(limit),
-            Op::Versioning { keeps } => {
-                self.versioning = if keeps {
+            Op::Count { limit } => self.replica.count_usage(limit),
+            Op::Versioning { is_enabled } => {
+                self.versioning = if is_enabled {
                     Versioning::Enabled
                 } else {
                     Versioning::Suspended
                 };
             }
             Op::AdvanceTime => {
-                self.model.now_ms += RETAINED_MS / 2;
+                self.model.now_ms += RETENTION_MS / 2;
                 self.replica.fence(Fence::Time(self.model.now_ms));
                 self.replica.fence(Fence::Time(self.model.now_ms - 1));
             }
@@ -809,7 +809,7 @@ impl Harness {
                     retention: Some(Retention { mode, until_ms }),
                     bypass_governance: bypass,
                 };
-                let until_ms = self.model.now_ms + RETAINED_MS / 2;
+                let until_ms = self.model.now_ms + RETENTION_MS / 2;
                 let change = match change {
                     0 => AttributeChange::Tags(vec![("changed".into(), id.sequence.to_string())]),
                     1 => AttributeChange::Tags(Vec::new()),
@@ -889,32 +889,32 @@ impl Harness {
         let retention = |mode| {
             Some(Retention {
                 mode,
-                until_ms: self.model.now_ms + RETAINED_MS,
+                until_ms: self.model.now_ms + RETENTION_MS,
             })
         };
-        let none = Attributes::default();
+        let defaults = Attributes::default();
         let attributes = match kind {
             1 => Attributes {
                 tags: vec![("made by".into(), id.sequence.to_string())],
-                ..none
+                ..defaults
             },
             2 => Attributes {
                 retention: retention(RetentionMode::Governance),
-                ..none
+                ..defaults
             },
             3 => Attributes {
                 retention: retention(RetentionMode::Compliance),
-                ..none
+                ..defaults
             },
             4 => Attributes {
                 legal_hold: true,
-                ..none
+                ..defaults
             },
             5 => Attributes {
                 storage_class: Some("STANDARD_IA".into()),
-                ..none
+                ..defaults
             },
-            _ => none,
+            _ => defaults,
         };
         let (versioning, nonce) = (self.versioning, 1 + id.sequence * 7919);
         NewVersion {
@@ -979,7 +979,7 @@ impl Harness {
         let IndexResponse::Segments(segments) = self.replica.query(&query) else {
             panic!("unexpected response type")
         };
-        segments.map(|segments| covered(&segments))
+        segments.map(|segments| covered_bytes(&segments))
     }
 
     fn assert_same_versions(&self) {
@@ -1018,7 +1018,12 @@ impl Harness {
         }
         // A removed version stays readable until every read watermark reaches its removal.
         let floor = self.reads_below.into_iter().min().unwrap_or(0);
-        for RemovedVersion { name, version, at } in &self.model.removed {
+        for RemovedVersion {
+            name,
+            version,
+            removed_at: at,
+        } in &self.model.removed
+        {
             let is_readable = *at > floor && !version.attributes.is_marker;
             assert_eq!(
                 self.readable(name, version),
@@ -1072,15 +1077,15 @@ impl Harness {
             .sum();
         let live: u64 = self
             .replica
-            .live()
+            .live_bytes()
             .iter()
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
         assert_eq!(live, versions + parts);
-        self.replica.count(u32::MAX);
+        self.replica.count_usage(u32::MAX);
         let objects = self.model.keys.values().map(Vec::len).sum::<usize>() as u64;
         assert_eq!(
-            self.replica.used(),
+            self.replica.usage(),
             Some(Usage {
                 objects,
                 bytes: versions + parts
@@ -1415,5 +1420,5 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
         replica.run(id(1, sequence), put(sequence, "b")).unwrap();
     }
     replica.release_all();
-    assert_eq!(replica.live(), [(row.id, 5)]);
+    assert_eq!(replica.live_bytes(), [(row.id, 5)]);
 }

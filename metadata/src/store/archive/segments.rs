@@ -48,7 +48,7 @@ impl Segments {
         let (dir, mut inventory) = (log_dir.join(DIR), SegmentIndex::default());
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             let (Some(name), Ok(metadata)) = (
-                parse(&entry.file_name().to_string_lossy()),
+                parse_file_name(&entry.file_name().to_string_lossy()),
                 entry.metadata(),
             ) else {
                 continue;
@@ -208,11 +208,11 @@ impl Segments {
             };
             // The writer may keep the file open for a long time, so truncate it to free the space
             // now.
-            let emptied = File::options()
+            let truncated = File::options()
                 .write(true)
                 .open(self.path(last))
                 .and_then(|file| file.set_len(0));
-            if let Err(error) = emptied {
+            if let Err(error) = truncated {
                 tracing::debug!(
                     %error,
                     "failed to truncate a log archive segment; its space is freed when it is closed"
@@ -257,17 +257,17 @@ impl SegmentIndex {
 
     /// Returns the oldest non-empty segment. Used when each group has only its open segment left.
     fn oldest_open(&self) -> Option<SegmentId> {
-        let filled = self
+        let non_empty = self
             .segments
             .iter()
             .filter(|(_, segment)| segment.bytes > 0);
-        filled
+        non_empty
             .min_by_key(|(_, segment)| segment.created)
             .map(|(name, _)| *name)
     }
 }
 
-fn parse(name: &str) -> Option<SegmentId> {
+fn parse_file_name(name: &str) -> Option<SegmentId> {
     let (group, first) = name.strip_suffix(EXTENSION)?.split_once('-')?;
     Some((group.parse().ok()?, first.parse().ok()?))
 }

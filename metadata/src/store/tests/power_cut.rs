@@ -100,9 +100,13 @@ fn child_that_appends() {
 struct Mounted<'a>(&'a Path);
 
 impl<'a> Mounted<'a> {
-    fn new(image: &Path, at: &'a Path) -> Option<Self> {
-        std::fs::create_dir_all(at).unwrap();
-        run("mount", &["-o", "loop,commit=600", path(image), path(at)]).then_some(Self(at))
+    fn new(image: &Path, mount_point: &'a Path) -> Option<Self> {
+        std::fs::create_dir_all(mount_point).unwrap();
+        run(
+            "mount",
+            &["-o", "loop,commit=600", path(image), path(mount_point)],
+        )
+        .then_some(Self(mount_point))
     }
 }
 
@@ -144,9 +148,12 @@ fn every_acknowledged_entry_survives_a_power_cut() {
         .unwrap()
         .set_len(IMAGE_BYTES)
         .unwrap();
-    let at = dir.path().join("mounted");
-    let made = run("mkfs.ext4", &["-q", "-F", path(&image)]);
-    let Some(mounted) = made.then(|| Mounted::new(&image, &at)).flatten() else {
+    let mount_point = dir.path().join("mounted");
+    let formatted = run("mkfs.ext4", &["-q", "-F", path(&image)]);
+    let Some(mounted) = formatted
+        .then(|| Mounted::new(&image, &mount_point))
+        .flatten()
+    else {
         let needs =
             "the power-cut test needs root, mkfs.ext4 and loop devices; run it where they are";
         assert!(std::env::var_os("TENFOUR_MUST_RUN").is_none(), "{needs}");
@@ -159,7 +166,7 @@ fn every_acknowledged_entry_survives_a_power_cut() {
             "store::tests::power_cut::child_that_appends",
             "--nocapture",
         ])
-        .env(CHILD, at.join("log"))
+        .env(CHILD, mount_point.join("log"))
         .stdout(Stdio::piped())
         .spawn()
         .map(KillOnDrop)

@@ -41,12 +41,12 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 }
 
 #[test]
-fn openrafts_suite_passes_with_the_tables_of_an_index_group() {
+fn openraft_suite_passes_for_index_group() {
     Suite::test_all(Builder { group: 1 }).unwrap();
 }
 
 #[test]
-fn openrafts_suite_passes_with_the_tables_of_group_0() {
+fn openraft_suite_passes_for_group_0() {
     Suite::test_all(Builder { group: 0 }).unwrap();
 }
 

@@ -76,10 +76,10 @@ impl Round<'_> {
             .moving()
             .iter()
             .filter(|(slot, _)| !unfinished.contains(slot));
-        let mut left: Slots = finished.map(|(slot, target)| (*slot, *target)).collect();
+        let mut remaining: Slots = finished.map(|(slot, target)| (*slot, *target)).collect();
         let end = Instant::now() + MISPLACED_TIMEOUT.scaled();
-        while !left.is_empty() {
-            let weakened = self.weakened_stripes(&left, full).await?;
+        while !remaining.is_empty() {
+            let weakened = self.weakened_stripes(&remaining, full).await?;
             let deferred = self
                 .worker
                 .deferred_slots
@@ -92,17 +92,17 @@ impl Round<'_> {
                      their home disks"
                 );
             }
-            let (waiting, complete): (Slots, Slots) = left
+            let (waiting, complete): (Slots, Slots) = remaining
                 .into_iter()
                 .partition(|(slot, _)| deferred.contains(slot));
             self.report_complete(&complete, epoch).await?;
-            left = waiting;
-            if left.is_empty() {
+            remaining = waiting;
+            if remaining.is_empty() {
                 break;
             }
             if Instant::now() >= end || assignment.misses_losses_in(&self.worker.metadata.map()) {
                 tracing::info!(
-                    slots = left.len(),
+                    slots = remaining.len(),
                     "waiting for misplaced shards to return to their home disks before marking \
                      slots as repaired"
                 );
@@ -130,11 +130,11 @@ impl Round<'_> {
         let moved: BTreeSet<(GroupId, ShardIndex)> =
             slots.keys().filter(has_sources).copied().collect();
         let groups: BTreeSet<GroupId> = moved.iter().map(|(group, _)| *group).collect();
-        let of_group =
+        let group_selectors =
             |group| ShardIndex::all().map(move |index| StripeSelector::OverrideFrom(group, index));
         let mut rows = RowScan::new(
             metadata,
-            groups.into_iter().flat_map(of_group).collect(),
+            groups.into_iter().flat_map(group_selectors).collect(),
             Fallback::Overridden,
         );
         let mut weakened = WeakenedStripes::new();
@@ -185,22 +185,25 @@ mod tests {
             STUCK_AFTER.scaled() / 2,
         );
         let slot = (GroupId(1), ShardIndex::new(3).unwrap());
-        let waits = |stripes: usize, halves: u32| {
+        let is_deferred = |stripes: usize, halves: u32| {
             let weakened = WeakenedStripes::from([(slot, stripes)]);
             !waiting
                 .still_deferred(&weakened, started + half * halves)
                 .is_empty()
         };
         assert!(
-            waits(9, 0) && waits(9, 1) && waits(8, 2) && waits(8, 3),
+            is_deferred(9, 0) && is_deferred(9, 1) && is_deferred(8, 2) && is_deferred(8, 3),
             "the count is still decreasing"
         );
-        assert!(!waits(8, 5) && !waits(9, 6), "no progress for too long");
+        assert!(
+            !is_deferred(8, 5) && !is_deferred(9, 6),
+            "no progress for too long"
+        );
         assert!(
             waiting
                 .still_deferred(&WeakenedStripes::new(), started)
                 .is_empty()
         );
-        assert!(waits(8, 7), "a new deferral restarts the timer");
+        assert!(is_deferred(8, 7), "a new deferral restarts the timer");
     }
 }

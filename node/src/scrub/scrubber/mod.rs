@@ -154,13 +154,13 @@ impl Scrubber {
             .run_blocking(move |target| target.copies(after, PAGE_COPIES))
             .await??;
         let limiter = RateLimiter::new(self.bytes_per_second());
-        let before = self.state.sequence_limit;
+        let sequence_limit = self.state.sequence_limit;
         for StoredCopy {
             key, record_bytes, ..
         } in listing
             .copies
             .into_iter()
-            .filter(|copy| copy.sequence < before)
+            .filter(|copy| copy.sequence < sequence_limit)
         {
             let requests = self.target.requests();
             limiter.acquire(record_bytes as usize).await;
@@ -212,13 +212,13 @@ impl Scrubber {
         let (
             target_id,
             ScrubState {
-                uptime_s: served,
+                uptime_s,
                 started,
                 read,
                 ..
             },
         ) = (self.target.id(), self.state);
-        let seconds = served - started;
+        let seconds = uptime_s - started;
         tracing::info!(%target_id, seconds, bytes = read, "scrub finished");
         if self
             .config
@@ -238,14 +238,14 @@ impl Scrubber {
     async fn wait_for_repair(&mut self) {
         let mut before = usize::MAX;
         loop {
-            let left = self.target.damaged().len();
-            if left <= PENDING_REPAIRS_MAX || self.repair_wait_budget.is_zero() {
+            let pending = self.target.damaged().len();
+            if pending <= PENDING_REPAIRS_MAX || self.repair_wait_budget.is_zero() {
                 return;
             }
-            if left >= before {
+            if pending >= before {
                 self.repair_wait_budget = self.repair_wait_budget.saturating_sub(RETRY_INTERVAL);
             }
-            before = left;
+            before = pending;
             sleep(RETRY_INTERVAL.scaled()).await;
         }
     }

@@ -8,7 +8,7 @@
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
 use crate::store::ShardKey;
-use crate::stripe_table::{Fallback, RowScan, row_of};
+use crate::stripe_table::{Fallback, RowScan, fetch_row};
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
@@ -75,7 +75,7 @@ impl Scrubber {
         let mut rows = Vec::new();
         for key in missing {
             rows.extend(
-                row_of(&self.metadata, key.stripe)
+                fetch_row(&self.metadata, key.stripe)
                     .await?
                     .map(|row| (*key, row)),
             );
@@ -84,14 +84,14 @@ impl Scrubber {
         let is_expected = |(key, row): &(ShardKey, StripeRow)| {
             expected_shards(&map, row, self.target.id()).contains(key)
         };
-        let still = rows
+        let still_expected = rows
             .into_iter()
             .filter(is_expected)
             .map(|(key, _)| key)
             .collect();
         for key in self
             .target
-            .run_blocking(|target| target.missing(still))
+            .run_blocking(|target| target.missing(still_expected))
             .await??
         {
             self.target.mark_missing(key);

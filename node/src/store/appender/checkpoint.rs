@@ -135,7 +135,7 @@ mod tests {
             generation: 5,
             segment_bytes: 1 << 20,
         };
-        let held = create(&disk, superblock).unwrap();
+        let superblock_file = create(&disk, superblock).unwrap();
         let recovered = recover(
             &disk,
             &superblock,
@@ -147,7 +147,7 @@ mod tests {
         let health = Arc::new(Health::new(target, dir.path().to_owned(), Arc::new(|_| {})));
         let shared = Arc::new(Shared {
             disk,
-            superblock_file: held,
+            superblock_file,
             index,
             space,
             health,

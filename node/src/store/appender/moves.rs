@@ -50,9 +50,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         Ok(old_copies)
     }
 
-    fn move_records(&mut self, found: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
-        let mut records = Vec::with_capacity(found.len());
-        for moving in found {
+    fn move_records(&mut self, candidates: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
+        let mut records = Vec::with_capacity(candidates.len());
+        for moving in candidates {
             // Skip records that were deleted or stored again since they were read.
             if self.shared.find(&moving.record.key())? == Some(moving.row) {
                 records.push(moving);

@@ -67,19 +67,19 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let (mut remaining_gap, mut unreadable) = (Some(gap), 0);
         for header in &segments {
             let Some(gap) = remaining_gap else { break };
-            let mut read = SegmentOutcome {
+            let mut outcome = SegmentOutcome {
                 remaining_gap: Some(gap),
                 has_unreadable: true,
             };
-            for tries_left in (0..ATTEMPTS_MAX).rev() {
-                read = self.read_segment((gap, generation), header, tries_left == 0)?;
-                if !read.has_unreadable {
+            for attempts_left in (0..ATTEMPTS_MAX).rev() {
+                outcome = self.read_segment((gap, generation), header, attempts_left == 0)?;
+                if !outcome.has_unreadable {
                     break;
                 }
                 pause(&self.shared, RETRY_INTERVAL);
             }
-            remaining_gap = read.remaining_gap;
-            unreadable += usize::from(read.has_unreadable);
+            remaining_gap = outcome.remaining_gap;
+            unreadable += usize::from(outcome.has_unreadable);
             if unreadable > UNREADABLE_MAX {
                 // Unreadable records would be treated as dead, and overwritten.
                 self.shared
@@ -109,7 +109,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         &mut self,
         (gap, generation): (Gap, u64),
         header: &SegmentHeader,
-        is_last_try: bool,
+        is_last_attempt: bool,
     ) -> Result<SegmentOutcome, ShardError> {
         let Self {
             shared,
@@ -132,14 +132,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         loop {
             // Records past the gap's end were written later, and may not be durable yet.
             let is_in_gap = |found: &ScannedRecord| header.order < gap.to || found.offset < gap.end;
-            let (mut found, mut shards, mut is_read) = (Vec::new(), 0, false);
+            let (mut found, mut shards, mut is_at_end) = (Vec::new(), 0, false);
             while shards < BATCH_SHARDS {
                 shared
                     .rebuild_progress
                     .step()
                     .map_err(|_| ShardError::TargetOut)?;
                 let Some(record) = scan.next_record().filter(is_in_gap) else {
-                    is_read = true;
+                    is_at_end = true;
                     break;
                 };
                 for key in keys(&record) {
@@ -154,7 +154,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 throttle.yield_if_busy(shared);
             }
             let has_unreadable = scan.has_unreadable();
-            let is_done = is_read && (is_last_try || !has_unreadable);
+            let is_done = is_at_end && (is_last_attempt || !has_unreadable);
             let remaining_gap = if is_done {
                 gap.after(header.order)
             } else {
@@ -177,7 +177,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 pause(shared, RETRY_INTERVAL);
                 submit(queue, None)?;
             }
-            if is_read {
+            if is_at_end {
                 return Ok(SegmentOutcome {
                     remaining_gap,
                     has_unreadable,

@@ -61,21 +61,21 @@ impl Index {
             .filter_map(|(key, value)| Some((key, IndexRow::from_bytes(&value)?)));
         let mut rows: BTreeMap<ShardKey, IndexRow> = decoded.collect();
         let is_before = |key: &ShardKey, end: Option<ShardKey>| end.is_none_or(|end| *key <= end);
-        let mut new = Vec::new();
+        let mut unwritten = Vec::new();
         self.for_each_unwritten_row(&mut |key, row| {
             if Some(*key) > after && is_before(key, next) {
-                new.push((*key, *row));
+                unwritten.push((*key, *row));
             }
         });
         // There may be far more unwritten rows than fit in a page, so sort only those that can be
         // in it.
-        if new.len() > limit {
-            let mut keys: Vec<ShardKey> = new.iter().map(|(key, _)| *key).collect();
+        if unwritten.len() > limit {
+            let mut keys: Vec<ShardKey> = unwritten.iter().map(|(key, _)| *key).collect();
             next = Some(*keys.select_nth_unstable(limit).1);
             rows.retain(|key, _| is_before(key, next));
-            new.retain(|(key, _)| is_before(key, next));
+            unwritten.retain(|(key, _)| is_before(key, next));
         }
-        for (key, row) in new {
+        for (key, row) in unwritten {
             match row {
                 Some(row) => rows.insert(key, row),
                 None => rows.remove(&key),

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_ends_with_its_last_segment() {
+    fn gap_ends_with_its_last_segment() {
         let gap = Gap {
             from: 3,
             to: 5,

@@ -467,8 +467,8 @@ mod tests {
     fn new_gap_changes_index_generation() {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
-        let whole = index.generation();
-        assert!(index.was_complete_since(whole));
+        let complete = index.generation();
+        assert!(index.was_complete_since(complete));
         index.begin_gap();
         let first = index.generation();
         index.begin_gap();
@@ -480,6 +480,6 @@ mod tests {
                     .unwrap(),
             )
             .unwrap();
-        assert!(!index.is_partial() && !index.was_complete_since(whole));
+        assert!(!index.is_partial() && !index.was_complete_since(complete));
     }
 }

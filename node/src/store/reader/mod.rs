@@ -135,7 +135,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             } else if !self.queue.take(&mut jobs, limit) {
                 return;
             }
-            let mut started = Vec::new();
+            let mut fetches = Vec::new();
             for job in jobs.drain(..) {
                 match job {
                     Job::Fetch {
@@ -144,7 +144,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                         memory,
                         callback,
                     } => match self.plan(request, &memory) {
-                        Ok(plan) => started.push(plan.into_pending(unverified, memory, callback)),
+                        Ok(plan) => fetches.push(plan.into_pending(unverified, memory, callback)),
                         Err(error) => callback(Err((memory, error))),
                     },
                     Job::Verify(_, callback) if verifies.len() >= VERIFIES_MAX => {
@@ -153,8 +153,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                     Job::Verify(key, callback) => verifies.push_back((key, callback)),
                 }
             }
-            self.read(&mut started);
-            for fetch in started {
+            self.read(&mut fetches);
+            for fetch in fetches {
                 self.finish(fetch);
             }
             // Verifications come from scrub and repair. Do one per batch, so that a fetch waits for
@@ -196,9 +196,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             })
     }
 
-    fn read(&mut self, started: &mut [PendingFetch<D::File, M>]) {
-        let mut reads = Vec::with_capacity(2 * started.len());
-        for fetch in started.iter_mut() {
+    fn read(&mut self, fetches: &mut [PendingFetch<D::File, M>]) {
+        let mut reads = Vec::with_capacity(2 * fetches.len());
+        for fetch in fetches.iter_mut() {
             let offset = u64::from(fetch.row.offset);
             let (first, rest) = fetch
                 .memory
@@ -230,7 +230,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             .map(|read| timing.count_errors(read.result))
             .collect::<Vec<_>>()
             .into_iter();
-        for fetch in started {
+        for fetch in fetches {
             let count = if fetch.second.is_some() { 2 } else { 1 };
             fetch.result = results.by_ref().take(count).fold(Ok(()), io::Result::and);
         }

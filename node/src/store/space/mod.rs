@@ -29,7 +29,7 @@ pub(super) struct Space<F> {
     pub(super) segment_bytes: u32,
     pub(super) capacity_bytes: u64,
     /// Compaction rate limit in bytes per second; 0 means unlimited.
-    pub(super) moved_per_second: AtomicU64,
+    pub(super) compaction_rate: AtomicU64,
     /// Total bytes moved by compaction.
     pub(super) moved_bytes: AtomicU64,
     /// [`State::dead_bytes`] as last computed by the compactor. Walking all segments is too slow
@@ -72,7 +72,7 @@ impl<F> Space<F> {
             idle: Condvar::new(),
             segment_bytes,
             capacity_bytes,
-            moved_per_second: AtomicU64::new(MOVED_BYTES_PER_SECOND_DEFAULT),
+            compaction_rate: AtomicU64::new(MOVED_BYTES_PER_SECOND_DEFAULT),
             moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };

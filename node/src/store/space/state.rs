@@ -194,9 +194,9 @@ impl<F> State<F> {
         };
         let is_tombstone = matches!(purpose, Purpose::Tombstone | Purpose::MovedTombstone);
         // The next segment is still unused, so it counts as free.
-        let is_barred = self.free + u64::from(self.next.is_some()) < reserved;
+        let is_below_reserve = self.free + u64::from(self.next.is_some()) < reserved;
         match (&self.active, &self.next) {
-            (Some(_), _) if is_barred => Placement::Full,
+            (Some(_), _) if is_below_reserve => Placement::Full,
             (Some(head), Some(_)) if fits(head, 0) => placement_in(head),
             (_, Some(_)) if purpose == Purpose::Shard && self.free < reserved => Placement::Full,
             // Switch even for a tombstone that may not use the next segment, because only a sealed
@@ -220,11 +220,12 @@ impl<F> State<F> {
             .segments
             .len()
             .saturating_sub(1 + usize::from(self.next.is_some()));
-        let held = head.end.saturating_add(
+        let used_bytes = head.end.saturating_add(
             head.limit
                 .saturating_mul(u32::try_from(filled).unwrap_or(u32::MAX)),
         );
-        held.clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX)
+        used_bytes
+            .clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX)
             .next_power_of_two()
     }
 
@@ -257,19 +258,19 @@ impl<F> State<F> {
     /// Starts a new generation of a segment, ending the previous one. Returns whether there was a
     /// previous one.
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
-        let before = self.segments.insert(header.number, Segment::new(header));
-        if let Some(before) = &before {
-            self.generations.remove(&before.header.generation);
+        let previous = self.segments.insert(header.number, Segment::new(header));
+        if let Some(previous) = &previous {
+            self.generations.remove(&previous.header.generation);
             self.totals = (
-                self.totals.0 - before.live.records,
-                self.totals.1 - before.live.bytes,
+                self.totals.0 - previous.live.records,
+                self.totals.1 - previous.live.bytes,
             );
         }
         self.generations.insert(header.generation);
         self.dead.insert(header.number);
         self.dirty.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
-        before.is_some()
+        previous.is_some()
     }
 
     /// Includes the segment headers in all future checkpoints.
@@ -485,16 +486,16 @@ mod tests {
         for number in 0..1000 {
             state.start_generation(header(number, u64::from(number) + 1));
         }
-        let summarised = |state: &mut State<()>| -> Vec<u32> {
+        let summaries = |state: &mut State<()>| -> Vec<u32> {
             state
                 .checkpoint_meta()
                 .segments
                 .iter()
-                .map(|summarised| summarised.segment)
+                .map(|summaries| summaries.segment)
                 .collect()
         };
         assert_eq!(
-            (summarised(&mut state).len(), summarised(&mut state)),
+            (summaries(&mut state).len(), summaries(&mut state)),
             (1000, vec![])
         );
         let copy = IndexRow {
@@ -506,10 +507,10 @@ mod tests {
         state.account(&copy, true);
         state.add_tombstone_refs(7, [105].into_iter());
         state.start_generation(header(9, 1001));
-        assert_eq!(summarised(&mut state), [5, 7, 9]);
+        assert_eq!(summaries(&mut state), [5, 7, 9]);
         state.account(&copy, false);
         state.clear_tombstone_refs(&header(7, 8));
-        assert_eq!(summarised(&mut state), [5, 7]);
+        assert_eq!(summaries(&mut state), [5, 7]);
         state.enable_header_checkpoints();
         let CheckpointMeta {
             segments,
@@ -521,9 +522,11 @@ mod tests {
             (1000, Some(1002)),
             "the index does not have the headers yet"
         );
-        assert!(segments.iter().all(
-            |summarised| summarised.header == Some(state.segments[&summarised.segment].header)
-        ));
+        assert!(
+            segments.iter().all(
+                |summaries| summaries.header == Some(state.segments[&summaries.segment].header)
+            )
+        );
     }
 
     #[test]

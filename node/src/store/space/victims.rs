@@ -72,11 +72,11 @@ impl<F> State<F> {
         candidates.sort_unstable_by_key(|segment| segment.live.bytes);
         let (mut live_bytes, mut longest, mut victim_count) =
             (0, u64::from(space.move_batch_bytes()), 0);
-        for (before, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
+        for (index, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
             live_bytes += segment.live.bytes;
             longest = longest.max(longest_record(segment.live));
-            if live_bytes == 0 || live_bytes + (before + 1) * longest <= before * usable {
-                victim_count = before as usize + 1;
+            if live_bytes == 0 || live_bytes + (index + 1) * longest <= index * usable {
+                victim_count = index as usize + 1;
             }
         }
         candidates

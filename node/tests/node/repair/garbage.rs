@@ -32,7 +32,7 @@ impl Cluster {
             found.extend(
                 page.copies
                     .into_iter()
-                    .map(|held| (status.target, held.key)),
+                    .map(|copy| (status.target, copy.key)),
             );
         }
         found
@@ -149,7 +149,7 @@ async fn wait_for_rounds(collectors: &[Collector], more: u64) {
     while progress_of(collectors)
         .iter()
         .zip(&before)
-        .any(|(now, before)| now.rounds < before.rounds + more)
+        .any(|(current, before)| current.rounds < before.rounds + more)
     {
         assert!(
             started.elapsed() < REPAIR_TIMEOUT,
@@ -193,7 +193,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         assert_eq!(
             progress_of(&collectors)
                 .iter()
-                .map(|each| each.copies_open)
+                .map(|progress| progress.copies_open)
                 .sum::<u64>(),
             1
         );
@@ -206,7 +206,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         wait_for_rounds(&collectors, 1).await;
         let tombstoned: u64 = progress_of(&collectors)
             .iter()
-            .map(|each| each.copies_buried)
+            .map(|progress| progress.copies_buried)
             .sum();
         assert_eq!(tombstoned, 10 * 14 + 2);
 
@@ -297,7 +297,7 @@ fn unknown_metadata_state_deletes_nothing() {
         cluster.wait_for_release(10).await;
         while progress_of(&collectors)
             .iter()
-            .any(|each| each.targets_barred == 0)
+            .any(|progress| progress.targets_barred == 0)
         {
             wait_for_rounds(&collectors, 1).await;
         }

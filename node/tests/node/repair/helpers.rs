@@ -1,7 +1,7 @@
 //! Lost shards are reconstructed by nodes that hold other shards of the stripe; the new home only
 //! stores them.
 
-use super::homes::lose_a_disk;
+use super::homes::replace_disk;
 use super::*;
 use tenfour_types::level::REMOTE_RECONSTRUCTION;
 
@@ -12,7 +12,7 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
-        lose_a_disk(&mut cluster).await;
+        replace_disk(&mut cluster).await;
         assert!(cluster.metadata.level() >= REMOTE_RECONSTRUCTION);
         let others = cluster.nodes.iter().filter(|(number, _)| **number != 5);
         let others: Vec<_> = others

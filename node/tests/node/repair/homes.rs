@@ -4,7 +4,7 @@ use super::*;
 use std::path::Path;
 
 /// Replaces the disk of node 5 with an empty one.
-pub(super) async fn lose_a_disk(cluster: &mut Cluster) {
+pub(super) async fn replace_disk(cluster: &mut Cluster) {
     cluster.stop_node(5).await;
     crate::support::remove_dir(&cluster.target_dir(5));
     let replace = ClusterCommand::ReplaceTarget {
@@ -25,7 +25,7 @@ fn lost_target_is_rebuilt_across_repair_restart() {
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
-        lose_a_disk(&mut cluster).await;
+        replace_disk(&mut cluster).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
         let rows = cluster.rows().await;
         assert!(
@@ -65,7 +65,7 @@ fn nothing_is_read_while_too_many_nodes_are_down() {
         for node in 1..=4 {
             cluster.stop_node(node).await;
         }
-        lose_a_disk(&mut cluster).await;
+        replace_disk(&mut cluster).await;
         let repair = cluster.nodes[&5].node.repair(cluster.metadata.clone());
         let started = Instant::now();
         while repair.progress().shards_left == 0 {
@@ -76,10 +76,10 @@ fn nothing_is_read_while_too_many_nodes_are_down() {
             cluster.start_node(node, node).await;
         }
         cluster.wait_until_repaired().await;
-        let done = repair.progress();
+        let progress = repair.progress();
         assert_eq!(
-            (done.shards_rebuilt, done.bytes_read),
-            (20, 10 * done.bytes_rebuilt)
+            (progress.shards_rebuilt, progress.bytes_read),
+            (20, 10 * progress.bytes_rebuilt)
         );
         drop(repair);
         cluster.shut_down().await;
@@ -97,7 +97,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             cluster.metadata.refresh_map().await.unwrap(),
             cluster.rows().await,
         );
-        let lose = async |row: &StripeRow, index: ShardIndex| {
+        let delete_shard = async |row: &StripeRow, index: ShardIndex| {
             let home = map.home(row, index).unwrap();
             let target = cluster.nodes[&map.node_of(home).unwrap().0]
                 .node
@@ -113,31 +113,32 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         };
         let mut lost = Vec::new();
         for index in ShardIndex::all().take(PARITY_SHARDS + 1) {
-            lost.push(lose(&rows[0], index).await);
+            lost.push(delete_shard(&rows[0], index).await);
         }
         let (target, key) = &lost[0];
         target.mark_missing(*key);
         let node = &cluster.nodes[&map.node_of(target.id()).unwrap().0].node;
         let repair = node.repair(cluster.metadata.clone());
         // Each attempt reads all surviving shards.
-        let (left, mut tried) = ((DATA_SHARDS - 1) * rows[0].shard_bytes(), Vec::new());
-        for times in 1..=3 {
-            while repair.progress().bytes_read < (times * left) as u64 {
+        let (bytes_per_attempt, mut attempt_times) =
+            ((DATA_SHARDS - 1) * rows[0].shard_bytes(), Vec::new());
+        for attempt in 1..=3 {
+            while repair.progress().bytes_read < (attempt * bytes_per_attempt) as u64 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            tried.push(Instant::now());
+            attempt_times.push(Instant::now());
         }
         // A new map triggers an immediate retry.
         let is_same_epoch = cluster.metadata.refresh_map().await.unwrap().epoch == map.epoch;
         assert!(
-            tried[2] - tried[1] > Duration::from_secs(8) || !is_same_epoch,
-            "{tried:?}"
+            attempt_times[2] - attempt_times[1] > Duration::from_secs(8) || !is_same_epoch,
+            "{attempt_times:?}"
         );
 
         let index = ShardIndex::all()
             .find(|index| map.home(&rows[1], *index) == Some(target.id()))
             .unwrap();
-        let (target, key) = lose(&rows[1], index).await;
+        let (target, key) = delete_shard(&rows[1], index).await;
         target.mark_missing(key);
         let started = Instant::now();
         while target.verify_async(key).await != Ok(()) {
@@ -185,7 +186,7 @@ fn poisoned_disks_are_read_as_last_resort() {
 /// read of the sources.
 async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
-    let two_of = |row: StripeRow| {
+    let find_colocated_pair = |row: StripeRow| {
         row.overrides.iter().find_map(|entry| {
             let own =
                 ShardIndex::all().find(|index| map.home(&row, *index) == Some(entry.target))?;
@@ -201,7 +202,12 @@ async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
             ))
         })
     };
-    let (target, keys, bytes) = cluster.rows().await.into_iter().find_map(two_of).unwrap();
+    let (target, keys, bytes) = cluster
+        .rows()
+        .await
+        .into_iter()
+        .find_map(find_colocated_pair)
+        .unwrap();
     let node = &cluster.nodes[&map.node_of(target).unwrap().0].node;
     let target = node.target(target).unwrap();
     target.delete_async(keys.clone()).await.unwrap();

@@ -101,7 +101,7 @@ struct Cluster {
     /// Nodes for which heartbeats are sent.
     live_nodes: Arc<Mutex<BTreeSet<u32>>>,
     /// Nodes that report their disks as full.
-    full: Arc<Mutex<BTreeSet<u32>>>,
+    full_nodes: Arc<Mutex<BTreeSet<u32>>>,
     heartbeat_task: tokio::task::JoinHandle<()>,
     /// Scrub settings for nodes started from now on.
     scrub: ScrubConfig,
@@ -145,7 +145,7 @@ impl Cluster {
             domain,
             nodes,
             live_nodes,
-            full,
+            full_nodes: full,
             heartbeat_task,
             scrub,
         };

@@ -45,15 +45,15 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
             cluster.put(number, bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
-        cluster.full.lock().unwrap().extend([3, 9]);
+        cluster.full_nodes.lock().unwrap().extend([3, 9]);
         let map = cluster.metadata.refresh_map().await.unwrap();
-        let survive = |map: &ClusterMap, rows: &[StripeRow]| {
+        let tolerances = |map: &ClusterMap, rows: &[StripeRow]| {
             rows.iter()
                 .map(|row| map.redundancy(row).survives)
                 .collect::<BTreeSet<_>>()
         };
         assert!(
-            survive(&map, &cluster.rows().await)
+            tolerances(&map, &cluster.rows().await)
                 .iter()
                 .all(|nodes| *nodes < Some(4))
         );
@@ -84,13 +84,13 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
                 cluster.metadata.refresh_map().await.unwrap(),
                 cluster.rows().await,
             );
-            if survive(&map, &rows) == BTreeSet::from([Some(4)]) {
+            if tolerances(&map, &rows) == BTreeSet::from([Some(4)]) {
                 break rows;
             }
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT,
                 "{:?}",
-                survive(&map, &rows)
+                tolerances(&map, &rows)
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
@@ -118,7 +118,7 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
 /// A shard of a down node is placed next to another shard, and a slot then moves to the same node
 /// before that shard has returned home.
 #[test]
-fn a_slot_keeps_its_sources_until_misplaced_shards_have_left_its_new_node() {
+fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         cluster.set_heartbeats([3, 3], false).await;

@@ -252,12 +252,12 @@ fn failed_target_does_not_block_others() {
             dir: dir.path().join("gone"),
             ..other(23, "unused", false)
         };
-        let [wiped, borrowed] =
+        let [wiped, misplaced] =
             [(20, "wiped"), (21, "empty")].map(|(id, name)| other(id, name, false));
         config.targets = vec![
             good.clone(),
             wiped,
-            borrowed,
+            misplaced,
             other(22, "taken", false),
             missing,
         ];
@@ -394,15 +394,16 @@ fn slow_opening_disk_does_not_block_others() {
             Err(ShardError::Overloaded),
             "a disk that is still opening returns a retryable error"
         );
-        let out = node.offline_disks();
+        let offline = node.offline_disks();
         assert_eq!(
-            out.iter()
+            offline
+                .iter()
                 .map(|disk| (disk.target, disk.is_late))
                 .collect::<Vec<_>>(),
             [(SLOW, true)]
         );
         assert!(
-            out[0].folder.ends_with("slow") && !node.is_opening(),
+            offline[0].folder.ends_with("slow") && !node.is_opening(),
             "the node must be up with its other disk"
         );
         assert_eq!(
@@ -456,10 +457,10 @@ fn only_the_hung_disk_is_marked_lost() {
                 .iter()
                 .any(|target| target.target == TARGET && target.healthy)
         );
-        let out = node.offline_disks();
+        let offline = node.offline_disks();
         assert!(
-            matches!(&out[..], [disk] if disk.target == HUNG && !disk.is_late),
-            "the disk must be reported for alerting: {out:?}"
+            matches!(&offline[..], [disk] if disk.target == HUNG && !disk.is_late),
+            "the disk must be reported for alerting: {offline:?}"
         );
         drop(open);
         node.shutdown().await;

@@ -170,7 +170,7 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 }
 
 #[test]
-fn dying_clients_leak_nothing() {
+fn disconnected_clients_leak_no_slots() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         // Each client takes 16 slots out of 30 MiB of staging memory, so the next would get fewer
@@ -222,7 +222,7 @@ fn twenty_gateways_are_admitted_and_the_first_get_full_slots() {
 }
 
 #[test]
-fn the_slots_of_a_peer_fit_into_one_message() {
+fn too_many_slots_per_peer_is_a_config_error() {
     run(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);

@@ -33,7 +33,11 @@ fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) -> Result<(),
 }
 
 /// Waits for the rebuild, then checks which shards are present and which are absent.
-fn check(target: &TestTarget, is_present: impl Fn(u64) -> bool, numbers: std::ops::Range<u64>) {
+fn assert_contents(
+    target: &TestTarget,
+    is_present: impl Fn(u64) -> bool,
+    numbers: std::ops::Range<u64>,
+) {
     let held = numbers.clone().filter(|number| is_present(*number));
     let mut expected: Vec<_> = held.map(|number| key(number, SMALL)).collect();
     expected.sort_unstable();
@@ -101,11 +105,11 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
     );
     fixture.disk.set_faults(Faults::default());
     let is_present = |number: u64| number >= 1000 || !number.is_multiple_of(3);
-    check(&target, is_present, 0..1001);
+    assert_contents(&target, is_present, 0..1001);
     assert_eq!(remove(&target, [997].into_iter()), Ok(()));
     drop(target);
     let target = open(fixture.disk.clone(), config).unwrap();
-    check(
+    assert_contents(
         &target,
         |number| is_present(number) && number != 997,
         0..1001,
@@ -154,9 +158,9 @@ fn rebuild_resumes_after_restart() {
         assert!(left + 5 <= all, "{left} of {all}");
         fixture.disk.set_faults(Faults::default());
         let is_present = |number: u64| number >= 1500 || !number.is_multiple_of(3);
-        check(&target, is_present, 0..1510);
+        assert_contents(&target, is_present, 0..1510);
         drop(target);
-        check(
+        assert_contents(
             &open(fixture.disk.clone(), config).unwrap(),
             is_present,
             0..1510,
@@ -180,7 +184,7 @@ fn foreground_replay_finishes_interrupted_rebuild() {
     fixture.disk.set_faults(Faults::default());
     let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.status().shards, 900);
-    check(&target, |number| number >= 300, 0..1200);
+    assert_contents(&target, |number| number >= 300, 0..1200);
 }
 
 #[test]
@@ -226,10 +230,10 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     drop(target);
     fixture.cut_power(0, None);
     let names = fixture.disk.names();
-    let held = (0..)
+    let used_segments = (0..)
         .take_while(|number| names.contains(&file_name(*number)))
         .count() as u64;
-    assert!(held >= 200, "{held} segments");
+    assert!(used_segments >= 200, "{used_segments} segments");
     let used = (1 << 50) - fixture.disk.free_bytes().unwrap();
     let space_bytes = Some(used + 20 * u64::from(segment_bytes));
     fixture.disk.set_faults(Faults {
@@ -238,7 +242,8 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
         ..Faults::default()
     });
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
-    let space = target.status().capacity_bytes / u64::from(segment_bytes) + spare_segments - held;
+    let space =
+        target.status().capacity_bytes / u64::from(segment_bytes) + spare_segments - used_segments;
     assert!(
         target.rebuild_progress().is_some(),
         "the rebuild should still be running"
@@ -248,7 +253,7 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
         "space for {space} more segments"
     );
     fixture.disk.set_faults(Faults::default());
-    check(&target, |_| true, 0..2800);
+    assert_contents(&target, |_| true, 0..2800);
 }
 
 #[test]
@@ -262,14 +267,14 @@ fn shard_stored_again_during_rebuild_is_deduplicated() {
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     put(&target, 250..300);
     fixture.disk.set_faults(Faults::default());
-    check(&target, |_| true, 0..300);
+    assert_contents(&target, |_| true, 0..300);
     assert_eq!(remove(&target, 250..300), Ok(()));
     assert_eq!(
         retry_while_busy(|| fetch(&target, 299, SMALL)),
         Err(ShardError::NotFound)
     );
     drop(target);
-    check(
+    assert_contents(
         &open(fixture.disk.clone(), config).unwrap(),
         |number| number < 250,
         0..300,

@@ -31,7 +31,7 @@ fn flipped_bit_damages_only_its_record() {
             fixture
                 .disk
                 .damage(&file_name(0), |contents| contents[at] ^= 4);
-            let (target, lost) = if rebuild {
+            let (target, expected_error) = if rebuild {
                 drop(target);
                 fixture.cut_power(0, None);
                 // A record in the last segment that fails verification is treated as torn, and
@@ -43,8 +43,16 @@ fn flipped_bit_damages_only_its_record() {
             } else {
                 (target, ShardError::Damaged)
             };
-            assert_eq!(fetch(&target, 1, bytes), Err(lost), "offset {offset}");
-            assert_eq!(verify(&target, 1, bytes), Err(lost), "offset {offset}");
+            assert_eq!(
+                fetch(&target, 1, bytes),
+                Err(expected_error),
+                "offset {offset}"
+            );
+            assert_eq!(
+                verify(&target, 1, bytes),
+                Err(expected_error),
+                "offset {offset}"
+            );
             assert_eq!(
                 (fetch(&target, 0, bytes), fetch(&target, 2, bytes)),
                 (Ok(()), Ok(())),
@@ -219,7 +227,7 @@ fn read_error_fails_only_that_read() {
 }
 
 #[test]
-fn a_damaged_segment_header_loses_no_other_segment() {
+fn damaged_segment_header_affects_no_other_segment() {
     let mut fixture = Fixture::new();
     let config = settings(SEGMENT, 8);
     let target = create(fixture.disk.clone(), config).unwrap();

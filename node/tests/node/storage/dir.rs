@@ -18,7 +18,7 @@ fn removed_directory_is_detected_before_acknowledgement() {
 }
 
 #[test]
-fn a_real_dir_removed_moved_or_replaced_is_noticed() {
+fn removed_moved_or_replaced_real_directory_is_detected() {
     for case in ["removed", "moved", "replaced", "linked"] {
         let dir = tempfile::tempdir().unwrap();
         let home = dir.path().join("target");

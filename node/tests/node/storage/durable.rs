@@ -100,7 +100,7 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
 }
 
 #[test]
-fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
+fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
     for torn in [false, true] {
         let mut fixture = Fixture::new();
         let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
@@ -121,12 +121,12 @@ fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
         assert_eq!(store(&target, 2, 40_000), Err(ShardError::TargetOut));
         drop(target);
         for seed in 0..8 {
-            let mut again = Fixture {
+            let mut restarted = Fixture {
                 disk: fixture.disk.clone(),
                 ..Fixture::new()
             };
-            again.cut_power(seed, None);
-            let target = open(again.disk.clone(), settings(SEGMENT, 4)).unwrap();
+            restarted.cut_power(seed, None);
+            let target = open(restarted.disk.clone(), settings(SEGMENT, 4)).unwrap();
             assert_eq!(fetch(&target, 1, SMALL), Ok(()));
             assert_eq!(
                 fetch(&target, 2, 40_000),

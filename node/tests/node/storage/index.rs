@@ -12,7 +12,7 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// Lists all copies, in pages of `limit`.
-fn listed(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
+fn list_all_copies(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
         let page = target.copies(after, limit).unwrap();
@@ -46,7 +46,7 @@ fn shard_deleted_and_stored_again_survives_rebuild() {
 }
 
 #[test]
-fn the_index_dir_can_be_deleted_at_any_time() {
+fn index_directory_can_be_deleted_safely() {
     let dir = tempfile::tempdir().unwrap();
     let disk = || RealDisk::open(dir.path()).unwrap();
     let config = settings(8 << 20, 8);
@@ -116,7 +116,11 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     present.retain(|number| *number >= 90);
     let expected: Vec<_> = present.iter().map(|number| key(*number, SMALL)).collect();
     for limit in [1, 7, 64, 1000] {
-        assert_eq!(listed(&target, limit), expected, "page size {limit}");
+        assert_eq!(
+            list_all_copies(&target, limit),
+            expected,
+            "page size {limit}"
+        );
     }
     assert!(
         target
@@ -277,12 +281,12 @@ fn descriptor_exhaustion_does_not_poison_target() {
 fn a_target_whose_index_is_closed_for_a_while() {
     let fixture = Fixture::new();
     let target = create(fixture.disk.clone(), settings(SEGMENT, 64)).unwrap();
-    let (files, length) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
+    let (file_limit, size_limit) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
     setrlimit(
         Resource::Nofile,
         Rlimit {
             current: Some(0),
-            ..files
+            ..file_limit
         },
     )
     .unwrap();
@@ -290,7 +294,7 @@ fn a_target_whose_index_is_closed_for_a_while() {
         Resource::Fsize,
         Rlimit {
             current: Some(0),
-            ..length
+            ..size_limit
         },
     )
     .unwrap();
@@ -305,21 +309,21 @@ fn a_target_whose_index_is_closed_for_a_while() {
         result.is_ok()
     };
     let stored = (0..1200).take_while(is_stored).count() as u64;
-    let until = |response| {
+    let wait_for_error = |response| {
         while fetch(&target, 9999, SMALL) != Err(response) {
             assert!(!target.is_poisoned());
             std::thread::sleep(Duration::from_millis(20));
         }
     };
-    until(ShardError::Overloaded);
+    wait_for_error(ShardError::Overloaded);
     assert_eq!(
         fetch(&target, 1, SMALL),
         Ok(()),
         "rows in memory must still be served"
     );
-    setrlimit(Resource::Fsize, length).unwrap();
-    setrlimit(Resource::Nofile, files).unwrap();
-    until(ShardError::NotFound);
+    setrlimit(Resource::Fsize, size_limit).unwrap();
+    setrlimit(Resource::Nofile, file_limit).unwrap();
+    wait_for_error(ShardError::NotFound);
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
     println!("\npoisoned: {:?}", target.poison_reason());
 }

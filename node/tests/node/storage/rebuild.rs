@@ -45,7 +45,7 @@ fn populate(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
     (present, deleted)
 }
 
-fn check(target: &TestTarget, present: &[u64], deleted: &[u64], what: &str) {
+fn assert_contents(target: &TestTarget, present: &[u64], deleted: &[u64], what: &str) {
     for number in present {
         assert_eq!(
             after_rebuild(target, || fetch(target, *number, SMALL)),
@@ -84,14 +84,14 @@ fn index_damaged_anywhere_is_rebuilt() {
         let name = path.strip_prefix(&intact).unwrap().to_owned();
         let length = path.metadata().unwrap().len();
         // Also corrupt a table's section count, from which fjall sizes an allocation.
-        let parts = std::fs::read(&path)
+        let section_count_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
             .rposition(|four| four == b"TOC!");
-        let parts = parts.map(|at| at as u64 + 4);
+        let section_count_offset = section_count_offset.map(|at| at as u64 + 4);
         let offsets = [0, length / 2, length.saturating_sub(16)]
             .into_iter()
-            .chain(parts);
+            .chain(section_count_offset);
         for at in offsets.filter(|at| *at < length) {
             let what = format!("{} at {at} of {length}", name.display());
             println!("{what}");
@@ -99,7 +99,7 @@ fn index_damaged_anywhere_is_rebuilt() {
             flip(&fixture.index_dir().join(&name), at);
             let target = open(fixture.disk.clone(), SETTINGS())
                 .unwrap_or_else(|error| panic!("{what}: {error}"));
-            check(&target, &present, &deleted, &what);
+            assert_contents(&target, &present, &deleted, &what);
             assert_eq!(store(&target, 1000, SMALL), Ok(()), "{what}");
             assert_eq!(delete(&target, vec![key(1000, SMALL)]), Ok(()), "{what}");
         }
@@ -126,7 +126,7 @@ fn index_damaged_at_runtime_recovers_automatically() {
             .any(|response| response == Err(ShardError::Overloaded)),
         "the damage was not detected"
     );
-    check(&target, &present, &deleted, "rebuilt");
+    assert_contents(&target, &present, &deleted, "rebuilt");
     assert_eq!(target.damaged(), [key(5000, SMALL)]);
     assert_eq!(retry_while_busy(|| store(&target, 2001, SMALL)), Ok(()));
     assert_eq!(
@@ -135,7 +135,7 @@ fn index_damaged_at_runtime_recovers_automatically() {
     );
     drop(target);
     let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
-    check(&target, &present, &deleted, "and opened again");
+    assert_contents(&target, &present, &deleted, "and opened again");
 }
 
 #[test]
@@ -156,8 +156,8 @@ fn journal_damage_affecting_only_counts_loses_no_shard() {
         .into_iter()
         .find(|path| path.extension().is_some_and(|end| end == "jnl"));
     let journal = journal.expect("a journal");
-    let kept = journal.metadata().unwrap().len();
-    (0..kept.min(64))
+    let journal_bytes = journal.metadata().unwrap().len();
+    (0..journal_bytes.min(64))
         .step_by(16)
         .for_each(|at| flip(&journal, at));
     fixture.cut_power(0, Some(&index));

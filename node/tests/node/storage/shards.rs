@@ -76,7 +76,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
 }
 
 #[test]
-fn a_range_that_cannot_be_verified_is_malformed() {
+fn unverifiable_range_is_rejected_as_malformed() {
     let fixture = Fixture::new();
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, 40_000 / 64 * 64), Ok(()));
@@ -116,7 +116,7 @@ fn duplicate_store_writes_no_second_copy() {
 }
 
 #[test]
-fn a_record_for_another_target_is_rejected() {
+fn record_for_another_target_is_rejected() {
     let fixture = Fixture::new();
     let target: Target<_> = create(
         fixture.disk.clone(),

@@ -156,7 +156,7 @@ fn new_target_zeroes_little_ahead() {
 }
 
 #[test]
-fn a_disk_that_runs_out_of_space_is_full_not_broken() {
+fn disk_out_of_space_is_reported_full_and_stays_healthy() {
     let fixture = Fixture::new();
     let space_bytes = Some(u64::from(SEGMENT) * 6 + 10_000);
     fixture.disk.set_faults(Faults {

@@ -68,7 +68,7 @@ fn damage_first_header(fixture: &Fixture) {
         .damage(&file_name(0), |contents| contents[..8192].fill(0xff));
 }
 
-fn has(target: &TestTarget, numbers: impl IntoIterator<Item = u64>) -> bool {
+fn has_shards(target: &TestTarget, numbers: impl IntoIterator<Item = u64>) -> bool {
     numbers
         .into_iter()
         .all(|number| fetch(target, number, BYTES) == Ok(()))
@@ -82,7 +82,7 @@ fn start_reads_are_independent_of_segment_count_at_newest_level() {
         put(&target, 0..shards);
         drop(target);
         let (target, reads) = open_at(&fixture, level);
-        assert!(has(&target, (0..shards).step_by(7)) && target.status().shards == shards);
+        assert!(has_shards(&target, (0..shards).step_by(7)) && target.status().shards == shards);
         reads
     };
     let [few, many] = [40, 600].map(|shards| reads(Level::NEWEST, shards));
@@ -122,22 +122,25 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
         assert!(stored < 40);
         for seed in [0, 5] {
             let what = format!("{writes} writes, {stored} shards, seed {seed}");
-            let mut again = Fixture {
+            let mut restarted = Fixture {
                 disk: fixture.disk.clone(),
                 ..Fixture::new()
             };
-            again.cut_power(seed, Some(&checkpoint));
-            let (target, _) = open_at(&again, Level::NEWEST);
-            assert!(has(&target, (0..2).chain(100..100 + stored)), "{what}");
+            restarted.cut_power(seed, Some(&checkpoint));
+            let (target, _) = open_at(&restarted, Level::NEWEST);
+            assert!(
+                has_shards(&target, (0..2).chain(100..100 + stored)),
+                "{what}"
+            );
             assert!(
                 (2..22).all(|number| fetch(&target, number, BYTES) == Err(ShardError::NotFound)),
                 "{what}"
             );
             put(&target, 200..210);
             drop(target);
-            let (target, _) = open_at(&again, Level::NEWEST);
+            let (target, _) = open_at(&restarted, Level::NEWEST);
             assert!(
-                has(&target, (0..2).chain(100..100 + stored).chain(200..210)),
+                has_shards(&target, (0..2).chain(100..100 + stored).chain(200..210)),
                 "{what}, after reopening"
             );
         }
@@ -173,15 +176,15 @@ fn partial_checkpoint_is_ignored() {
     damage_first_header(&fixture);
     for part in 0..=12 {
         let length = before + (after - before) * part / 12;
-        let mut again = Fixture {
+        let mut restarted = Fixture {
             disk: fixture.disk.clone(),
             ..Fixture::new()
         };
-        again.cut_power(0, Some(&index));
-        journal(&again.index_dir()).set_len(length).unwrap();
-        let (target, _) = open_at(&again, Level::NEWEST);
+        restarted.cut_power(0, Some(&index));
+        journal(&restarted.index_dir()).set_len(length).unwrap();
+        let (target, _) = open_at(&restarted, Level::NEWEST);
         assert!(
-            has(&target, (0..10).chain(30..60)),
+            has_shards(&target, (0..10).chain(30..60)),
             "{length} of {before} to {after}"
         );
         let gone =
@@ -251,7 +254,10 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     }
     let present = || (0..20).chain(30..64);
     let (target, reads) = open_at(&fixture, Level::NEWEST);
-    assert!(reads > 60 && has(&target, present()), "{reads} reads");
+    assert!(
+        reads > 60 && has_shards(&target, present()),
+        "{reads} reads"
+    );
     fixture.wait_until_idle();
     drop(target);
     assert_eq!(
@@ -261,7 +267,7 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     );
     let (target, reads) = open_at(&fixture, Level::NEWEST);
     assert!(
-        reads < 30 && has(&target, present()) && target.status().shards == 54,
+        reads < 30 && has_shards(&target, present()) && target.status().shards == 54,
         "{reads} reads"
     );
 }
@@ -288,7 +294,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
         assert!(reads < 30, "{reads} reads");
         put(&target, 40..80);
         drop(target);
-        let mut again = Fixture {
+        let mut restarted = Fixture {
             disk: fixture.disk.clone(),
             ..Fixture::new()
         };
@@ -297,8 +303,8 @@ fn all_headers_are_read_without_intact_generation_journal() {
         } else {
             fixture.index_dir()
         };
-        again.cut_power(0, Some(&index));
-        again.disk.damage(JOURNAL_FILE, |contents| match case {
+        restarted.cut_power(0, Some(&index));
+        restarted.disk.damage(JOURNAL_FILE, |contents| match case {
             "missing" => contents.clear(),
             "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
             "older than the checkpoint" => *contents = old,
@@ -307,12 +313,15 @@ fn all_headers_are_read_without_intact_generation_journal() {
                 .chunks_mut(64 << 10)
                 .for_each(|copy| copy[..30 * 64].fill(0)),
         });
-        let (target, reads) = open_at(&again, Level::NEWEST);
-        assert!(reads > 80 && has(&target, 0..80), "{case}: {reads} reads");
-        drop(target);
-        let (target, reads) = open_at(&again, Level::NEWEST);
+        let (target, reads) = open_at(&restarted, Level::NEWEST);
         assert!(
-            reads < 30 && has(&target, 0..80),
+            reads > 80 && has_shards(&target, 0..80),
+            "{case}: {reads} reads"
+        );
+        drop(target);
+        let (target, reads) = open_at(&restarted, Level::NEWEST);
+        assert!(
+            reads < 30 && has_shards(&target, 0..80),
             "{case}, after reopening: {reads} reads"
         );
     }
@@ -340,7 +349,7 @@ fn damaged_checkpointed_header_is_rewritten() {
     drop(target);
     fixture.cut_power(0, None);
     assert!(
-        has(&open_at(&fixture, Level::NEWEST).0, 0..4),
+        has_shards(&open_at(&fixture, Level::NEWEST).0, 0..4),
         "the rewritten header must allow recovery without an index"
     );
 }
@@ -371,7 +380,7 @@ fn full_disk_is_served_without_generation_journal() {
     drop(target);
     assert!(!fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
     let (target, _) = open_at(&fixture, Level::NEWEST);
-    assert!(has(&target, 10..20) && !target.is_poisoned());
+    assert!(has_shards(&target, 10..20) && !target.is_poisoned());
     fixture.disk.set_faults(Faults::default());
     assert_eq!(store(&target, 100, SMALL), Ok(()));
     drop(target);
@@ -430,7 +439,7 @@ fn measure_start_time() {
         while target.rebuild_progress().is_some() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let whole = started.elapsed();
+        let time_to_full_index = started.elapsed();
         target.set_level(level);
         assert_eq!(target.status().shards, u64::from(count), "{what}");
         // Wait for zeroing ahead to finish.
@@ -438,7 +447,7 @@ fn measure_start_time() {
         let started = Instant::now();
         drop(target);
         println!(
-            "| {what} | {time_to_serve:.1?} | {whole:.1?} | {:.1?} |",
+            "| {what} | {time_to_serve:.1?} | {time_to_full_index:.1?} | {:.1?} |",
             started.elapsed()
         );
     };

@@ -180,24 +180,24 @@ pub(super) fn record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u
     put_varint_bytes(&mut record, value);
     record.put_u8(0); // headers
 
-    let mut checked = Vec::new();
-    checked.put_i16(0); // attributes
-    checked.put_i32(0); // last offset delta
-    checked.put_i64(timestamp_ms); // base timestamp
-    checked.put_i64(timestamp_ms); // max timestamp
-    checked.put_i64(-1); // producer id
-    checked.put_i16(-1); // producer epoch
-    checked.put_i32(-1); // base sequence
-    checked.put_i32(1);
-    put_varint_bytes(&mut checked, &record);
+    let mut checksummed = Vec::new();
+    checksummed.put_i16(0); // attributes
+    checksummed.put_i32(0); // last offset delta
+    checksummed.put_i64(timestamp_ms); // base timestamp
+    checksummed.put_i64(timestamp_ms); // max timestamp
+    checksummed.put_i64(-1); // producer id
+    checksummed.put_i16(-1); // producer epoch
+    checksummed.put_i32(-1); // base sequence
+    checksummed.put_i32(1);
+    put_varint_bytes(&mut checksummed, &record);
 
     let mut batch = Vec::new();
     batch.put_i64(0); // base offset
-    batch.put_i32(4 + 1 + 4 + checked.len() as i32); // length of all that follows
+    batch.put_i32(4 + 1 + 4 + checksummed.len() as i32); // length of all that follows
     batch.put_i32(-1); // partition leader epoch
     batch.put_u8(2); // magic
-    batch.put_u32(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &checked) as u32);
-    batch.put_slice(&checked);
+    batch.put_u32(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &checksummed) as u32);
+    batch.put_slice(&checksummed);
     batch
 }
 

@@ -41,7 +41,7 @@ pub(super) struct Initiator {
 /// An initiator leased to one transfer.
 pub(super) struct InitiatorLease {
     pub(super) initiator: Arc<Initiator>,
-    to: Destination,
+    destination: Destination,
     pool: Arc<InitiatorPool>,
     _permit: OwnedSemaphorePermit,
 }
@@ -72,7 +72,7 @@ impl InitiatorPool {
         initiator.activate(port).map_err(ForeignError::Device)?;
         Ok(InitiatorLease {
             initiator,
-            to,
+            destination: to,
             pool: self.clone(),
             _permit: permit,
         })
@@ -94,7 +94,7 @@ impl Initiator {
 impl InitiatorLease {
     /// Posts one READ or WRITE.
     pub(super) fn post(&self, request: &WorkRequest) -> io::Result<()> {
-        self.initiator.queue_pair.post(request, &self.to)
+        self.initiator.queue_pair.post(request, &self.destination)
     }
 }
 

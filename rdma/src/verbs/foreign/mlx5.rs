@@ -106,14 +106,14 @@ impl Mlx5 {
     /// Returns the library if it supports the device. The error is a one-line reason.
     pub(super) fn for_device(context: Context) -> Result<&'static Self, Mlx5Error> {
         static LOADED: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
-        let found = LOADED
+        let library = LOADED
             .get_or_init(Self::load)
             .as_ref()
             .map_err(Clone::clone)?;
         // SAFETY: an open context, whose device is alive.
-        let is_supported = unsafe { (found.is_supported)((*context.0.as_ptr()).device) };
+        let is_supported = unsafe { (library.is_supported)((*context.0.as_ptr()).device) };
         if is_supported {
-            Ok(found)
+            Ok(library)
         } else {
             Err(Mlx5Error::OtherDevice(context.name()))
         }

@@ -219,9 +219,9 @@ impl fmt::Debug for ForeignDomain {
 fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     let class = (config.tunables.traffic_class, config.tunables.service_level);
     // Keeps the devices open during the search.
-    let all = OpenDevice::all()?;
+    let devices = OpenDevice::all()?;
     let Some(address) = config.address else {
-        for context in all {
+        for context in devices {
             if let Some(port) = Port::first(*context, class)? {
                 return Ok((context, port));
             }
@@ -235,7 +235,7 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
         ))
     };
     let (context, number) = port_of(address).map_err(|error| not_found(&format!(" ({error})")))?;
-    let context = all
+    let context = devices
         .into_iter()
         .find(|opened| **opened == context)
         .ok_or_else(|| not_found(""))?;

@@ -99,7 +99,7 @@ impl Port {
 
     /// Selects the source GID for `peer`, which is `None` if the peer is not known yet.
     pub(super) fn gid_for(&self, peer: Option<&[u8; 16]>) -> Option<Gid> {
-        choose(
+        choose_gid(
             &self.gids,
             self.preferred_gid.as_ref(),
             peer.filter(|gid| **gid != [0; 16]),
@@ -107,9 +107,13 @@ impl Port {
     }
 }
 
-fn choose(gids: &[Gid], preferred_gid: Option<&[u8; 16]>, peer: Option<&[u8; 16]>) -> Option<Gid> {
+fn choose_gid(
+    gids: &[Gid],
+    preferred_gid: Option<&[u8; 16]>,
+    peer: Option<&[u8; 16]>,
+) -> Option<Gid> {
     let first = |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
-    let of_family = |gid: &[u8; 16]| {
+    let gid_in_family = |gid: &[u8; 16]| {
         let (family, version_2) = (
             Family::from_gid(gid),
             Family::from_gid(gid) != Family::LinkLocal,
@@ -118,21 +122,21 @@ fn choose(gids: &[Gid], preferred_gid: Option<&[u8; 16]>, peer: Option<&[u8; 16]
             first(&|gid| Family::from_gid(&gid.bytes) == family && gid.is_version_2 == version_2);
         found.or_else(|| first(&|gid| Family::from_gid(&gid.bytes) == family))
     };
-    let ours = || {
+    let default_gid = || {
         let preferred_gid = preferred_gid.and_then(|preferred_gid| {
             let found = first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
             found.or_else(|| first(&|gid| gid.bytes == *preferred_gid))
         });
-        preferred_gid.or_else(|| of_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
+        preferred_gid.or_else(|| gid_in_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
     };
     let chosen = match peer.map(Family::from_gid) {
-        None => ours(),
-        Some(family) => ours()
+        None => default_gid(),
+        Some(family) => default_gid()
             .filter(|gid| Family::from_gid(&gid.bytes) == family)
-            .or_else(|| peer.and_then(of_family)),
+            .or_else(|| peer.and_then(gid_in_family)),
     };
     chosen
-        .or_else(ours)
+        .or_else(default_gid)
         .or_else(|| first(&|gid| gid.is_version_2))
         .or_else(|| first(&|_| true))
 }
@@ -224,7 +228,7 @@ mod tests {
         let index = |preferred_gid: Option<&str>, peer: Option<&str>| {
             let bytes = |text: &str| address_to_gid(text.parse().unwrap());
             let (preferred_gid, peer) = (preferred_gid.map(bytes), peer.map(bytes));
-            choose(&gids, preferred_gid.as_ref(), peer.as_ref())
+            choose_gid(&gids, preferred_gid.as_ref(), peer.as_ref())
                 .unwrap()
                 .index
         };
@@ -240,7 +244,7 @@ mod tests {
             3,
             "an address that no GID has, as on InfiniBand"
         );
-        assert_eq!(choose(&gids[..1], None, None).unwrap().index, 0);
-        assert_eq!(choose(&[], None, None), None);
+        assert_eq!(choose_gid(&gids[..1], None, None).unwrap().index, 0);
+        assert_eq!(choose_gid(&[], None, None), None);
     }
 }

@@ -121,13 +121,13 @@ impl VerbsLink {
         }
         // SAFETY: the receive has completed, and is reposted only after this function returns.
         let bytes = unsafe { self.slots.received(slot, completion.byte_len as usize) };
-        let (head, payload) = Header::decode(bytes)?;
-        let credits = u32::from(head.credits);
+        let (header, payload) = Header::decode(bytes)?;
+        let credits = u32::from(header.credits);
         state.credits += credits;
         if state.credits > u32::from(u16::MAX) {
             return None;
         }
-        let arrival = match head.kind {
+        let arrival = match header.kind {
             Kind::Credits => Arrival::Nothing,
             Kind::Bye(bye) => Arrival::Bye(bye),
             Kind::Fragment { last } => {

@@ -141,12 +141,12 @@ impl State {
     /// Returns whether the device will still report an operation's completion. Requests after the
     /// last signalled one get no report.
     pub(super) fn awaits_operation(&self) -> bool {
-        let mut reported = self
+        let mut up_to_last_signalled = self
             .posted
             .iter()
             .rev()
             .skip_while(|entry| !entry.signalled);
-        reported.any(|entry| matches!(entry.kind, PostedKind::Data))
+        up_to_last_signalled.any(|entry| matches!(entry.kind, PostedKind::Data))
     }
 }
 

@@ -17,7 +17,7 @@
 
 pub(crate) mod record;
 
-use super::keys::Agreed;
+use super::keys::SharedSecret;
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
@@ -55,19 +55,23 @@ impl EphemeralKeyPair {
         self,
         theirs: &[u8; PUBLIC_BYTES],
         session_key: &[u8; 32],
-    ) -> Result<Agreed, Unspecified> {
+    ) -> Result<SharedSecret, Unspecified> {
         agree(
             &self.private,
             UnparsedPublicKey::new(&X25519, theirs),
             Unspecified,
-            |shared| Ok(Agreed(Salt::new(HKDF_SHA256, session_key).extract(shared))),
+            |shared| {
+                Ok(SharedSecret(
+                    Salt::new(HKDF_SHA256, session_key).extract(shared),
+                ))
+            },
         )
     }
 }
 
 /// The two directions of a stream.
 pub(crate) fn records(
-    secret: &Agreed,
+    secret: &SharedSecret,
     is_initiator: bool,
 ) -> Result<(Sealer, Opener), Unspecified> {
     let initiators = secret.keys("initiator to acceptor")?;
@@ -93,7 +97,7 @@ mod tests {
     #[test]
     fn keys_and_records_match_documented_vectors() {
         let shared = documented("X25519");
-        let secret = Agreed(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
+        let secret = SharedSecret(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
         let mut sealer = records(&secret, true).unwrap().0;
         let (mut first, mut second) = (Vec::new(), Vec::new());
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);

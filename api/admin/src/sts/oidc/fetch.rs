@@ -103,8 +103,8 @@ async fn fetch(
     let failed =
         |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
     let exchange = async {
-        let is_guarded = !issuer.allows_local && !is_provider_local;
-        let addresses = if !is_guarded && is_proxied(&uri) {
+        let blocks_local = !issuer.allows_local && !is_provider_local;
+        let addresses = if !blocks_local && is_proxied(&uri) {
             // Leave the name to the proxy, unless it stands for this machine.
             let resolved = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), resolved)
                 .await
@@ -113,7 +113,7 @@ async fn fetch(
             resolved.filter(|resolved| resolved.iter().any(|address| is_local(address.ip())))
         } else {
             let resolved = resolved.await.map_err(|error| failed(&error))?;
-            let is_permitted = |address: &SocketAddr| !is_guarded || !is_local(address.ip());
+            let is_permitted = |address: &SocketAddr| !blocks_local || !is_local(address.ip());
             let permitted: Vec<_> = resolved
                 .iter()
                 .copied()
@@ -129,7 +129,7 @@ async fn fetch(
             .client(&uri, addresses, CONNECT_TIMEOUT.scaled())
             .await
             .map_err(|error| failed(&error))?;
-        get(&client, &uri, issuer, resource)
+        send_request(&client, &uri, issuer, resource)
             .await
             .map_err(|error| failed(&error))
     };
@@ -153,7 +153,7 @@ enum GetError {
 }
 
 /// Sends the request over `stream`, and returns the response body.
-async fn get(
+async fn send_request(
     client: &HttpClient,
     uri: &Uri,
     issuer: Issuer<'_>,
@@ -202,7 +202,10 @@ async fn get(
 /// Whether a URL may be requested. Only a local provider may use localhost, and only there plain
 /// HTTP.
 fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
-    if uri.authority().is_none_or(|at| at.as_str().contains('@')) {
+    if uri
+        .authority()
+        .is_none_or(|authority| authority.as_str().contains('@'))
+    {
         return false;
     }
     match uri.scheme_str() {
@@ -339,13 +342,13 @@ mod tests {
                 "302 Found\r\nlocation: /b\r\ncontent-length: 0\r\n\r\n",
             ] {
                 let (mut client, _) = server.accept().await.unwrap();
-                let mut exchange = [0; 1024];
-                let read = client.read(&mut exchange).await.unwrap();
-                let exchange = String::from_utf8_lossy(&exchange[..read]).to_lowercase();
+                let mut received = [0; 1024];
+                let read = client.read(&mut received).await.unwrap();
+                let received = String::from_utf8_lossy(&received[..read]).to_lowercase();
                 assert!(
-                    exchange.starts_with("get /a?b http/1.1\r\n")
-                        && exchange.contains(&format!("host: {at}\r\n")),
-                    "{exchange}"
+                    received.starts_with("get /a?b http/1.1\r\n")
+                        && received.contains(&format!("host: {at}\r\n")),
+                    "{received}"
                 );
                 client
                     .write_all(format!("HTTP/1.1 {response}").as_bytes())

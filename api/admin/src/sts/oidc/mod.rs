@@ -278,11 +278,11 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
 
 async fn discovery(issuer: Issuer<'_>) -> Result<Discovery, ProviderError> {
     let url = issuer.url;
-    let at = format!(
+    let discovery_url = format!(
         "{}/.well-known/openid-configuration",
         url.trim_end_matches('/')
     );
-    let document = fetch::request(&at, issuer, Resource::Discovery).await?;
+    let document = fetch::request(&discovery_url, issuer, Resource::Discovery).await?;
     let discovery: Discovery = serde_json::from_slice(&document)
         .map_err(|_| ProviderError::Malformed("The provider's discovery document is malformed"))?;
     if discovery.issuer != url {

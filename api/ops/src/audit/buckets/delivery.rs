@@ -37,7 +37,7 @@ pub async fn deliver(
     loop {
         let is_last = tokio::select! {
             () = sleep(interval) => false,
-            () = logs.0.is_due.notified() => false,
+            () = logs.0.flush_needed.notified() => false,
             () = shutdown.notified() => true,
         };
         logs.flush(backend, region).await;
@@ -127,19 +127,19 @@ impl LogStream {
     ) -> Result<(), WriteError> {
         let mut headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned())]);
         let target = BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
-        let encrypting = WriteEncryption::for_bucket_default(backend, &target)
+        let encryption = WriteEncryption::for_bucket_default(backend, &target)
             .await
             .map_err(|error| match error {
                 OpError::Write(error) => error,
                 error => WriteError::Metadata(error.to_string()),
             })?;
-        encrypting.add_to_headers(&mut headers);
+        encryption.add_to_headers(&mut headers);
         let authorizer = LogDeliveryAuthorizer {
             stream: self,
             target,
             key: key.clone(),
         };
-        let to = Destination::Object {
+        let destination = Destination::Object {
             key,
             headers,
             precondition: Precondition::None,
@@ -148,8 +148,8 @@ impl LogStream {
             rest: text.as_bytes(),
             size: text.len() as u64,
         };
-        encrypting
-            .store(backend, &authorizer, to, &mut text)
+        encryption
+            .store(backend, &authorizer, destination, &mut text)
             .await
             .map(drop)
     }
@@ -193,15 +193,15 @@ impl Source for TextSource<'_> {
     }
 
     async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        let (now, rest) = self.rest.split_at(self.rest.len().min(into.len()));
-        into[..now.len()].copy_from_slice(now);
+        let (chunk, rest) = self.rest.split_at(self.rest.len().min(into.len()));
+        into[..chunk.len()].copy_from_slice(chunk);
         self.rest = rest;
-        Ok(now.len())
+        Ok(chunk.len())
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
         Ok(Summary {
-            etag: digested.etag,
+            etag: digests.etag,
             checksums: Vec::new(),
         })
     }
@@ -219,19 +219,19 @@ mod tests {
                 prefix: "p/".into(),
                 keys,
             };
-            let series = LogStream {
+            let stream = LogStream {
                 source: BucketName::new("photos").unwrap(),
                 owner: "a".into(),
                 target,
                 day,
             };
-            let key = series.key("us-east-1", 784_111_777_000).unwrap();
-            let (known, unique) = key.as_str().rsplit_once('-').unwrap();
+            let key = stream.key("us-east-1", 784_111_777_000).unwrap();
+            let (prefix, unique) = key.as_str().rsplit_once('-').unwrap();
             assert!(
                 unique.len() == 16 && unique.chars().all(|next| next.is_ascii_hexdigit()),
                 "{unique}"
             );
-            known.to_owned()
+            prefix.to_owned()
         };
         assert_eq!(key(LogKeyFormat::Simple, None), "p/1994-11-06-08-49-37");
         let dirs = "p/000000000000/us-east-1/photos";

@@ -149,30 +149,30 @@ fn truncated(text: Option<&str>) -> Option<Cow<'_, str>> {
 
 /// Escapes a space-delimited field.
 fn unquoted(text: Option<&str>) -> Cow<'_, str> {
-    escaped(text, |next| next == ' ' || next == '"')
+    escaped(text, |character| character == ' ' || character == '"')
 }
 
 /// Escapes a field that is enclosed in quotation marks.
 fn quoted(text: Option<&str>) -> Cow<'_, str> {
-    escaped(text, |next| next == '"')
+    escaped(text, |character| character == '"')
 }
 
 /// Percent-encodes delimiters and control characters, so that client input cannot end a field or a
 /// line.
 fn escaped(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, str> {
     let text = text.filter(|text| !text.is_empty()).unwrap_or("-");
-    let needs_escape = |next: char| next.is_control() || is_delimiter(next);
+    let needs_escape = |character: char| character.is_control() || is_delimiter(character);
     if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 8);
-    for next in text.chars() {
-        if needs_escape(next) {
-            for byte in next.encode_utf8(&mut [0; 4]).bytes() {
+    for character in text.chars() {
+        if needs_escape(character) {
+            for byte in character.encode_utf8(&mut [0; 4]).bytes() {
                 let _ = write!(out, "%{byte:02X}");
             }
         } else {
-            out.push(next);
+            out.push(character);
         }
     }
     Cow::Owned(out)

@@ -83,7 +83,7 @@ pub struct BucketLogs(Arc<Shared>);
 struct Shared {
     pending: Mutex<PendingLines>,
     /// Notified when a stream has enough lines for an object.
-    is_due: Notify,
+    flush_needed: Notify,
     /// Total number of dropped lines.
     dropped: Arc<AtomicU64>,
 }
@@ -175,7 +175,7 @@ impl BucketLog {
             .logs
             .append(stream, &entry.line(owner, source.as_str()))
         {
-            self.logs.0.is_due.notify_one();
+            self.logs.0.flush_needed.notify_one();
         }
     }
 }

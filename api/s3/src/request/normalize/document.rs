@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_of_a_new_bucket_are_found() {
+    fn create_bucket_tags_are_extracted() {
         let configuration = "<CreateBucketConfiguration><LocationConstraint>x</LocationConstraint><Tags><Tag><Key>a</Key>\
                              <Value>&lt;/Tags></Value></Tag></Tags></CreateBucketConfiguration>";
         let tags = bucket_tags(configuration.as_bytes()).unwrap().0;

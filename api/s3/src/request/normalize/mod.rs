@@ -149,10 +149,10 @@ fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
         let is_plain = |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
         !values.next().is_some_and(is_plain) || values.next().is_some()
     };
-    let kept = headers
+    let stored = headers
         .keys()
         .filter(|name| is_stored(name.as_str()) && *name != EXPIRES_HEADER);
-    kept.filter(is_unparsable).cloned()
+    stored.filter(is_unparsable).cloned()
 }
 
 /// Returns whether the request has an invalid `Range` header.

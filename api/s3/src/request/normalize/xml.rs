@@ -55,8 +55,8 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
             }
             Event::Text(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
             Event::CData(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
-            Event::GeneralRef(name) => {
-                document.text(&resolve_entity(&name.decode().map_err(malformed)?)?)?;
+            Event::GeneralRef(element_name) => {
+                document.text(&resolve_entity(&element_name.decode().map_err(malformed)?)?)?;
             }
             Event::Decl(_) | Event::PI(_) | Event::Comment(_) | Event::DocType(_) => {}
             Event::Eof => return document.finish(),
@@ -91,8 +91,8 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
 
 /// Resolves one of the five predefined entities or a numeric reference, including characters that
 /// XML 1.0 excludes.
-fn resolve_entity(name: &str) -> Result<Cow<'static, str>, Rejection> {
-    let number = name
+fn resolve_entity(element_name: &str) -> Result<Cow<'static, str>, Rejection> {
+    let number = element_name
         .strip_prefix('#')
         .and_then(|number| match number.strip_prefix('x') {
             Some(digits) => u32::from_str_radix(digits, 16).ok(),
@@ -101,8 +101,8 @@ fn resolve_entity(name: &str) -> Result<Cow<'static, str>, Rejection> {
     let character = number
         .and_then(char::from_u32)
         .map(|character| Cow::Owned(character.to_string()));
-    let known = character.or_else(|| resolve_xml_entity(name).map(Cow::Borrowed));
-    known.ok_or_else(|| malformed(format!("unknown entity &{name};")))
+    let known = character.or_else(|| resolve_xml_entity(element_name).map(Cow::Borrowed));
+    known.ok_or_else(|| malformed(format!("unknown entity &{element_name};")))
 }
 
 /// Builds the normalised document from parser events.
@@ -121,7 +121,7 @@ impl DocumentWriter {
             return Err(malformed("it has more than one root element"));
         }
         self.write_text()?;
-        self.write(Event::Start(BytesStart::new(name(
+        self.write(Event::Start(BytesStart::new(element_name(
             tag.local_name().as_ref(),
             self.depth == 0,
         )?)))?;
@@ -130,10 +130,10 @@ impl DocumentWriter {
     }
 
     fn close(&mut self, tag: &[u8]) -> Result<(), Rejection> {
-        let name = name(tag, self.depth == 1)?;
+        let name = element_name(tag, self.depth == 1)?;
         unsupported::check_element(&name, &self.text)?;
         if self.is_leaf {
-            self.text = value(&name, std::mem::take(&mut self.text))?;
+            self.text = normalize_value(&name, std::mem::take(&mut self.text))?;
         }
         self.write_text()?;
         self.write(Event::End(BytesEnd::new(name)))?;
@@ -180,7 +180,7 @@ impl DocumentWriter {
 }
 
 /// Validates an element name, and maps legacy root names to those that s3s expects.
-fn name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
+fn element_name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
     let name = std::str::from_utf8(local).map_err(malformed)?;
     if name.is_empty()
         || !name
@@ -195,10 +195,14 @@ fn name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
 
 /// Normalises a leaf element's text for s3s. Surrounding whitespace is kept only in free text, such
 /// as keys.
-fn value(name: &str, text: String) -> Result<String, Rejection> {
+fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection> {
     let token = text.trim();
-    let invalid = |what: &str| Err(malformed(format!("{token:?} in <{name}> is {what}")));
-    match name {
+    let invalid = |what: &str| {
+        Err(malformed(format!(
+            "{token:?} in <{element_name}> is {what}"
+        )))
+    };
+    match element_name {
         "Quiet"
         | "BucketKeyEnabled"
         | "ExpiredObjectDeleteMarker"
@@ -230,11 +234,11 @@ fn value(name: &str, text: String) -> Result<String, Rejection> {
         | "Mode" | "Status" | "ObjectLockEnabled" | "Payer" | "ObjectOwnership" => {
             Ok(token.to_owned())
         }
-        _ => match name.strip_prefix("Checksum") {
+        _ => match element_name.strip_prefix("Checksum") {
             Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::rejection(
                 S3ErrorCode::InvalidRequest,
                 format!(
-                    "<{name}> cannot be verified: parts store only CRC32, CRC32C, CRC64NVME, SHA1 \
+                    "<{element_name}> cannot be verified: parts store only CRC32, CRC32C, CRC64NVME, SHA1 \
                      or SHA256. Omit it."
                 ),
             )),

@@ -308,25 +308,25 @@ async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
 
 async fn wait_until(
     metadata: &Metadata,
-    left: impl Fn(&ClusterMap) -> Result<usize>,
+    remaining: impl Fn(&ClusterMap) -> Result<usize>,
 ) -> Result<()> {
     let (mut last_reported, mut epoch) = (usize::MAX, None);
     loop {
         let map = metadata.refresh_map().await?;
         if epoch.replace(map.epoch) != Some(map.epoch) {
-            let left = left(&map)?;
-            if left == 0 {
+            let remaining = remaining(&map)?;
+            if remaining == 0 {
                 return Ok(());
             }
-            if left < last_reported / 10 * 9 {
-                eprintln!("{left} slots remaining");
-                last_reported = left;
+            if remaining < last_reported / 10 * 9 {
+                eprintln!("{remaining} slots remaining");
+                last_reported = remaining;
             }
             if map.slots_moving() == 0
                 && rebalancing::fetch_rates(metadata).await?.pace.slots == Some(0)
             {
                 bail!(
-                    "{left} slots remain, but rebalancing is paused; resume it with `tenfour \
+                    "{remaining} slots remain, but rebalancing is paused; resume it with `tenfour \
                      admin rebalance --resume`"
                 );
             }

@@ -110,7 +110,7 @@ struct RestoreJob {
     replicas: BTreeMap<u64, ReplicaLocation>,
     /// Replicas that will join them later.
     others: BTreeMap<u64, HostPort>,
-    shards: DiskSource,
+    disk_source: DiskSource,
     /// File that lists the stripes on which the restored state and the disks disagree.
     report: PathBuf,
     /// The master keys of this machine's gateways.
@@ -189,7 +189,7 @@ impl RestoreJob {
                 ),
                 _ => error,
             });
-        let (restored, compared, differences) = built?;
+        let (restored, comparison, differences) = built?;
         self.publish(restored, arguments.replace)?;
         println!(
             "restored the metadata from backup {}, taken {} ago ({})",
@@ -197,8 +197,8 @@ impl RestoreJob {
             age(catalogue.taken_ms),
             ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
         );
-        print_comparison(&compared, "the backup", &differences);
-        print_key_status(&compared, self.masters.as_ref());
+        print_comparison(&comparison, "the backup", &differences);
+        print_key_status(&comparison, self.masters.as_ref());
         println!("{}", self.next_steps);
         Ok(())
     }
@@ -251,7 +251,7 @@ impl RestoreJob {
             );
         }
         let state = RestoreFrom::Replica(&survivor);
-        let (restored, compared, differences) = self.build(state, &others, disks.as_ref())?;
+        let (restored, comparison, differences) = self.build(state, &others, disks.as_ref())?;
         drop(survivor);
         self.publish(restored, true)?;
         println!(
@@ -265,9 +265,9 @@ impl RestoreJob {
             );
         }
         if disks.is_some() {
-            print_comparison(&compared, "this state", &differences);
+            print_comparison(&comparison, "this state", &differences);
         }
-        print_key_status(&compared, self.masters.as_ref());
+        print_key_status(&comparison, self.masters.as_ref());
         println!("{}", self.next_steps);
         Ok(())
     }
@@ -318,13 +318,13 @@ impl RestoreJob {
                 .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
             on_mismatch: &mut |mismatch| differences.record(&mismatch),
         };
-        let (restored, compared) = restore(&self.replicas, source)?;
-        Ok((restored, compared, differences.finish()?))
+        let (restored, comparison) = restore(&self.replicas, source)?;
+        Ok((restored, comparison, differences.finish()?))
     }
 
     fn disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
         let (cluster, key) = (self.section.cluster_id()?, self.section.cluster_key()?);
-        let (disks, failed) = match &self.shards {
+        let (disks, failed) = match &self.disk_source {
             DiskSource::Skipped => return Ok(None),
             DiskSource::Directories(dirs) => {
                 let (disks, failed) = RecoveryDisks::open(cluster, key, dirs);
@@ -340,7 +340,7 @@ impl RestoreJob {
             eprintln!("  skipped: {location}: {reason}");
         }
         if disks.count() == 0 {
-            match &self.shards {
+            match &self.disk_source {
                 DiskSource::Nodes(addresses) => bail!(
                     "none of the {} nodes returned its disks' contents; check that they are \
                      running. A node that is waiting for metadata starts serving them ten seconds \

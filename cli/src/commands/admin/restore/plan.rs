@@ -44,7 +44,7 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
         section,
         replicas,
         others: BTreeMap::new(),
-        shards: if arguments.skip_disks {
+        disk_source: if arguments.skip_disks {
             DiskSource::Skipped
         } else {
             DiskSource::Directories(stopped.targets())
@@ -84,7 +84,7 @@ pub(super) async fn for_multi_host_cluster(
         .get(&file.id)
         .cloned()
         .unwrap_or_else(|| file.listen.clone());
-    let (shards, topology) = find_disks(arguments, path, &file.cluster).await?;
+    let (disk_source, topology) = find_disks(arguments, path, &file.cluster).await?;
     // Probe both current and configured addresses for replicas that are still running.
     file.cluster.metadata.extend(configured.values().cloned());
     if topology.is_none() && !arguments.skip_disks {
@@ -102,7 +102,7 @@ pub(super) async fn for_multi_host_cluster(
         section: file.cluster,
         replicas: BTreeMap::new(),
         others: BTreeMap::new(),
-        shards,
+        disk_source,
         report: "restored-metadata.txt".into(),
         masters: None,
         next_steps: String::new(),
@@ -188,12 +188,12 @@ async fn find_disks(
             .iter()
             .filter_map(|dir| topology_of(dir, section.cluster_id().ok()?));
         let topology = stored.max_by_key(|topology| topology.changed_ms);
-        let shards = if arguments.skip_disks {
+        let disk_source = if arguments.skip_disks {
             DiskSource::Skipped
         } else {
             DiskSource::Directories(arguments.targets.clone())
         };
-        return Ok((shards, topology));
+        return Ok((disk_source, topology));
     }
     let seeds = match nodes(arguments, path) {
         Err(_) if arguments.skip_disks => Vec::new(),

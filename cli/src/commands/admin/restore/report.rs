@@ -57,7 +57,7 @@ impl DifferenceLog {
 }
 
 /// Prints how the disks differ from the restored state. `state` names it, such as `the backup`.
-pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: &Path) {
+pub(super) fn print_comparison(comparison: &Comparison, state: &str, differences: &Path) {
     let Comparison {
         stripes,
         unreadable,
@@ -65,7 +65,7 @@ pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: 
         newer,
         newer_bytes,
         ..
-    } = compared;
+    } = comparison;
     println!(
         "the metadata references {stripes} stripes; {unreadable} of them cannot be read from \
          these disks"
@@ -87,8 +87,8 @@ pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: 
 }
 
 /// Prints whether the encryption keys were restored and can be unwrapped.
-pub(super) fn print_key_status(compared: &Comparison, masters: Option<&MasterKeys>) {
-    if let Some(keys) = keys::describe_restored(&compared.config, masters) {
+pub(super) fn print_key_status(comparison: &Comparison, masters: Option<&MasterKeys>) {
+    if let Some(keys) = keys::describe_restored(&comparison.config, masters) {
         println!("{keys}");
     }
 }

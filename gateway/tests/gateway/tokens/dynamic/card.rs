@@ -1,6 +1,6 @@
 //! Tests that run with the mock RDMA card; see the parent module.
 
-use super::super::{DC, TOKEN, ok, outcome, put, read_over_http, upload, with_bucket};
+use super::super::{DC_TOKEN, TOKEN, create_upload, ok, outcome, put, read_over_http, with_bucket};
 use super::CLIENT;
 use crate::support::client::{Call, TestResponse};
 use crate::support::harness::pattern;
@@ -49,14 +49,14 @@ async fn start(tokens: TokenConfig) -> ModelServer {
 }
 
 /// Waits until all client sessions and their memory are released.
-async fn wait_until_empty(world: &ModelServer) {
+async fn wait_until_empty(server: &ModelServer) {
     for _ in 0..3000 {
-        if world.tokens.session_count() == 0 && world.tokens.used_bytes() == 0 {
+        if server.tokens.session_count() == 0 && server.tokens.used_bytes() == 0 {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{} bytes are held", world.tokens.used_bytes());
+    panic!("{} bytes are held", server.tokens.used_bytes());
 }
 
 /// A client process with registered memory, and the descriptor for it.
@@ -142,8 +142,8 @@ fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
 }
 
 /// Asserts that the descriptor is declined in a way that makes clients fall back to HTTP.
-async fn assert_declined(world: &ModelServer, token: &str, reason: &str) {
-    let declined = put("/photos/new", token).send(world.address).await;
+async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
+    let declined = put("/photos/new", token).send(server.address).await;
     assert_eq!(
         outcome(&declined),
         (501, "RDMANotSupported".into(), Some("501")),
@@ -154,13 +154,13 @@ async fn assert_declined(world: &ModelServer, token: &str, reason: &str) {
         "{}",
         declined.text()
     );
-    assert_eq!(read_over_http(world, "/photos/new").await, None);
+    assert_eq!(read_over_http(server, "/photos/new").await, None);
     ok(
         Call::new("PUT", "/photos/old", ALICE).body("by http"),
-        world,
+        server,
     )
     .await;
-    let fetched = ok(get("/photos/old", token), world).await;
+    let fetched = ok(get("/photos/old", token), server).await;
     assert_eq!(
         (
             fetched.text().as_str(),
@@ -176,8 +176,8 @@ async fn assert_declined(world: &ModelServer, token: &str, reason: &str) {
     );
 }
 
-async fn assert_all_ok(world: &ModelServer, calls: Vec<Call>) {
-    let responses = join_all(calls.iter().map(|call| call.send(world.address))).await;
+async fn assert_all_ok(server: &ModelServer, calls: Vec<Call>) {
+    let responses = join_all(calls.iter().map(|call| call.send(server.address))).await;
     assert!(
         responses
             .iter()
@@ -185,25 +185,25 @@ async fn assert_all_ok(world: &ModelServer, calls: Vec<Call>) {
     );
 }
 
-async fn round_trip_objects(world: &ModelServer, sizes: &[usize]) {
+async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
     for &size in sizes {
         let (bytes, path) = (pattern(size as u64, size), format!("/photos/{size}"));
-        let (from, into) = (Client::with(&bytes), Client::with(&vec![0; size + 5]));
-        assert_served(&ok(put(&path, &from.token), world).await, "200", size);
+        let (source, into) = (Client::with(&bytes), Client::with(&vec![0; size + 5]));
+        assert_served(&ok(put(&path, &source.token), server).await, "200", size);
         assert!(
-            read_over_http(world, &path).await.unwrap() == bytes,
+            read_over_http(server, &path).await.unwrap() == bytes,
             "{size} in"
         );
-        assert_served(&ok(get(&path, &into.token), world).await, "200", size);
+        assert_served(&ok(get(&path, &into.token), server).await, "200", size);
         let memory = into.memory();
         assert!(
             memory[..size] == bytes && memory[size..] == [0; 5],
             "{size} out"
         );
-        from.stop();
+        source.stop();
         into.stop();
     }
-    wait_until_empty(world).await;
+    wait_until_empty(server).await;
 }
 
 mod ethernet {
@@ -212,7 +212,7 @@ mod ethernet {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
     async fn dell_descriptor_headers_are_served() {
-        let world = start(TokenConfig::default()).await;
+        let server = start(TokenConfig::default()).await;
         for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
             let (from, into) = (
                 Client::with(header.as_bytes()),
@@ -220,13 +220,13 @@ mod ethernet {
             );
             let put = Call::new("PUT", "/photos/k", ALICE).header("content-length", "0");
             assert_served(
-                &ok(put.header(header, &from.token), &world).await,
+                &ok(put.header(header, &from.token), &server).await,
                 "200",
                 header.len(),
             );
             let fetched = ok(
                 Call::new("GET", "/photos/k", ALICE).header(header, &into.token),
-                &world,
+                &server,
             )
             .await;
             assert_eq!(into.memory(), header.as_bytes());
@@ -237,22 +237,22 @@ mod ethernet {
             from.stop();
             into.stop();
         }
-        world.stop().await;
+        server.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
     async fn objects_of_every_size_round_trip() {
-        let world = start(TokenConfig::default()).await;
-        round_trip_objects(&world, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;
-        let counters = world.tokens.counters();
+        let server = start(TokenConfig::default()).await;
+        round_trip_objects(&server, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;
+        let counters = server.tokens.counters();
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with(b"hello world");
         // Test ranges, parts, and a subrange of a larger registration in the format of older
         // clients.
         assert_served(
-            &ok(put("/photos/k", &client.token), &world).await,
+            &ok(put("/photos/k", &client.token), &server).await,
             "200",
             11,
         );
@@ -260,7 +260,7 @@ mod ethernet {
         assert_served(
             &ok(
                 get("/photos/k", &into.token).header("range", "bytes=6-"),
-                &world,
+                &server,
             )
             .await,
             "206",
@@ -268,80 +268,80 @@ mod ethernet {
         );
         assert_eq!(into.memory(), b"world...");
         assert_eq!(
-            outcome(&get("/photos/k", &into.token).send(world.address).await).1,
+            outcome(&get("/photos/k", &into.token).send(server.address).await).1,
             "InvalidRDMAToken"
         );
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let part = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
-        assert_served(&ok(put("/photos/part", &part), &world).await, "200", 4);
+        assert_served(&ok(put("/photos/part", &part), &server).await, "200", 4);
         assert_eq!(
-            read_over_http(&world, "/photos/part").await.unwrap(),
+            read_over_http(&server, "/photos/part").await.unwrap(),
             b"worl"
         );
-        let id = upload(&world, "/photos/parts").await;
+        let id = create_upload(&server, "/photos/parts").await;
         let stored = ok(
             put(
                 &format!("/photos/parts?partNumber=1&uploadId={id}"),
                 &client.token,
             ),
-            &world,
+            &server,
         )
         .await;
         assert_served(&stored, "200", 11);
         let wrong = put("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
-        assert_eq!(outcome(&wrong.send(world.address).await).1, "BadDigest");
+        assert_eq!(outcome(&wrong.send(server.address).await).1, "BadDigest");
         // A request body takes precedence over the descriptor.
         let body_and_token = Call::new("PUT", "/photos/both", ALICE)
             .header(TOKEN, &client.token)
             .body("by http");
         assert_eq!(
-            ok(body_and_token, &world).await.headers["x-amz-rdma-reply"],
+            ok(body_and_token, &server).await.headers["x-amz-rdma-reply"],
             "501"
         );
         assert_eq!(
-            read_over_http(&world, "/photos/both").await.unwrap(),
+            read_over_http(&server, "/photos/both").await.unwrap(),
             b"by http"
         );
         client.stop();
         into.stop();
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
     async fn unregistered_memory_is_rejected_and_initiator_recovers() {
-        let world = start(TokenConfig::default()).await;
+        let server = start(TokenConfig::default()).await;
         let mut client = Client::with(&pattern(1, 100_000));
         let before = client.command("count");
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
-        let further = client.token_with(0, &format!("{:016x}", base_address + 1));
+        let shifted = client.token_with(0, &format!("{:016x}", base_address + 1));
         let longer = client.token_with(1, "000186a1");
         let (other_key, other_target) = (
             client.token_with(2, "0badc0de"),
             client.token_with(4, "0c0ffe"),
         );
-        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
-        for token in [&further, &longer, &other_key, &other_target] {
-            let failed = put("/photos/old", token).send(world.address).await;
+        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+        for token in [&shifted, &longer, &other_key, &other_target] {
+            let failed = put("/photos/old", token).send(server.address).await;
             assert_eq!(
                 outcome(&failed),
                 (500, "RDMATransferFailed".into(), None),
                 "{token}"
             );
             assert_eq!(
-                read_over_http(&world, "/photos/old").await.unwrap(),
+                read_over_http(&server, "/photos/old").await.unwrap(),
                 b"old",
                 "{token}"
             );
         }
         assert_served(
-            &ok(put("/photos/k", &client.token), &world).await,
+            &ok(put("/photos/k", &client.token), &server).await,
             "200",
             100_000,
         );
-        for token in [&further, &other_key, &other_target] {
-            let failed = get("/photos/k", token).send(world.address).await;
+        for token in [&shifted, &other_key, &other_target] {
+            let failed = get("/photos/k", token).send(server.address).await;
             assert_eq!(
                 outcome(&failed),
                 (500, "RDMATransferFailed".into(), None),
@@ -350,7 +350,7 @@ mod ethernet {
         }
         client.command("close");
         assert_eq!(
-            outcome(&get("/photos/k", &client.token).send(world.address).await).0,
+            outcome(&get("/photos/k", &client.token).send(server.address).await).0,
             500
         );
         // Each failure resets an initiator. One that has just finished may be returned too late for
@@ -362,14 +362,19 @@ mod ethernet {
         );
         let other = Client::with(&pattern(2, 5000));
         assert_served(
-            &ok(put("/photos/k", &other.token), &world).await,
+            &ok(put("/photos/k", &other.token), &server).await,
             "200",
             5000,
         );
         // With a DC key other than the gateway's, the target does not respond.
         let wrong_key = Client::start(b"hello", "0x1234");
         assert_eq!(
-            outcome(&put("/photos/k", &wrong_key.token).send(world.address).await).0,
+            outcome(
+                &put("/photos/k", &wrong_key.token)
+                    .send(server.address)
+                    .await
+            )
+            .0,
             500
         );
         let keyed = start(TokenConfig {
@@ -385,39 +390,39 @@ mod ethernet {
         for client in [client, other, wrong_key] {
             client.stop();
         }
-        wait_until_empty(&world).await;
+        wait_until_empty(&server).await;
         keyed.stop().await;
-        world.stop().await;
+        server.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
     async fn unresponsive_client_fails_only_its_own_transfer() {
-        let world = start(TokenConfig::default()).await;
+        let server = start(TokenConfig::default()).await;
         let mut stalled = Client::with(&pattern(1, 3 << 20));
         let (from, into) = (
             Client::with(&pattern(2, 1 << 20)),
             Client::with(&vec![0; 1 << 20]),
         );
         assert_served(
-            &ok(put("/photos/large", &stalled.token), &world).await,
+            &ok(put("/photos/large", &stalled.token), &server).await,
             "200",
             3 << 20,
         );
         stalled.command("stall");
-        let (address, token) = (world.address, stalled.token.clone());
+        let (address, token) = (server.address, stalled.token.clone());
         let (lost_put, lost_get) = (put("/photos/k", &token), get("/photos/large", &token));
         let lost =
             tokio::spawn(
                 async move { tokio::join!(lost_put.send(address), lost_get.send(address)) },
             );
         assert_served(
-            &ok(put("/photos/k", &from.token), &world).await,
+            &ok(put("/photos/k", &from.token), &server).await,
             "200",
             1 << 20,
         );
         assert_served(
-            &ok(get("/photos/k", &into.token), &world).await,
+            &ok(get("/photos/k", &into.token), &server).await,
             "200",
             1 << 20,
         );
@@ -431,76 +436,80 @@ mod ethernet {
             outcome(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
-        assert!(read_over_http(&world, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
+        assert!(read_over_http(&server, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
         // A client that disconnects receives no more data, and holds no memory.
-        wait_until_empty(&world).await;
+        wait_until_empty(&server).await;
         let mut abandoned = TcpStream::connect(address).unwrap();
         abandoned
             .write_all(get("/photos/large", &token).head(address).as_bytes())
             .unwrap();
-        while world.tokens.used_bytes() == 0 {
+        while server.tokens.used_bytes() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(abandoned);
-        wait_until_empty(&world).await;
+        wait_until_empty(&server).await;
         stalled.command("go");
         assert_served(
-            &ok(put("/photos/k", &stalled.token), &world).await,
+            &ok(put("/photos/k", &stalled.token), &server).await,
             "200",
             3 << 20,
         );
         for client in [stalled, from, into] {
             client.stop();
         }
-        world.stop().await;
+        server.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
     async fn concurrent_clients_get_separate_initiators() {
-        let world = start(TokenConfig::default()).await;
+        let server = start(TokenConfig::default()).await;
         let clients: Vec<Client> = (0..24)
             .map(|i| Client::with(&pattern(i, 700_000)))
             .collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
             let puts = puts.map(|(i, client)| put(&format!("/photos/{i}"), &client.token));
-            assert_all_ok(&world, puts.collect()).await;
+            assert_all_ok(&server, puts.collect()).await;
             // Each client reads its neighbour's object.
             let gets = clients.iter().enumerate();
             let gets = gets.map(|(i, client)| get(&format!("/photos/{}", i ^ 1), &client.token));
-            assert_all_ok(&world, gets.collect()).await;
+            assert_all_ok(&server, gets.collect()).await;
         }
         for (i, client) in clients.into_iter().enumerate() {
             assert!(client.memory() == pattern(i as u64 ^ 1, 700_000), "{i}");
             client.stop();
         }
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
     async fn targets_in_other_networks_are_declined() {
-        let world = start(TokenConfig::default()).await;
+        let server = start(TokenConfig::default()).await;
         let client = Client::with(b"hello");
         // An InfiniBand target.
         let by_lid = client.token_with(3, "0005").replace(":1:", ":0:");
-        assert_declined(&world, &by_lid, "Ethernet").await;
-        assert_declined(&world, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
+        assert_declined(&server, &by_lid, "Ethernet").await;
+        assert_declined(&server, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
         // An unreachable address.
         assert_declined(
-            &world,
+            &server,
             &client.token_with(6, "00000000000000000000ffffc0000201"),
             "cannot reach",
         )
         .await;
         // A zero-length region.
-        assert_declined(&world, &client.token_with(1, "00000000"), "no memory").await;
-        assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 5);
+        assert_declined(&server, &client.token_with(1, "00000000"), "no memory").await;
+        assert_served(
+            &ok(put("/photos/k", &client.token), &server).await,
+            "200",
+            5,
+        );
         client.stop();
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     }
 }
 
@@ -509,15 +518,15 @@ mod infiniband {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
-    async fn a_target_is_reached_by_its_lid() {
-        let world = start(TokenConfig::default()).await;
-        round_trip_objects(&world, &[5, 2 << 20]).await;
+    async fn target_is_reached_by_lid() {
+        let server = start(TokenConfig::default()).await;
+        round_trip_objects(&server, &[5, 2 << 20]).await;
         let client = Client::with(b"hello");
         let without_gid = client.token_with(5, "0");
-        assert_served(&ok(put("/photos/k", &without_gid), &world).await, "200", 5);
-        assert_declined(&world, &client.token_with(3, "0000"), "InfiniBand").await;
+        assert_served(&ok(put("/photos/k", &without_gid), &server).await, "200", 5);
+        assert_declined(&server, &client.token_with(3, "0000"), "InfiniBand").await;
         client.stop();
-        world.stop().await;
+        server.stop().await;
     }
 }
 
@@ -527,10 +536,10 @@ mod lacking {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
     async fn every_descriptor_is_declined() {
-        let world = start(TokenConfig::default()).await;
-        assert_declined(&world, DC, "mlx5").await;
-        wait_until_empty(&world).await;
-        world.stop().await;
+        let server = start(TokenConfig::default()).await;
+        assert_declined(&server, DC_TOKEN, "mlx5").await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     }
 }
 
@@ -573,7 +582,7 @@ mod cuobject {
 
         /// Makes the library PUT or GET all of its memory, sending one request for each chunk that
         /// it asks for. Returns its final result.
-        async fn call(&mut self, world: &ModelServer, instruction: &str) -> String {
+        async fn call(&mut self, server: &ModelServer, instruction: &str) -> String {
             let mut line = self.command(instruction);
             while !line.starts_with('=') {
                 let chunk: Vec<&str> = line.split(' ').collect();
@@ -581,8 +590,8 @@ mod cuobject {
                     (chunk[0], chunk[1].parse::<usize>().unwrap(), chunk[2]);
                 let bytes: usize = size.parse().unwrap();
                 let response = match instruction {
-                    "put" => ok(put(&format!("/photos/{offset}"), token), world).await,
-                    _ => ok(get(&format!("/photos/{offset}"), token), world).await,
+                    "put" => ok(put(&format!("/photos/{offset}"), token), server).await,
+                    _ => ok(get(&format!("/photos/{offset}"), token), server).await,
                 };
                 assert_served(&response, "200", bytes);
                 line = self.command(size);
@@ -594,19 +603,19 @@ mod cuobject {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs NVIDIA's library and the mock card: tools/check-cuobject"]
     async fn the_library_puts_and_gets_by_rdma() {
-        let world = start(TokenConfig::default()).await;
+        let server = start(TokenConfig::default()).await;
         let bytes = pattern(3, 3_000_000);
         let mut from = Library::start(&bytes);
-        assert_eq!(from.call(&world, "put").await, "= 3000000");
+        assert_eq!(from.call(&server, "put").await, "= 3000000");
         let mut into = Library::start(&vec![0; bytes.len()]);
-        assert_eq!(into.call(&world, "get").await, "= 3000000");
+        assert_eq!(into.call(&server, "get").await, "= 3000000");
         assert_eq!(into.command("save"), "=");
         assert!(std::fs::read(into.memory.path()).unwrap() == bytes);
         for mut library in [from, into] {
             drop(library.process.stdin.take());
             assert!(library.process.wait().unwrap().success());
         }
-        wait_until_empty(&world).await;
-        world.stop().await;
+        wait_until_empty(&server).await;
+        server.stop().await;
     }
 }

@@ -37,8 +37,8 @@ impl Quota {
 
     /// Returns all user quotas, with their access keys.
     pub fn user_quotas(identities: &Identities) -> impl Iterator<Item = (&str, Self)> {
-        let from = identities.documents.range(Self::user_document("")..);
-        from.map_while(|(name, text)| {
+        let documents = identities.documents.range(Self::user_document("")..);
+        documents.map_while(|(name, text)| {
             Some((
                 name.strip_prefix(DOCUMENT)?.strip_prefix('/')?,
                 Self::parse(text),

@@ -122,7 +122,7 @@ impl Metadata {
         mut quota: Quota,
         need: Option<(MetaGroupId, Usage)>,
     ) -> Result<QuotaCheck, MetadataError> {
-        let (needy, need) = need.unwrap_or_default();
+        let (requesting_group, need) = need.unwrap_or_default();
         for _ in 0..STEPS_MAX {
             let Some(allocation) = self.last_allocation(bucket).await? else {
                 return Ok(QuotaCheck::NotCounted);
@@ -151,7 +151,7 @@ impl Metadata {
                 .fold(Usage::default(), |sum, (_, usage)| sum.plus(usage.used));
             let at = groups
                 .iter()
-                .position(|(group, _)| *group == needy)
+                .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
             let plan = |quota, part: fn(&BucketUsage) -> GroupQuota, need| {
                 let parts: Vec<GroupQuota> = groups.iter().map(|(_, usage)| part(usage)).collect();

@@ -35,15 +35,15 @@ pub(super) fn next_step(
     (at, need): (usize, u64),
 ) -> Step {
     let Some(quota) = quota else {
-        let is_free = parts.iter().all(|part| part.share.is_none());
-        return if is_free {
+        let is_unlimited = parts.iter().all(|part| part.share.is_none());
+        return if is_unlimited {
             Step::Settled
         } else {
             Step::Allocate(vec![None; parts.len()])
         };
     };
-    let rest = quota.saturating_sub(sum(parts.iter().map(|part| part.used)));
-    if need > rest {
+    let remaining = quota.saturating_sub(sum(parts.iter().map(|part| part.used)));
+    if need > remaining {
         return Step::Full;
     }
     let count = parts.len().max(1) as u64;
@@ -74,10 +74,10 @@ pub(super) fn next_step(
             })
         }
         // The quota is used up, so no group may store more.
-        None if rest == 0 && parts.iter().all(|part| part.share == Some(0)) => Step::Settled,
-        None if rest == 0 => allocate(&|_, _| 0),
+        None if remaining == 0 && parts.iter().all(|part| part.share == Some(0)) => Step::Settled,
+        None if remaining == 0 => allocate(&|_, _| 0),
         _ => {
-            let each = (rest - need) / count;
+            let each = (remaining - need) / count;
             allocate(&|index, part| {
                 let requested = part.used + each + if index == at { need } else { 0 };
                 part.share.map_or(requested, |share| share.min(requested))

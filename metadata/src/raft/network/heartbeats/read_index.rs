@@ -46,7 +46,7 @@ impl GroupLiveness {
             .filter(|_| Level::process_max() >= GROUP_HEARTBEATS);
         let Some(peers) = peers else { return false };
         let mut following = BTreeSet::from([metrics.id]);
-        let followed = async {
+        let majority_confirms = async {
             let probes = peers
                 .iter()
                 .map(|(id, link)| self.probe_follower(vote, *id, link));
@@ -59,9 +59,11 @@ impl GroupLiveness {
             }
             true
         };
-        let is_followed = timeout(self.heartbeat, followed).await.unwrap_or(false);
+        let is_confirmed = timeout(self.heartbeat, majority_confirms)
+            .await
+            .unwrap_or(false);
         // This replica counts towards the majority, and may have voted for another since.
-        if !is_followed || *self.network.vote.lock() != Some(vote) {
+        if !is_confirmed || *self.network.vote.lock() != Some(vote) {
             return false;
         }
         self.applied
@@ -78,9 +80,9 @@ impl GroupLiveness {
             .await
             .ok()
             .filter(|connection| connection.max_level >= GROUP_HEARTBEATS)?;
-        let (group, wait) = (self.network.group, self.heartbeat);
+        let (group, time_limit) = (self.network.group, self.heartbeat);
         let response = connection
-            .request_with_timeout(wait, Kind::ConfirmLeader, group, encode(&vote))
+            .request_with_timeout(time_limit, Kind::ConfirmLeader, group, encode(&vote))
             .await
             .ok()?;
         (response.kind == Kind::Done && response.decode() == Some(true)).then_some(id)

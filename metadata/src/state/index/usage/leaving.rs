@@ -66,10 +66,10 @@ fn change(
     if removed == added {
         return Ok(());
     }
-    let known = load(table, bucket)?;
+    let stored = load(table, bucket)?;
     let changed = BucketUsage {
-        used: known.used.plus(added).minus(removed),
-        ..known
+        used: stored.used.plus(added).minus(removed),
+        ..stored
     };
     rows::put(
         table,
@@ -80,13 +80,13 @@ fn change(
 }
 
 fn is_leaving(leaving: &LeavingKeys, row: UsageRow<'_>) -> bool {
-    let place = match row {
+    let bucket_and_key = match row {
         UsageRow::Version(key) => keys::parse_bucket_and_key(key),
         UsageRow::Upload(key) => {
             keys::bucket_of_upload(key).zip(keys::parse_upload(key).map(|(key, _)| key))
         }
     };
-    place.is_some_and(|(bucket, key)| leaving.has_key(bucket, &key))
+    bucket_and_key.is_some_and(|(bucket, key)| leaving.has_key(bucket, &key))
 }
 
 /// Records a change in a row's usage, if its key is leaving.
@@ -170,20 +170,20 @@ pub(in crate::state::index) fn backfill(
 /// Subtracts the leaving usage from the parent, and stores the child's usage and quota share for
 /// `take_over`. The two shares add up to the original one.
 pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(), TableError> {
-    for (bucket, known) in super::all_usage(table, tag::USAGE)? {
+    for (bucket, stored) in super::all_usage(table, tag::USAGE)? {
         let leaving_usage = load(table, bucket)?.used;
-        let staying = known.used.minus(leaving_usage);
+        let staying = stored.used.minus(leaving_usage);
         let (objects, child_objects) =
-            split_share(known.share.objects, staying.objects, leaving_usage.objects);
+            split_share(stored.share.objects, staying.objects, leaving_usage.objects);
         let (bytes, child_bytes) =
-            split_share(known.share.bytes, staying.bytes, leaving_usage.bytes);
+            split_share(stored.share.bytes, staying.bytes, leaving_usage.bytes);
         super::save(
             table,
             bucket,
             &BucketUsage {
                 used: staying,
                 share: QuotaShare { objects, bytes },
-                ..known
+                ..stored
             },
         )?;
         let share = QuotaShare {
@@ -193,7 +193,7 @@ pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(),
         let child_usage = BucketUsage {
             used: leaving_usage,
             share,
-            ..known
+            ..stored
         };
         rows::put(
             table,
@@ -231,13 +231,13 @@ pub(in crate::state::index) fn take_over(table: &mut dyn TableMut) -> Result<(),
 /// Restarts the usage count from zero, for a split whose leaving keys were not counted in advance.
 pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
-    for (bucket, known) in super::all_usage(table, tag::USAGE)? {
+    for (bucket, stored) in super::all_usage(table, tag::USAGE)? {
         super::save(
             table,
             bucket,
             &BucketUsage {
                 used: Usage::default(),
-                ..known
+                ..stored
             },
         )?;
     }
