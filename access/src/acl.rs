@@ -164,8 +164,8 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether the requester is this grantee or a member of it. `owner` is the requester's
-    /// canonical id.
+    /// Whether the requester is this grantee or a member of it. `canonical_id` identifies the
+    /// requester.
     fn includes(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
             Self::User(id) => canonical_id == Some(id),
@@ -206,8 +206,8 @@ impl Acl {
         self.grants.iter().any(|grant| grant.grantee.is_public())
     }
 
-    /// Returns the reason for the decision if the ACL allows the requester to perform `action`.
-    /// `owner` is the requester's canonical id; users without one can match only group grants.
+    /// Returns the reason for the decision if the ACL allows the requester to perform `action`. A
+    /// requester without a `canonical_id` can match only group grants.
     pub fn allows(
         &self,
         target: AclTarget,

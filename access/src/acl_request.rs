@@ -44,7 +44,7 @@ pub enum AclError {
     /// A malformed ACL header.
     #[error("Argument format not recognized")]
     Format,
-    /// The grantee is an email address, and users have none.
+    /// The grantee is an email address, but users have no email addresses.
     #[error("The email address you provided does not match any account on record.")]
     Email,
     #[error("Invalid id")]

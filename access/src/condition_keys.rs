@@ -1,4 +1,5 @@
-//! The condition keys that Amazon defines for S3 requests, and which requests have them here.
+//! The condition keys that Amazon defines for S3 requests, and the requests that supply each of
+//! them.
 //!
 //! Names are case-insensitive. A name that ends in `/` is followed by a tag key.
 
@@ -90,8 +91,8 @@ const VERSION: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// Keys that only requests for these actions have. Other operations ignore the header or parameter,
-/// so a client could choose its value freely.
+/// Keys that are supplied only for the listed actions. Other operations ignore the header or
+/// parameter, so a client could choose its value freely.
 const BY_ACTION: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT),
     ("s3:ObjectCreationOperation", PUT),
@@ -133,8 +134,8 @@ const BY_ACTION: &[(&str, &[&str])] = &[
     ("s3:x-amz-website-redirect-location", PUT),
 ];
 
-/// Further actions that a request for the first one may need. They are authorized with that
-/// request's keys.
+/// Maps a request's main action to the additional actions that it may require. These are authorized
+/// with the same condition keys.
 const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     (
         "s3:PutObject",
@@ -234,22 +235,22 @@ const ABSENT: &[&str] = &[
 /// here.
 const BUCKET_TAGS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
-/// The claims of a web identity that its session keeps, as `ISSUER:CLAIM`.
+/// The web identity claims that a session exposes as condition keys, named `ISSUER:CLAIM`.
 pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 
-/// Prefixes of keys that are not an identity provider's.
+/// Key prefixes of AWS services. Any other prefix names an identity provider.
 const SERVICES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
 
 /// The S3 requests that supply a condition key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Availability {
-    /// Requests for any action may have it.
+    /// Any request may supply the key.
     General,
-    /// Only requests for these actions may have it.
+    /// Only requests for these actions may supply the key.
     Actions(&'static [&'static str]),
-    /// No request has it, because it describes a feature that a cluster does not have.
+    /// No request supplies the key, because it describes an unsupported feature.
     Absent,
-    /// It is a tag of the bucket. Buckets have tags, but policies do not see them.
+    /// The key refers to a bucket tag. Bucket tags are not visible to policies.
     BucketTag,
 }
 
@@ -280,7 +281,7 @@ pub(crate) fn is_provider_key(key: &str) -> bool {
     })
 }
 
-/// `None` if S3 does not know the key.
+/// Returns which requests supply the key, or `None` if it is not an S3 condition key.
 pub fn availability(key: &str) -> Option<Availability> {
     let is_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
     let is_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
@@ -300,13 +301,13 @@ pub fn availability(key: &str) -> Option<Availability> {
     }
 }
 
-/// Whether a request whose main action is `action` keeps this key.
+/// Whether the key applies to a request whose main action is `action`.
 pub fn applies_to(key: &str, action: &str) -> bool {
     actions_for_key(key)
         .is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))
 }
 
-/// The given actions, and those that their requests may need as well.
+/// Returns the given actions, followed by their dependent actions.
 pub fn with_dependents(actions: &'static [&'static str]) -> impl Iterator<Item = &'static str> {
     let dependent = DEPENDENT_ACTIONS
         .iter()
@@ -317,8 +318,8 @@ pub fn with_dependents(actions: &'static [&'static str]) -> impl Iterator<Item =
         .copied()
 }
 
-/// A key as policies store it: in lower case, and without the slash that some issuers end in
-/// (`id.example/:sub` is `id.example:sub`).
+/// Converts a key to the form that policies store: in lower case, and without an issuer's trailing
+/// slash (`id.example/:sub` becomes `id.example:sub`).
 pub(crate) fn normalize(key: &str) -> Box<str> {
     let key = key.to_lowercase();
     if is_provider_key(&key) {

@@ -159,8 +159,8 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` names this ARN without being bound to an id, so that renaming its user
-    /// would end the `Deny`.
+    /// Whether a `Deny` names this ARN without being bound to an id, so that renaming the user
+    /// would evade it.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
         let elements = self.statements[..self.deny_count]
             .iter()

@@ -35,7 +35,7 @@ pub struct Principal {
     pub arn: String,
     /// The role of a session, `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role: Option<String>,
-    /// The user who requested the token of a federated user.
+    /// For a federated user, the user who requested its token.
     pub issuer: Option<Arc<Principal>>,
     /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION`.
     pub id: String,

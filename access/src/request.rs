@@ -66,7 +66,7 @@ impl<'a> Request<'a> {
             "principalservicename" | "principalservicenameslist" => {
                 is_service.then_some(principal.id.as_str())
             }
-            // On Amazon it is S3 that calls KMS, on behalf of the principal.
+            // On Amazon, S3 calls KMS on behalf of the principal.
             "viaawsservice" => Some(if self.action.starts_with("kms:") {
                 "true"
             } else {

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Key in [`Session::context`] that marks a federated user whose name none of its issuer's policies
-/// allowed. Grants to that name do not apply to it.
+/// Key in [`Session::context`] that marks a federated user whose name was not authorized by the
+/// issuer's policies. Such a session does not receive grants made to that name.
 pub const UNAUTHORIZED_NAME: &str = "tenfour:UnauthorizedName";
 
 /// The contents of a session token. Sessions need no stored record.

@@ -1,4 +1,4 @@
-//! `tenfour bench`: measured, never asserted.
+//! `tenfour bench`: benchmarks that report measurements.
 //!
 //! Start at [`BenchCommand`]: each subcommand is implemented by the module of the same name.
 

@@ -37,7 +37,8 @@ use tokio::time::{Instant, sleep};
 
 /// Duration of the load before the first fault and after the last.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
-/// Minimum time to wait for all stripes to be intact, however long the load took to finish.
+/// Minimum time to wait for all stripes to be intact, even if the repair timeout has already
+/// expired.
 const MIN_CHECK_TIME: Duration = Duration::from_secs(20);
 /// Ids of the clients behind a faulty proxy start just above this.
 const PROXY_CLIENT_BASE: u16 = 900;

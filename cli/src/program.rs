@@ -74,7 +74,7 @@ enum Command {
 }
 
 impl Command {
-    /// Whether this is a long-running server, whose log goes to a file and not to a waiting user.
+    /// Whether this is a long-running server, as opposed to an interactive command.
     fn is_server(&self) -> bool {
         matches!(self, Self::Meta(_) | Self::Node(_) | Self::Gateway(_))
     }
@@ -152,8 +152,7 @@ fn exit_on_broken_pipe() {
     }));
 }
 
-/// An error with its chain of causes. A cause that an error already includes in its own text is not
-/// repeated.
+/// Formats an error with its chain of causes, skipping any cause that the text already ends with.
 fn error_text(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {

@@ -123,7 +123,8 @@ impl Exporter {
             Lifecycle::fetch(metadata),
         );
         let health = health?;
-        // The last await: a timeout after `page.health` would add a second health state.
+        // This must be the last await: a timeout after `page.health` would add a second health
+        // state.
         self.add_bucket_metrics(metadata, page).await;
         page.health(&health);
         page.backups(&backups);

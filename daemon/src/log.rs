@@ -37,8 +37,8 @@ const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hy
 /// let readers of the log impersonate any user. It also logs every rejected request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
-/// Crates that released versions had, and the crates that hold parts of their code. A filter for
-/// the former applies to the latter too.
+/// Crates of released versions, each with the crates that were later split from it. A filter for
+/// the original crate applies to those too.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ("tenfour_cli", &["tenfour_daemon"]),
     ("tenfour_metadata", &["tenfour_metadata_client"]),
@@ -347,7 +347,7 @@ fn filter(option: &str, directives: &str) -> Result<Targets> {
     Ok(filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
-/// The same module path in each crate that was split from the crate of `target`.
+/// Returns the same module path in each crate that was split from the crate of `target`.
 fn split_targets(target: &str) -> impl Iterator<Item = String> {
     let (name, path) = target.split_at(target.find("::").unwrap_or(target.len()));
     let parts = SPLIT_CRATES

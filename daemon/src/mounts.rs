@@ -1,8 +1,8 @@
 //! Mounted file systems, and the checks that keep new data out of mount points whose disks are not
 //! mounted.
 //!
-//! An unmounted mount point is an ordinary empty directory, so the checks go by what the host
-//! declares (`/etc/fstab`, systemd mount units) and by the convention that disks are mounted below
+//! An unmounted mount point is an ordinary empty directory, so the checks rely on what the host
+//! declares (`/etc/fstab`, systemd mount units) and on the convention that disks are mounted below
 //! `/mnt` or `/media`. The `root` parameters are `/`, except in tests.
 
 use anyhow::{Result, bail};
@@ -140,7 +140,7 @@ struct Location<'a> {
 impl<'a> Location<'a> {
     /// `None` if the mounts cannot be listed, as without `/proc`.
     fn new(root: &'a Path, dir: &Path) -> Option<Self> {
-        // This comes first because it triggers automounts.
+        // Resolve the path before listing mounts, because that triggers automounts.
         let dir = resolve(root, &std::path::absolute(dir).ok()?);
         let mount = mount_of(&mounts(root), &dir)?.clone();
         Some(Self { root, dir, mount })

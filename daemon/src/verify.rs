@@ -105,7 +105,8 @@ async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary)
     Ok(())
 }
 
-/// Number of the stripe's shards on nodes that are up: the most that a recheck can find.
+/// Returns the number of the stripe's shards on nodes that are up, which is the most that a recheck
+/// can find.
 fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     let is_up = |node| {
         map.nodes

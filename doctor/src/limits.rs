@@ -147,7 +147,7 @@ fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
     })
 }
 
-/// `unlimited`, `infinity`, `65536` or `8M`.
+/// Parses a limit such as `unlimited`, `infinity`, `65536` or `8M`.
 fn parse_limit(text: &str) -> Option<u64> {
     if ["unlimited", "infinity"].contains(&text) {
         return Some(u64::MAX);

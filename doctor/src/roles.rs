@@ -31,7 +31,7 @@ pub struct Role {
     /// Listen addresses, excluding Unix sockets.
     pub endpoints: Vec<ListenEndpoint>,
     pub disks: Vec<Disk>,
-    /// Memory that its options allocate, in bytes.
+    /// Memory that the process allocates with its configured options, in bytes.
     pub memory: u64,
     /// The part of `memory` that an RDMA device locks.
     pub registered: u64,

@@ -36,8 +36,8 @@ impl StripeGeometry {
         })
     }
 
-    /// The object bytes of data shard `shard`, as a range of the stripe's data; empty for a shard
-    /// that is all padding.
+    /// Returns the range of the stripe's data that data shard `shard` holds; empty for a shard that
+    /// is all padding.
     #[must_use]
     pub const fn shard_data(&self, shard: usize) -> Range<usize> {
         let start = shard.saturating_mul(self.shard_bytes);

@@ -66,7 +66,7 @@ fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], s
                 .iter()
                 .chain(&buffer[skew + shard_bytes..])
                 .all(|byte| *byte == 0xa5),
-            "{name} wrote outside"
+            "{name} wrote outside its output buffer"
         );
     }
 }
@@ -301,7 +301,10 @@ fn update_adjusts_parity_for_changed_shard() {
                         "{name} {index} {row}"
                     );
                     let mut padding = shard[..skew].iter().chain(&shard[skew + shard_bytes..]);
-                    assert!(padding.all(|byte| *byte == 0x3c), "{name} wrote outside");
+                    assert!(
+                        padding.all(|byte| *byte == 0x3c),
+                        "{name} wrote outside its output buffer"
+                    );
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Fuzz target for `tenfour_gateway::http::fuzz::xml`.
+//! Fuzz target for `tenfour_s3::fuzz::xml`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

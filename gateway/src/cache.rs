@@ -336,7 +336,7 @@ mod tests {
         assert_eq!(
             cache.get(other, other),
             None,
-            "other bytes under the same id"
+            "the same stripe id with another digest must miss"
         );
         assert_eq!(cache.counters.cache_hits.load(Ordering::Relaxed), 2 + 5);
         assert_eq!(cache.counters.cache_misses.load(Ordering::Relaxed), 2);

@@ -21,7 +21,7 @@ pub const SENDING: &str = "put.sending";
 pub const SENT: &str = "put.sent";
 /// All 14 shards of a stripe are durable.
 pub const DURABLE: &str = "put.durable";
-/// The whole body was received and verified, nothing is committed.
+/// The whole body was received and verified, but nothing is committed yet.
 pub const VERIFIED: &str = "put.verified";
 /// The commit was sent to the metadata service, which has not responded.
 pub const COMMITTING: &str = "put.committing";

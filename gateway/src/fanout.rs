@@ -216,7 +216,7 @@ struct Fanout<'a> {
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
     stale: Vec<ShardIndex>,
     /// Shards whose next attempt goes to their assigned target before any substitute, such as those
-    /// that a newer map has placed again.
+    /// that a newer map has reassigned.
     moved: Vec<ShardIndex>,
     /// The transports used so far.
     transports: Transports,

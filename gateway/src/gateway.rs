@@ -92,8 +92,8 @@ pub struct GatewayConfig {
     /// Length of a day in lifecycle rules. Shorten it only to test rules. Must be the same on all
     /// gateways.
     pub lifecycle_day: Duration,
-    /// What is encrypted without the client requesting it (by default nothing), and where
-    /// client-supplied keys are accepted. Must be the same on all gateways.
+    /// Default encryption (off by default), and whether SSE-C keys are accepted without TLS. Must
+    /// be the same on all gateways.
     pub encryption: EncryptionRules,
     /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
     /// than an unresponsive fabric peer can hold memory.

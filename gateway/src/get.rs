@@ -36,9 +36,9 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Bytes copied for a client at a time, when too much of the pool is lent to clients or only this
-/// much is left. Also the initial step size of a reader whose buffered data was evicted; that size
-/// doubles with each step.
+/// Size of each copy made for a client when too much of the pool is lent to clients, or when only
+/// this much data is left. Also the initial step size of a reader whose buffered data was evicted;
+/// that size doubles with each step.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 impl Gateway {

@@ -141,8 +141,8 @@ impl Packer {
     }
 
     /// Reserves memory for an object. Returns `None` if it should get its own stripe. That includes
-    /// objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of them would
-    /// make short objects wait.
+    /// objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of such objects
+    /// would make short ones wait.
     pub(crate) async fn reserve(
         &self,
         bytes: u64,

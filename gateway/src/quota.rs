@@ -57,7 +57,8 @@ struct PendingWrite<'a> {
     authorizer: &'a dyn Authorize,
     to: &'a Destination,
     bucket: &'a OpenBucket,
-    /// A part is checked as one object, but counts as one only when its upload is completed.
+    /// The usage to check. A part is checked as one object, but is counted as one only when its
+    /// upload is completed.
     required: Usage,
 }
 
@@ -462,7 +463,8 @@ mod tests {
         };
         let bytes = text(QuotaScope::Bucket(BucketId(1)), Usage::object(61));
         assert!(bytes.starts_with(
-            "The quota of the bucket photos is 100 bytes: 40 are in use, and this request needs 61 more."
+            "The quota of the bucket photos is 100 bytes: 40 are in use, and this request needs \
+             61 more."
         ));
         let objects = text(QuotaScope::Owner("ann".into()), Usage::object(5));
         assert!(objects.starts_with(

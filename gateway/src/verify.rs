@@ -1,5 +1,5 @@
-//! Has nodes read shards from disk and verify them. Used by operators and demonstrations; repairs
-//! nothing.
+//! Asks nodes to read shards from disk and verify them. Used by operators and demonstrations;
+//! repairs nothing.
 
 use crate::gateway::Gateway;
 use crate::nodes::Nodes;

@@ -66,7 +66,7 @@ impl Gpu {
 
     /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec, and
     /// `processors` the number of calls that can run concurrently at full speed. Unless `when` is
-    /// `Always`, nothing goes to the device before [`Gpu::measure`].
+    /// `Always`, nothing is offloaded to the device before [`Gpu::measure`].
     pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
         let found = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (opened, module) = sync_channel(1);
@@ -157,7 +157,8 @@ impl Gpu {
         self.lost().map_or(Ok(()), Err)
     }
 
-    /// Whether any stripe goes to the device, because of measured costs or `When::Always`.
+    /// Whether any stripes are offloaded to the device, because of measured costs or
+    /// `When::Always`.
     #[must_use]
     pub fn is_of_use(&self) -> bool {
         self.selector.is_device_useful()

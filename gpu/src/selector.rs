@@ -173,7 +173,7 @@ impl<D: Device> CodecSelector<D> {
         *self.costs.write() = costs;
     }
 
-    /// Whether any stripe goes to the device.
+    /// Whether any stripes are offloaded to the device.
     pub(crate) fn is_device_useful(&self) -> bool {
         self.mode == When::Always || self.costs.read().ever_prefer_device()
     }
@@ -211,8 +211,8 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// Follows the device codec if any stripe may go there, because selection and measurements are
-    /// based on the length of a call.
+    /// Matches the device codec if any stripe may be offloaded, because selection and measurements
+    /// are based on the length of a call.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.codec.takes_whole_stripes()
     }

@@ -60,7 +60,7 @@ pub enum RestoreError {
     /// Reading the backup failed.
     #[error("failed to restore the backup of group {group}: {error}")]
     Backup { group: u16, error: TableError },
-    /// There is no replica of this cluster.
+    /// The directory holds no replica of this cluster.
     #[error("{} does not contain a metadata replica of this cluster", .0.display())]
     NoReplica(PathBuf),
     /// Reading the surviving replica failed.

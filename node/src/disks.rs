@@ -1,9 +1,9 @@
 //! Opens a node's disks independently: an open disk is served however long the others take, and a
 //! missing one is awaited.
 //!
-//! Opening takes seconds, or many minutes if all segment headers must be read. A disk is given up
-//! only after being unresponsive for long, and without affecting the others. Invariant: a disk that
-//! appears in time was never reported as lost, since a lost target is never trusted again.
+//! Opening takes seconds, or many minutes if all segment headers must be read. A disk is marked as
+//! lost only after a long time without a response, and without affecting the others. Invariant: a
+//! disk that appears in time is never reported as lost, since a lost target is never trusted again.
 
 use crate::StartError;
 use crate::config::{NodeConfig, TargetConfig};
@@ -29,8 +29,8 @@ use tokio::time::{sleep, timeout};
 /// yet.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Retry interval after that. A killed process exits, and releases its disks, only once all of them
-/// have responded.
+/// Retry interval after `IN_USE_TIMEOUT`. A killed process exits, and releases its disks, only once
+/// all of them have responded.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 /// Once the first target is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
 /// being restarted in a loop exits sooner.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time in which a target in another disk's directory is detected, however long that disk takes to
+/// Time allowed for detecting a target in another disk's directory, however long that disk takes to
 /// open.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the index lacks more segments than this, the disk is served while they are replayed. A crash
@@ -210,7 +210,7 @@ impl Shared {
             .await;
     }
 
-    /// Opens a target, and waits for its disk when that is missing, read-only, or in use.
+    /// Opens a target, retrying while its disk is missing, read-only or in use.
     async fn open_with_retries(self: Arc<Self>, position: usize, target: TargetConfig) {
         let (mut read_only_since, mut is_transient) = (None, false);
         loop {

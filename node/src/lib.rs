@@ -102,7 +102,7 @@ impl Node {
         &self.listeners.endpoints
     }
 
-    /// Returns the status of its targets.
+    /// Returns the status of the node's targets.
     pub fn targets(&self) -> Vec<TargetStatus> {
         self.inner.statuses()
     }
@@ -119,7 +119,7 @@ impl Node {
         metrics
     }
 
-    /// Why a target is not in service, if it is not.
+    /// Returns why a target is out of service, or `None` if it is in service.
     pub fn poison_reason(&self, target: TargetId) -> Option<String> {
         match self.inner.target(target) {
             Some(open) => open.poison_reason().map(str::to_owned),
@@ -208,7 +208,7 @@ impl Node {
     }
 
     /// Returns a target that served this cluster before, but is unknown to a metadata service that
-    /// has started over. If there is one, the node must not join that service or keep running with
+    /// was reinitialized. If there is one, the node must not join that service or keep running with
     /// it.
     pub async fn unknown_to_metadata(
         &self,
@@ -217,7 +217,7 @@ impl Node {
         collect::unknown_to_metadata(&self.inner.targets(), metadata).await
     }
 
-    /// An open target, for scrub, repair and garbage collection.
+    /// Returns an open target, for scrub, repair and garbage collection.
     pub fn target(&self, id: TargetId) -> Option<Arc<Target<Buffer>>> {
         self.inner.target(id)
     }

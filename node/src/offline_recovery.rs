@@ -46,7 +46,7 @@ trait RecoverySource: Send + Sync {
     fn id(&self) -> (NodeId, TargetId);
     /// Returns about `limit` copies after the key `after`, in order.
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError>;
-    /// A shard's payload, verified.
+    /// Reads and verifies a shard's payload.
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError>;
 }
 

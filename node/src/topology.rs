@@ -48,7 +48,7 @@ impl TopologyRecorder {
     }
 }
 
-/// The topology as the client sees it, or `known` if that is unchanged.
+/// Returns the topology from the metadata client's caches, or `known` if it is unchanged.
 fn current(metadata: &Metadata, known: Option<Arc<Topology>>) -> Arc<Topology> {
     let known = known.unwrap_or_default();
     let nodes: BTreeMap<_, _> = metadata

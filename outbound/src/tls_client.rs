@@ -19,8 +19,8 @@ pub enum TlsClientError {
     Tls(String),
 }
 
-/// Trusts only the certificates in `ca_file`, or the system's if there is none. Blocks while it
-/// reads them.
+/// Builds a TLS configuration that trusts only the certificates in `ca_file`, or the system's if
+/// there is none. Blocks while it reads them.
 pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
     static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();

@@ -65,7 +65,7 @@ pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
 }
 
 /// Returns the capacity of one kind of failure domain: `widest_bytes` while stripes survive
-/// `widest` losses, and `shard_bytes` while they survive `last`.
+/// `widest` losses, and `shard_bytes` while they survive `min_tolerance`.
 fn capacity_for_tolerances(free: &[u64], widest: usize, min_tolerance: usize) -> FreeCapacity {
     let mut left = free.to_vec();
     left.sort_unstable_by(|a, b| b.cmp(a));
@@ -88,7 +88,7 @@ fn shares(nodes: usize) -> (u64, u64) {
 }
 
 /// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes
-/// used. `left` is sorted by descending free space, before and after.
+/// used. `left` holds each node's free bytes, sorted in descending order before and after.
 fn fill(left: &mut [u64]) -> u64 {
     let (base_shards, nodes_with_extra) = shares(left.len());
     let (max, min) = (
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(
             capacity(&[&[0, 700, 700]]),
             1400,
-            "there was no tolerance to keep"
+            "this layout has no tolerance to preserve"
         );
         assert_eq!(capacity(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
     }

@@ -293,7 +293,7 @@ impl<'a> Table<'a> {
             let mut moved = false;
             while let Some(source) = self.most_loaded(&stuck) {
                 if !self.can_unload(source) {
-                    // Then no less loaded target can be unloaded either.
+                    // If so, no less loaded target can be unloaded either.
                     stuck[source] = true;
                     break;
                 }

@@ -16,7 +16,7 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    /// One shard on each of 14 nodes.
+    /// The tolerance with one shard on each of 14 nodes.
     pub const MAX: Self = Self {
         nodes: PARITY_SHARDS,
         disks: PARITY_SHARDS,
@@ -35,8 +35,8 @@ impl Tolerance {
         })
     }
 
-    /// The tolerance of a stripe that is spread as placement does it: evenly over nodes, and then
-    /// over each node's disks.
+    /// The tolerance of a stripe that is spread as placement spreads it: evenly over nodes, and
+    /// then over each node's disks.
     pub fn for_layout(disks_per_node: &[usize]) -> Self {
         let usable = disks_per_node
             .iter()
@@ -77,14 +77,14 @@ impl Tolerance {
         })
     }
 
-    /// The most shards of one stripe that a node may hold to keep this tolerance.
+    /// Maximum number of shards of one stripe that a node may hold to keep this tolerance.
     pub fn shards_per_node(self) -> usize {
         PARITY_SHARDS
             .checked_div(self.nodes)
             .unwrap_or(TOTAL_SHARDS)
     }
 
-    /// The most shards of one stripe that a disk may hold to keep this tolerance.
+    /// Maximum number of shards of one stripe that a disk may hold to keep this tolerance.
     pub fn shards_per_disk(self) -> usize {
         PARITY_SHARDS
             .checked_div(self.disks)

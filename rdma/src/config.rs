@@ -10,12 +10,12 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// Maximum private data in a connection request or response, in bytes. This is the limit of RDMA
 /// connection management.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
-/// Expiry for a grant that has no time limit, and ends with its connection at the latest.
+/// Expiry value for a grant without a time limit, which lasts until its connection ends.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
 /// Maximum outstanding operations per connection. Further posts wait.
 pub(crate) const SEND_QUEUE_OPERATIONS: usize = 128;
-/// Maximum messages and immediates per connection waiting for `recv`. Beyond this, the receiver is
-/// not ready.
+/// Maximum messages and immediates per connection waiting for `recv`. Beyond this, the sender gets
+/// receiver-not-ready.
 pub(crate) const RECEIVE_QUEUE_ENTRIES: usize = 256;
 /// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;

@@ -144,7 +144,8 @@ impl Connection {
         !self.is_inaccessible(source) && self.handle.link.prepare(source.host()).is_ok()
     }
 
-    /// `shm` peers map only the pool, and in-place encryption must not modify shared bytes.
+    /// Whether the connection cannot use `source` in place: `shm` peers map only the pool, and
+    /// in-place encryption must not modify shared bytes.
     fn is_inaccessible(&self, source: &Frozen) -> bool {
         (source.is_host() && matches!(self.handle.link, Link::Shm(_)))
             || (self.queue_pair().payload_cipher().is_some() && !source.is_unique())

@@ -1,5 +1,5 @@
-//! Both ends of a stream prove that they have the cluster key, before the first request. The key
-//! never travels.
+//! Mutual authentication with the cluster key, before the first request on a stream. The key is
+//! never sent.
 //!
 //! ```text
 //! initiator → acceptor   magic, nonce, hello
@@ -7,14 +7,14 @@
 //! initiator → acceptor   MAC("initiator", transcript)
 //! ```
 //!
-//! The MAC is BLAKE3 keyed with the cluster key, over a label of the role and everything that was
-//! said before: both nonces and both hellos. A replay meets a fresh nonce, a reflection the wrong
-//! label. Hellos are authenticated, not secret: whoever can reach the port sees the acceptor's.
+//! The MAC is BLAKE3 keyed with the cluster key, over a role label and the transcript: both nonces
+//! and both hellos. Fresh nonces prevent replay, and the role label prevents reflection. Hellos are
+//! authenticated but not secret: anyone who can reach the port sees the acceptor's.
 //!
-//! Two ends can then encrypt what follows ([`Session::encrypt`]): with TLS 1.3 if both nonces carry
-//! the flag for it, and otherwise with the legacy key exchange, whose X25519 public keys are the
-//! nonces. Whether they encrypt is for them to say in what they sign. The handshake sets no
-//! deadline: that is the caller's, 5 s is what the fabric uses.
+//! The two ends can then encrypt the rest of the stream ([`Session::encrypt`]): with TLS 1.3 if
+//! both nonces carry the TLS flag, and otherwise with the legacy key exchange, whose X25519 public
+//! keys are the nonces. Callers negotiate whether to encrypt in their authenticated messages. The
+//! handshake has no timeout of its own; the caller must set one (the fabric uses 5 s).
 
 pub(crate) mod key;
 pub(crate) mod unauthenticated_peers;

@@ -56,9 +56,9 @@ impl Link {
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),
-            // TCP delivers completions without being asked.
+            // TCP delivers completions unprompted.
             Self::Tcp(_) => {}
-            // So does an RDMA device.
+            // An RDMA device also delivers completions unprompted.
             #[cfg(feature = "verbs")]
             Self::Verbs(_) => {}
         }

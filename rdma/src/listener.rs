@@ -74,7 +74,7 @@ impl Domain {
     }
 }
 
-/// Listens until it is dropped.
+/// A fabric listener, which stops listening when dropped.
 pub struct Listener {
     endpoint: Endpoint,
     incoming: mpsc::Receiver<Incoming>,

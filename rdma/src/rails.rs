@@ -231,7 +231,7 @@ mod tests {
         let addresses_of = |interface: &str| match interface {
             "ib0" => vec!["2001:db8::4".parse().unwrap(), "10.0.1.4".parse().unwrap()],
             "ib1" => vec!["10.0.3.4".parse().unwrap()],
-            other => panic!("{other} has GIDs with addresses"),
+            other => panic!("unexpected lookup of {other}, whose GIDs already contain addresses"),
         };
         let source_address_for = |to: IpAddr| match to {
             IpAddr::V4(to) => Some(Ipv4Addr::new(10, 0, to.octets()[2], 4).into()),

@@ -11,8 +11,8 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, TargetId};
 
-/// One part in this many of a disk is assumed to stay empty, because a record that does not fit at
-/// the end of a segment goes into the next.
+/// Inverse of the fraction of a disk that is assumed to stay empty, because a record that does not
+/// fit at the end of a segment goes into the next.
 const UNUSABLE_DIVISOR: u64 = 64;
 
 /// Combined usage of a set of targets, excluding those that are out of service.

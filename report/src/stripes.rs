@@ -119,8 +119,8 @@ pub async fn page(
     Ok(Some(page).filter(|page| !page.is_empty()))
 }
 
-/// Whether a metadata group serves a linearizable read in time, which takes a working leader and a
-/// majority.
+/// Whether a metadata group serves a linearizable read in time, which requires a working leader and
+/// a majority.
 pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Duration) -> bool {
     let read = metadata.query(
         group,
@@ -135,7 +135,7 @@ pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Du
     )
 }
 
-/// How redundant the stripes of a cluster are.
+/// Redundancy statistics of a cluster's stripes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StripeRedundancy {
     /// Number of stripes scanned; `None` if the whole table was not scanned.

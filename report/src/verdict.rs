@@ -1,4 +1,4 @@
-//! Rates a [`Health`]: a state, a one-sentence summary, and whatever else needs attention.
+//! Rates a [`Health`] as a state, a one-sentence summary, and a list of other findings.
 
 use crate::disks::offline_disks;
 use crate::gateways::{GatewayLease, describe_silent, leases};
@@ -326,7 +326,7 @@ fn check_gateways(health: &Health) -> Option<Finding> {
     Some((state, text))
 }
 
-/// Reasons why the reported tolerance may be too high.
+/// Reports conditions under which the reported tolerance may be too high.
 fn check_stripes(health: &Health) -> Option<Finding> {
     if !health.stripes.complete {
         let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses \

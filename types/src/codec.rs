@@ -51,8 +51,8 @@ pub trait Wire: Serialize + DeserializeOwned {
         Self::from_body(version, body).ok_or(malformed)
     }
 
-    /// Reads the body of a given version; a type whose format changed overrides this with its chain
-    /// of migrations.
+    /// Decodes a body of the given version. Types whose format has changed override this to migrate
+    /// older versions.
     fn from_body(_version: u8, body: &[u8]) -> Option<Self> {
         match postcard::take_from_bytes(body) {
             Ok((value, [])) => Some(value),

@@ -104,10 +104,10 @@ pub const GROUPS_MOVE: Level = Level(3);
 /// their disks.
 pub const STORED_TOPOLOGY: Level = Level(4);
 
-/// From this level on a plaintext version can be rebound to an encrypted copy of its bytes.
+/// From this level on, a plaintext version can be rebound to an encrypted copy of its bytes.
 pub const ENCRYPT_IN_PLACE: Level = Level(4);
 
-/// From this level on buckets, users and their settings are distributed entry by entry and limited
+/// From this level on, buckets, users and their settings are distributed entry by entry and limited
 /// per owner, and need not fit into one message.
 pub const CONFIG_ENTRIES: Level = Level(4);
 

@@ -24,7 +24,7 @@ pub const STRIPE_DATA_BYTES_MAX: usize = DATA_SHARDS * SHARD_BYTES_MAX;
 /// A shard's payload carries one CRC per block of this many bytes (*stored*); the last block may be
 /// shorter.
 pub const CRC_BLOCK_BYTES: usize = 16 << 10;
-/// Most CRC blocks of one shard.
+/// Maximum number of CRC blocks per shard.
 pub const CRC_BLOCKS_MAX: usize = SHARD_BYTES_MAX / CRC_BLOCK_BYTES;
 /// Length of the digest (truncated BLAKE3) of a shard, a manifest or a message, bytes (*stored*).
 pub const DIGEST_BYTES: usize = 16;
@@ -37,18 +37,18 @@ pub const RECORD_ALIGN_BYTES: usize = 4096;
 pub const KEY_BYTES_MAX: usize = 1024;
 /// Longest bucket name, bytes (the S3 limit).
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
-/// User metadata and standard headers of an object together, bytes (S3: 2 KiB of user metadata, 8
-/// KiB of headers).
+/// Maximum combined size of an object's user metadata and standard headers, bytes (S3: 2 KiB of
+/// user metadata, 8 KiB of headers).
 pub const HEADERS_BYTES_MAX: usize = 8 << 10;
 /// Largest object of a single PUT and largest part of a multipart upload, bytes (the S3 limit).
 pub const PUT_BYTES_MAX: u64 = 5 << 30;
 /// Largest object, bytes.
 pub const OBJECT_BYTES_MAX: u64 = 50 << 40;
-/// Most parts of a multipart upload (the S3 limit).
+/// Maximum number of parts in a multipart upload (the S3 limit).
 pub const PARTS_MAX: u32 = 10_000;
 /// Minimum size of every part of a multipart upload except the last, bytes (the S3 limit).
 pub const PART_BYTES_MIN: u64 = 5 << 20;
-/// Most keys of one LIST page or one multi-delete (the S3 limit).
+/// Maximum number of keys per LIST page or multi-delete (the S3 limit).
 pub const LIST_KEYS_MAX: usize = 1000;
 /// Longest access key, bytes. Limited by the RDMA login message.
 pub const ACCESS_KEY_BYTES_MAX: usize = 128;

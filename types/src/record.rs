@@ -63,7 +63,7 @@ pub struct ShardHeader {
     pub digest: Digest,
 }
 
-/// What a node writes in front of a record when it stores it.
+/// The prefix that a node writes to a record when it stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {
     /// The generation of the segment that holds the record. A recycled segment has a new one.

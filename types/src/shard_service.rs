@@ -26,7 +26,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Nodes are numbered from 1.
+/// Placeholder for an unknown node; real nodes are numbered from 1.
 const NO_NODE: NodeId = NodeId(0);
 /// Maximum number of copies per response, so that it fits into one message.
 pub const COPIES_MAX: u16 = 320;

@@ -51,7 +51,8 @@ impl<K, V> Clone for Slot<K, V> {
 }
 
 impl<K, V> Slot<K, V> {
-    /// The slots for a subtree's root node: none if it is empty, and two if it is too large.
+    /// Returns the parent slots for a node with these slots: none if it is empty, and two if it
+    /// must be split.
     fn for_node(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
         let second = if slots.len() > SLOTS_MAX {
             slots.split_off(slots.len() / 2)
@@ -138,7 +139,7 @@ fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> 
     }
 }
 
-/// `key` must be in the subtree.
+/// Removes `key`, which must be in the subtree, and returns its value.
 fn remove<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
     let slots = Arc::make_mut(node);
     let at = position(slots, key);
@@ -304,7 +305,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         iter.take_while(move |(key, _)| range.contains(K::borrow(key)))
     }
 
-    /// The keys whose values differ, in order, each with its value in `self` and in `other`.
+    /// Returns the keys whose values differ, in order, each with its value in `self` and in
+    /// `other`.
     pub fn diff<'a>(
         &'a self,
         other: &'a Self,

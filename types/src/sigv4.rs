@@ -78,7 +78,7 @@ pub struct CanonicalRequest<'a> {
 }
 
 impl CanonicalRequest<'_> {
-    /// `timestamp` is `YYYYMMDDTHHMMSSZ`, as in `x-amz-date`.
+    /// Returns the string to sign. `timestamp` is `YYYYMMDDTHHMMSSZ`, as in `x-amz-date`.
     pub fn string_to_sign(&self, timestamp: &str, scope: &str) -> String {
         let Self {
             method,

@@ -96,7 +96,7 @@ struct Dependency {
     kind: Option<String>,
 }
 
-/// `from` depends on `to`; both without the prefix `tenfour-`.
+/// A dependency of `from` on `to`. Both names omit the prefix `tenfour-`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Edge {
     from: String,
@@ -142,7 +142,8 @@ fn violations(edges: &[Edge]) -> Vec<String> {
     found
 }
 
-/// The normal and build dependencies that the workspace's manifests declare, optional ones too.
+/// Returns the normal and build dependencies that the workspace's manifests declare, including
+/// optional ones.
 fn declared_edges() -> Vec<Edge> {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     let arguments = [

@@ -108,8 +108,8 @@ pub struct Role {
     pub description: Option<String>,
     /// The trust policy, which says who may assume the role.
     pub trust: String,
-    /// The principals of `trust`. Empty if an earlier release stored it: they are then matched by
-    /// ARN.
+    /// Unique ids of the principals named in `trust`. Empty if an earlier release stored the role;
+    /// principals are then matched by ARN.
     #[serde(skip_serializing_if = "PrincipalIds::is_empty")]
     pub trust_ids: PrincipalIds,
     /// Maximum session duration in seconds.

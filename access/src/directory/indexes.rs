@@ -29,10 +29,10 @@ pub(super) struct Indexes {
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// From an access key to the users whose documents list it.
     pub(super) listed_by: Relation,
-    /// From a name to the keys that no document lists and that have it as their display name or
-    /// access key.
+    /// From a name to the unlisted keys (those in no user's document) whose display name or access
+    /// key equals it.
     pub(super) claims: Relation,
-    /// From a key that no document lists to its implicit entry among the users.
+    /// From an unlisted key to the entry of its implicit user.
     pub(super) implicit_users: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
     pub(super) unreadable: SharedMap<String, ()>,

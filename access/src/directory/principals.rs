@@ -197,8 +197,8 @@ impl Directory {
         }
     }
 
-    /// The findings in all inline, managed and trust policies, each with a description of its
-    /// policy.
+    /// Returns the findings for all inline, managed and trust policies, each with a description of
+    /// its policy.
     pub fn all_findings(&self) -> Vec<(String, Finding)> {
         let mut findings = Vec::new();
         let mut check = |name: String, policy| {

@@ -9,12 +9,12 @@ use super::indexes::StoredCredential;
 use super::{Credential, Directory, Entry};
 use std::collections::BTreeSet;
 
-/// The names that a key's implicit user may get.
+/// Returns the candidate names for a key's implicit user.
 fn claimed_names(key: Credential<'_>) -> [String; 2] {
     [key.display_name, key.access_key].map(str::to_ascii_lowercase)
 }
 
-/// `None` for a document that was removed or cannot be parsed.
+/// Returns `None` if the document was removed or cannot be parsed.
 fn parse<D: Document>(text: Option<&str>) -> Option<D> {
     serde_json::from_str(text?).ok()
 }
@@ -119,8 +119,8 @@ impl Directory {
         next
     }
 
-    /// The keys whose holders may change. Keys without a document compete for names, so the result
-    /// is closed under shared names.
+    /// Returns the keys whose holders may change. Unlisted keys compete for user names, so this
+    /// transitively includes all keys that claim the same name.
     fn affected_keys<'a>(
         &'a self,
         mut keys: Vec<&'a str>,
@@ -224,7 +224,7 @@ mod tests {
     const NAMES: [&str; 6] = ["a", "A", "b", "B", "c", "no name"];
     const POLICY: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
 
-    /// Everything that callers can observe.
+    /// Renders the directory's observable state, for comparison.
     fn observe(directory: &Directory) -> String {
         let holders = NAMES.map(|key| {
             (

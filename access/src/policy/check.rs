@@ -8,10 +8,10 @@ use super::principals::PolicyPrincipal;
 use super::statement::Statement;
 use crate::condition_keys::{Availability, availability, is_provider_key, with_dependents};
 
-/// A statement that has no effect, entirely or for one of its principals.
+/// A statement that has no effect, either at all or for one of its principals.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// `statement "ReadOnly"`, or by its position: `statement 2`.
+    /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
     pub statement: String,
     /// Whether its effect is `Deny`.
     pub is_deny: bool,
@@ -50,7 +50,8 @@ impl Policy {
         Ok(())
     }
 
-    /// `missing` explains why a principal can match no requester, or returns `None` if it can.
+    /// Returns the ineffective statements. `missing` explains why a principal can match no
+    /// requester, or returns `None` if it can match.
     pub(crate) fn findings(
         &self,
         missing: impl Fn(&PolicyPrincipal) -> Option<String>,
@@ -101,7 +102,8 @@ fn is_s3_only(statement: &Statement) -> bool {
             .all(|action| action.literal_prefix().starts_with("s3:"))
 }
 
-/// Whether a condition needs a key that no request covered by the statement has.
+/// Whether the condition can never hold, because the requests that the statement covers never
+/// supply its key.
 fn never_holds(statement: &Statement, condition: &Condition) -> bool {
     let key = &*condition.key;
     let is_bucket_policy = statement.principals.is_some() && statement.resources.is_some();

@@ -115,7 +115,7 @@ impl Statement {
                 .all(|condition| condition.holds(request, self.allows))
     }
 
-    /// Whether its `Action` or `NotAction` element covers an action.
+    /// Whether the statement's `Action` or `NotAction` element covers `action`.
     pub(super) fn has_action(&self, action: &str) -> bool {
         self.actions
             .matches(|pattern| pattern.matches_action(action))

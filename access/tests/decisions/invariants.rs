@@ -212,8 +212,8 @@ fn condition() -> impl Strategy<Value = Value> {
     ];
     let string = (select(operators), select(pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // No narrow network contains the caller: a policy that is limited to its network is not public,
-    // on Amazon as here.
+    // The caller's address is outside every narrow network used here, because a policy limited to
+    // such a network is not public and could allow anonymous requests.
     let address = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),

@@ -43,7 +43,7 @@ use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::request::{host, session};
 use tokio::sync::Mutex;
 
-/// Memory limit for all concurrent calls together.
+/// Memory limit shared by the bodies of all concurrent calls.
 const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 
 /// Handles IAM, STS and admin API calls.

@@ -149,7 +149,7 @@ impl Hashers {
             .for_each(|hasher| hasher.update(bytes));
     }
 
-    /// Returns the checksums. `digested` holds the encoder's digests of the same data.
+    /// Returns the checksums. `digests` holds the encoder's digests of the same data.
     pub fn finish(self, digests: &ComputedDigests) -> Vec<Checksum> {
         let checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
             Some(hasher) => Some(hasher.finish()),

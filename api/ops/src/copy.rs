@@ -202,7 +202,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Reads `size` bytes from `sink`, and computes the checksums of the kinds in `checksum_kinds`.
+    /// Reads `size` bytes from `sink`, and computes a checksum for each of `checksum_kinds`.
     pub fn new(sink: Box<dyn Sink>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
         Self {
             sink,

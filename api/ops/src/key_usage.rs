@@ -30,7 +30,7 @@ const CONCURRENT_WRITES_MAX: usize = 4;
 /// Maximum number of keys tracked. The map is cleared when it is full, so all keys are recorded
 /// again.
 const KEYS_MAX: usize = 100_000;
-/// MD5 of nothing.
+/// The MD5 of an empty body.
 const EMPTY_ETAG: ETag = ETag {
     md5: [
         0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42,

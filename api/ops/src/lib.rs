@@ -5,9 +5,9 @@
 //! Start with [`Backend`], the interface between the front ends and the data path, and with
 //! [`transfer`], the types that cross it. [`requester`] authorizes requests.
 //!
-//! Invariant: nothing is answered by a version of buckets and users that is older than the answer's
-//! own: every command and query is authorized again when a newer version turns up ([`Backend`] does
-//! so for what goes to the index groups).
+//! Invariant: a request is never authorized against an older version of the configuration (buckets
+//! and users) than the one that its result reflects. Every command and query is reauthorized when a
+//! newer version is seen; [`Backend`] does this for requests to the index groups.
 
 pub mod acls;
 pub mod actions;
@@ -67,8 +67,8 @@ use tenfour_outbound::events::EventTargets;
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 use thiserror::Error;
 
-/// What the operations stand on: the pipelines and the metadata service. `tenfour_gateway::Gateway`
-/// is one; a reference model in the tests is another.
+/// The services that the operations use: the data pipelines and the metadata service. Implemented
+/// by `tenfour_gateway::Gateway`, and by a reference model in the tests.
 #[async_trait::async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Free pipeline memory in bytes. It is queried at startup, when all of it is free.

@@ -6,7 +6,6 @@ use tenfour_types::MetaGroupId;
 /// addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// It is shutting down.
     #[error("this gateway is shutting down")]
     Stopping,
     /// A metadata group is unavailable.

@@ -295,7 +295,8 @@ fn must_hide_absence(
         } => LIST_VERSIONS,
         _ => return false,
     };
-    // Either listing would reveal it: that of the key as a prefix, or that of the whole bucket.
+    // Either kind of listing would reveal the absence: one with the key as its prefix, or one of
+    // the whole bucket.
     let listing = access
         .for_actions(&[action], None)
         .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());

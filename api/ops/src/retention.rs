@@ -69,8 +69,8 @@ pub async fn set(
     bypass: bool,
 ) -> Result<(), OpError> {
     let (access, bypass_governance) = with_governance_bypass(backend, access, bypass);
-    // The metadata service accepts any stricter retention. COMPLIANCE takes away the bypass for
-    // good, so S3 requires the bypass for it.
+    // The metadata service accepts any stricter retention. But changing GOVERNANCE to COMPLIANCE
+    // rules out any later bypass, so S3 requires the bypass permission for that change.
     if !bypass_governance && retention.is_some_and(|new| new.mode == RetentionMode::Compliance) {
         let found = reading::open(backend, &access, key, version, ReadRange::Head).await?;
         let is_governed =
@@ -94,8 +94,8 @@ pub async fn set(
     }
 }
 
-/// Whether a request that was rejected as locked is worth a retry: the retention has ended by the
-/// local clock, and the cluster time, which lags behind, has now been brought up to its end.
+/// Whether a request that was rejected as locked should be retried: the retention has expired by
+/// the local clock, and the cluster time, which lags behind, has now caught up.
 pub(super) async fn has_just_expired(
     backend: &dyn Backend,
     access: &AccessRequest,

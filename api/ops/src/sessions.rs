@@ -3,13 +3,14 @@
 //!
 //! ```text
 //!   0  format = 1               u8
-//!   1  version of users and buckets by which it was issued    u64, little-endian
+//!   1  config version at issue  u64, little-endian
 //!   9  nonce                    [24]    random
-//!  33  XChaCha20-Poly1305 of the session as JSON, its tag (16) at the end; the first 9 bytes are authenticated with it
+//!  33  session JSON, encrypted with XChaCha20-Poly1305, then the tag (16); the first 9 bytes are the associated data
 //! ```
-//! Its text form is URL-safe base64. The encryption key is derived from a secret in an IAM
-//! document, as is each session's secret key, from its access key. Removing or replacing that
-//! document revokes all sessions. Changing a user's secret key revokes that user's sessions.
+//! The text form is URL-safe base64. The encryption key is derived from a secret in an IAM
+//! document. Each session's secret key is derived from that secret and the session's access key.
+//! Removing or replacing the document revokes all sessions. Changing a user's secret key revokes
+//! that user's sessions.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;

@@ -208,7 +208,7 @@ pub trait Source: Send {
     }
     /// Reads at least one byte into `into`, or returns 0 at the end.
     async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError>;
-    /// Whether the MD5 is needed, regardless of the ETag.
+    /// Whether the MD5 must be computed even if the ETag does not use it.
     fn wants_md5(&self) -> bool {
         false
     }
@@ -245,7 +245,7 @@ pub struct ComputedDigests {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     pub etag: ETag,
-    /// Verified or computed.
+    /// Checksums that were verified against the client's values, or computed by the gateway.
     pub checksums: Vec<Checksum>,
 }
 
@@ -272,7 +272,7 @@ pub enum SourceError {
     NoMemory,
 }
 
-/// What a PUT stores its data as.
+/// The object or part that a PUT writes.
 #[derive(Debug, Clone)]
 pub enum Destination {
     /// A whole object.

@@ -39,7 +39,8 @@ pub async fn create(
         .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
-    // Recorded in buckets without ACLs too, where it is dropped on completion.
+    // The initiator is recorded even if the bucket has ACLs disabled; it is then dropped on
+    // completion.
     let initiator = access
         .writer(&backend.config())
         .filter(|_| backend.level() >= VERSIONS);

@@ -27,7 +27,7 @@ use tenfour_types::{Checksum, ChecksumKind, Scaled};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Waiting time allowed to a client before its transfer rate is checked.
+/// Total time that a client may keep the gateway waiting before its transfer rate is checked.
 const PACE_WINDOW: Duration = Duration::from_secs(10);
 /// Time that a rejected PUT's transfers have to finish, so that the client's connection survives.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -44,7 +44,7 @@ impl FollowUpKind {
         }
     }
 
-    /// Maximum number that a conforming client has outstanding.
+    /// Maximum number of follow-up messages of this kind that a conforming client has outstanding.
     pub(super) fn queued_max(self) -> usize {
         match self {
             Self::Written => CHUNKS_OPEN_MAX,

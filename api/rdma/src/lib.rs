@@ -63,8 +63,9 @@ pub struct RdmaConfig {
     pub idle_timeout: Duration,
     /// Time that requests in flight have to finish at shutdown; 20 s by default.
     pub shutdown_timeout: Duration,
-    /// Whether connections are encrypted. By default, `tcp` connections are if the client is on
-    /// another host and supports it, and others only if the client requests it.
+    /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the client
+    /// is on another host and supports encryption; other connections only if the client requests
+    /// it.
     pub encryption: WireEncryption,
     /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,

@@ -198,8 +198,8 @@ impl ClientAllocator {
         Some((self.pool.try_lease(bytes)?, permit))
     }
 
-    /// Leases a slot, which the client keeps while it is connected; therefore only if more than
-    /// half of the pool is free.
+    /// Leases a slot, but only if more than half of the pool is free, since the client keeps the
+    /// slot while it is connected.
     pub(super) fn try_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()

@@ -549,8 +549,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Leases the next chunk. Waits for other clients' memory only if none of this GET's own WRITEs
-    /// is in flight.
+    /// Leases the next chunk. Waits for other clients to free memory only if none of this GET's own
+    /// WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, Rejection> {
         let bytes = usize::try_from(self.remaining())
             .unwrap_or(usize::MAX)

@@ -1,4 +1,4 @@
-//! Converts operation errors ([`crate::ops::rejection`]) and HTTP-level errors to the S3 library's
+//! Converts operation errors (`tenfour_ops::rejection`) and HTTP-level errors to the S3 library's
 //! error type.
 
 use hyper::StatusCode;

@@ -11,10 +11,10 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Creates the routes of a listener.
 pub trait RouteProvider: Sync {
-    /// The API routes. They share `uses` with S3, so that the use of an access key is recorded
-    /// once.
+    /// Creates the API routes. They share `key_usage` with S3, so that each use of an access key is
+    /// recorded once.
     fn api(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
-    /// The console's routes, if this is its listener.
+    /// Returns the console's routes, or `None` if this is not the console listener.
     fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }
 
@@ -33,7 +33,7 @@ pub trait ConsoleRoutes: Send + Sync {
     /// Returns `None` to pass the request on to the APIs and S3. `is_tls` says whether the client
     /// used TLS, possibly to a proxy.
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
-    /// Adds headers to the response to a request that was passed on, so that stored files cannot
-    /// run in the console's origin.
+    /// Adds headers to responses from the APIs and S3, so that stored files cannot run scripts in
+    /// the console's origin.
     fn sandbox(&self, headers: &mut HeaderMap);
 }

@@ -1,4 +1,4 @@
-//! Single-core AES-256-GCM throughput, for the packages of a stripe and according to
+//! Single-core AES-256-GCM throughput, measured on the packages of a stripe and with
 //! `openssl speed`.
 
 use anyhow::{Context, Result};
@@ -38,8 +38,8 @@ impl Rates {
     }
 }
 
-/// Calls `stripe`, which processes one full stripe, repeatedly for `SLICE`, and returns bytes per
-/// second.
+/// Calls `stripe` repeatedly for `SLICE`, and returns bytes per second. Each call must process one
+/// full stripe.
 fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (started, mut bytes) = (Instant::now(), 0);
     while started.elapsed() < SLICE {

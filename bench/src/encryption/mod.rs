@@ -22,7 +22,7 @@ use tenfour_client::S3;
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Duration of each load on a bucket. Must be well above the 10 ms resolution of CPU times.
+/// Duration of each run against a bucket. Must be well above the 10 ms resolution of CPU times.
 const SLICE: Duration = Duration::from_secs(1);
 /// Maximum amount of data left in each bucket.
 const STORED_BYTES_MAX: ByteSize = ByteSize::mib(1024);

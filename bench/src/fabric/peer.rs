@@ -2,10 +2,10 @@
 //! request.
 //!
 //! ```text
-//! both, once     address (8), bytes (4), key (8) of what the other may WRITE to; the peer adds what it may READ
-//! ping           [0, anything …]            answered by the same
-//! quiet          [1, anything …]            not answered
-//! ask for memory [2, bytes (4)]             answered by address, bytes and key; the WRITE with immediate that follows by "done"
+//! setup          address (8), bytes (4), key (8) of the sender's writable region; the peer adds its readable region
+//! ping           [0, any bytes …]           echoed
+//! no reply       [1, any bytes …]           ignored
+//! grant request  [2, bytes (4)]             reply: address, bytes and key; the following WRITE with immediate is acknowledged with "done"
 //! ```
 
 use super::{SIZE_MAX, open_domain};

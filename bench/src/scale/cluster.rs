@@ -31,8 +31,8 @@ const DETECTOR_RUNS: usize = 21;
 /// Number of nodes that stop sending heartbeats. Every placement group tolerates this many, so the
 /// leader has to check all groups.
 const SILENT_NODES: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// Times since the leader started at which all nodes have reported, the silent ones are marked
-/// down, and they are marked out.
+/// Times since the leader started: when all nodes have reported, when the silent nodes are marked
+/// down, and when they are marked out.
 const ALL_REPORTED_AT: Duration = Duration::from_secs(1);
 const MARKED_DOWN_AT: Duration = Duration::from_secs(60);
 const MARKED_OUT_AT: Duration = Duration::from_secs(1200);

@@ -231,7 +231,7 @@ fn put(number: u64) -> Result<Envelope<IndexCommand>> {
     })
 }
 
-/// Returns deterministic, incompressible bytes that stand in for a digest.
+/// Returns deterministic, incompressible bytes to use as a fake digest.
 fn noise(number: u64) -> [u8; 16] {
     let mixed = |salt: u64| {
         let x = (number ^ salt).wrapping_mul(0xbf58_476d_1ce4_e5b9);

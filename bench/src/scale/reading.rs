@@ -1,7 +1,7 @@
 //! Measures the reads that clients, repair, lifecycle scans and backups make in an index group.
 //!
-//! The queries are the same that gateways and nodes send. The rows that the state machine visits
-//! are counted, which distinguishes a seek from a scan regardless of the machine's speed.
+//! The queries are the same ones that gateways and nodes send. The rows that the state machine
+//! visits are counted, which distinguishes a seek from a scan regardless of the machine's speed.
 
 use super::growth::{Growth, Measurement, with_separators};
 use super::objects::{BUCKET, PER_STRIPE, PLACEMENT_GROUPS, key, key_at};
@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
 use tenfour_types::GroupId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
-/// Number of times that opening the tables is timed.
+/// Number of timed repetitions of opening the tables.
 const OPEN_REPEATS: usize = 3;
 /// Number of objects looked up, each once. Small enough that few are adjacent, even at the smallest
 /// size.

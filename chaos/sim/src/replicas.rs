@@ -1,5 +1,4 @@
-//! Faults of metadata replicas that take several steps: rollbacks, moves of groups, and panics of
-//! Raft cores.
+//! Multi-step faults of metadata replicas: rollbacks, group moves, and Raft core panics.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{self, Machine, faults};
@@ -14,7 +13,7 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::time::{Instant, sleep};
 
-/// A move that takes longer has stalled.
+/// A move that takes longer than this is considered stalled.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a replica to notice an injected panic, exit and be restarted.
@@ -76,8 +75,8 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()>
     Ok(())
 }
 
-/// Moves a group to the replica that does not have it, and waits for the end of the move. Does
-/// nothing if another move is under way.
+/// Moves a group to the replica that does not host it, and waits for the move to finish. Does
+/// nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> Result<()> {
     let (groups, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
     let group = *groups
@@ -96,7 +95,9 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> 
                 let (voters, others): (Vec<u64>, Vec<u64>) =
                     replicas.partition(|id| location.replicas.contains(id));
                 let from = voters[(detail >> 8) as usize % voters.len()];
-                let to = *others.first().context("every replica has the group")?;
+                let to = *others
+                    .first()
+                    .context("the group is already on every replica")?;
                 let outcome = metadata
                     .cluster(ClusterCommand::MoveGroup { group, from, to })
                     .await;

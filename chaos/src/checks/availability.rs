@@ -28,7 +28,7 @@ const RESTART_GRACE_US: u64 = 25_000_000;
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
 /// Grace period for all gateways after a fault that exceeds the budget.
 const FULL_RESTART_GRACE_US: u64 = 40_000_000;
-/// Clients numbered from here on use a faulty connection, or are not part of the load.
+/// Clients with this id or higher use a faulty connection, or are not part of the load.
 pub const FIRST_PROXIED_CLIENT: u16 = 900;
 /// First client numbers of the final read pass and the final write pass.
 const FIRST_READER: u16 = 1000;

@@ -1,11 +1,11 @@
 //! Checks the health model (I13): it never overstates how many losses the cluster survives, and is
 //! never `ok` while all writes fail.
 //!
-//! [`watch`] samples the model during the faults, together with an upper bound of the truth that is
-//! computed without it: from the stripe table and from which processes `/proc` shows as dead or
-//! stopped. [`check`] compares the two. Slowness can only make the model more pessimistic and the
-//! bound more generous, so a loaded machine raises no false alarm. [`drill`] then stops as many
-//! processes as the model allows.
+//! [`watch`] samples the model during the faults, together with an independent upper bound,
+//! computed from the stripe table and from the processes that `/proc` shows as dead or stopped.
+//! [`check`] compares the two. Slowness can only make the model more pessimistic and the bound more
+//! generous, so a loaded machine raises no false alarm. [`drill`] then stops as many processes as
+//! the model allows.
 
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
@@ -30,11 +30,11 @@ use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Consecutive samples that must overstate. A heartbeat that was in flight when its node died can
-/// mislead one.
+/// Number of consecutive overstating samples that count as a violation. A single sample can be
+/// wrong because of a heartbeat that was in flight when its node died.
 const SAMPLES_IN_A_ROW: usize = 3;
-/// Writes must fail without exception for this long, in µs. Gateways need a moment to reconnect
-/// after an outage.
+/// Minimum time, in µs, for which all writes must fail to count as an outage. Gateways need a
+/// moment to reconnect after a fault.
 const OUTAGE_MIN: u64 = 10_000_000;
 
 /// Number of further failures of each kind that the cluster survives; `None` if too many have
@@ -67,8 +67,8 @@ impl Losses {
         }
     }
 
-    /// An upper bound for these stripes while the named processes are down. It shares no code with
-    /// the model.
+    /// Computes an upper bound for these stripes while the named processes are down. Shares no code
+    /// with the health model.
     pub fn upper_bound<'a>(
         map: &ClusterMap,
         rows: impl Iterator<Item = &'a StripeRow>,
@@ -108,8 +108,8 @@ impl Losses {
     }
 }
 
-/// Removes the failure domain with the most shards until fewer than ten are left. A shard that may
-/// have several copies is never lost.
+/// Returns how many failure domains can be lost, largest first, with ten shards remaining. Shards
+/// with several possible copies count as never lost.
 fn tolerated_losses<D: Ord>(
     shards: &[Vec<TargetId>],
     domain_of: impl Fn(TargetId) -> D,
@@ -184,7 +184,7 @@ pub async fn watch(
     samples
 }
 
-/// The live stripes whose shards are in the same places in both tables.
+/// Returns the live stripes whose placement is the same in both tables.
 fn unchanged<'a>(
     earlier: &'a StripeTable,
     later: &'a StripeTable,
@@ -201,8 +201,8 @@ fn unchanged<'a>(
     })
 }
 
-/// The processes that are dead or stopped. A stopped one comes with its context switch counts,
-/// which change if it runs in between.
+/// Returns the dead or stopped processes. Each stopped one is paired with its context switch
+/// counts, which reveal whether it ran between two samples.
 fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
     let down = |name: &String| {
@@ -289,8 +289,8 @@ fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> O
 }
 
 /// Stops as many nodes and metadata replicas as the model allows, and verifies that every stripe
-/// still has ten intact shards. All shards must be intact beforehand, since the model cannot know
-/// of damage that nobody has found. Returns the names of the stopped processes.
+/// still has ten intact shards. All shards must be intact beforehand, since the model does not
+/// account for undetected damage. Returns the names of the stopped processes.
 pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<Vec<String>> {
     let (nodes, replicas) = claim(metadata).await?;
     let (pids, mut random) = (cluster.pids(), StdRng::seed_from_u64(seed ^ 0xd211));

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between polls of the replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time without a moment at which all replicas vote in every group. No fault affects a
-/// replica for longer.
+/// Maximum time until all replicas are again voting in every group. No fault affects a replica for
+/// longer.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout and minimum number of attempts for idle replicas to reach the same log entry. Both must
 /// be exceeded, because digests of large tables are slow.

@@ -31,8 +31,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 const SLOW: (Duration, Duration) = (Duration::from_millis(80), Duration::from_millis(20));
 /// Attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// Maximum number of hits of a crash point before the gateway crashes there. Large enough for the
-/// 14 shards, which are sent one by one.
+/// The gateway crashes at a random hit of the crash point, up to this count. Large enough to cover
+/// the 14 shards, which are sent one by one.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
 /// Record of a fault injection.
@@ -293,8 +293,8 @@ fn cut(
         .filter(|name| *name != victim)
         .collect();
     match random.random_range(0..6) {
-        // Cut off one role only. A leader that its clients can reach but its followers cannot has
-        // stale state; one that cannot respond has still executed the request.
+        // Cut off one role only. A leader that is reachable by clients but not by its followers has
+        // stale state; a leader whose responses are dropped has still executed the request.
         0..3 => {
             let roles = if victim.starts_with("gateway") {
                 ["meta", "node"]

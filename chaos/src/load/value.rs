@@ -24,14 +24,15 @@ const SEQUENCE_BITS: u32 = 28;
 pub struct Value(pub u64);
 
 impl Value {
-    /// The `sequence`-th value of `client`, `bytes` long: at least [`BYTES_MIN`], less than 16 MiB.
+    /// Creates value number `sequence` of `client`. `bytes` is clamped to at least [`BYTES_MIN`]
+    /// and less than 16 MiB.
     pub fn new(client: u16, sequence: u32, bytes: u64) -> Self {
         let client = u64::from(client) << (LENGTH_BITS + SEQUENCE_BITS);
         let sequence = (u64::from(sequence) % (1 << SEQUENCE_BITS)) << LENGTH_BITS;
         Self(client | sequence | bytes.clamp(BYTES_MIN, (1 << LENGTH_BITS) - 1))
     }
 
-    /// The `sequence`-th delete marker of `client`: a version without bytes.
+    /// Creates delete marker number `sequence` of `client`: a version of length zero.
     pub fn marker(client: u16, sequence: u32) -> Self {
         let value = Self::new(client, sequence, BYTES_MIN);
         Self(value.0 - BYTES_MIN)

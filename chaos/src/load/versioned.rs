@@ -94,7 +94,7 @@ impl VersionedBucket {
         Ok(())
     }
 
-    /// Stores a value as a new version, with the lock that belongs to its key.
+    /// Stores a value as a new version, with the object lock configured for its key.
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
         self.versions.add(key, value, etag.clone());

@@ -254,7 +254,8 @@ impl Worker {
         (key, action)
     }
 
-    /// Adds few versions, since they cannot be deleted, and attempts many removals.
+    /// Chooses an action for a locked key: few writes, since its versions cannot be deleted, and
+    /// many attempted removals.
     fn choose_locked(&mut self, key: &str) -> Action {
         match self.random.random_range(0..100) {
             0..12 => self.put_version(Condition::None),

@@ -129,7 +129,7 @@ impl Objects {
             checksums: Vec::new(),
             headers: Headers(vec![
                 header("content-type", "image/jpeg".to_owned()),
-                // Padding that stands for one extent and a tenth of a stripe row.
+                // Padding that accounts for the size of one extent and a tenth of a stripe row.
                 header(
                     "x-amz-meta-origin",
                     format!("{mixed:016x}{:016x}", mixed.rotate_left(29) ^ !number),

@@ -58,7 +58,7 @@ async fn collect(cluster: &ClusterArguments) -> Result<Health> {
     })?
 }
 
-/// Returns the line to print; as an error if the check fails.
+/// Returns the summary line to print, or the problems as an error if the check fails.
 fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
     let mut problems = Vec::new();
     let required_disks = required.disks.unwrap_or(0);

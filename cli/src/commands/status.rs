@@ -1,5 +1,5 @@
-//! `tenfour status`: nodes, targets, placement groups and stripes at full width, repair, epoch,
-//! leaders.
+//! `tenfour status`: prints the state of nodes, disks, placement groups, stripes, repair and
+//! metadata groups.
 
 mod numbers;
 

@@ -778,7 +778,7 @@ fn users_own_their_buckets() {
             let rejected = client(gateway, "alice", "a-secret-of-sixteen")
                 .get_bytes("key", None)
                 .await;
-            assert!(denied(rejected), "a secret that was replaced");
+            assert!(denied(rejected), "the rotated secret must be rejected");
             let alice = client(gateway, "alice", &secret);
             alice
                 .get_compare("key", &Pattern::new(1, 10))
@@ -803,7 +803,7 @@ fn users_own_their_buckets() {
         assert_eq!(exit_status.expect("admin").code(), Some(141));
         assert!(
             denied(old.get_bytes("key", None).await),
-            "a leaked secret of root"
+            "root's old secret must be rejected"
         );
         let saved: Credentials = config::read(&up.dir.join("credentials")).expect("root's keys");
         assert_eq!(saved.access_key, up.credentials.access_key);

@@ -295,13 +295,13 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-/// A program of the Python environment that `./check` sets up.
+/// Returns the path of a tool in the Python environment that `./check` sets up.
 pub fn python_tool(name: &str) -> Option<PathBuf> {
     installed_tool(&format!("venv/bin/{name}"))
 }
 
-/// A program that `./check` installs under `target`. If it is missing, the test is skipped with a
-/// message, or fails in CI.
+/// Returns the path of a tool that `./check` installs under `target`. If it is missing, the test is
+/// skipped with a message, or fails in CI.
 pub fn installed_tool(path: &str) -> Option<PathBuf> {
     let tool = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target")

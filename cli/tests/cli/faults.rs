@@ -180,7 +180,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     .unwrap_or_else(|what| panic!("{stop_at}: {key}: {what}"));
                 assert!(
                     found == ExpectedVersion::Either || (found == ExpectedVersion::New) == is_new,
-                    "{stop_at}: {key}: new is {is_new}, {found:?} expected"
+                    "{stop_at}: {key}: is_new is {is_new}, but the expected version is {found:?}"
                 );
                 let listed = client.list(key, None, None).await.expect("list").objects;
                 let entries = |size: Option<u64>| -> Vec<(String, u64)> {
@@ -193,7 +193,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 assert!(
                     listed == if is_new { replaced.clone() } else { kept }
                         || may_still_commit && listed == replaced,
-                    "{stop_at}: new is {is_new}, but listed is {listed:?}"
+                    "{stop_at}: is_new is {is_new}, but the listing is {listed:?}"
                 );
             }
         }

@@ -56,8 +56,8 @@ fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
         let left = &status["rebalancing"];
         let is_settled = left["slots_moving"] == 0 && left["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
-            // A heartbeat's counters are read before it arrives, so only each node's second
-            // heartbeat from now is sure to be complete.
+            // Counters are sampled before a heartbeat is sent, so only each node's second heartbeat
+            // from now is guaranteed to be up to date.
             fresh_status(up);
             return fresh_status(up);
         }

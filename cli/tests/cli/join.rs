@@ -1,6 +1,6 @@
-//! Permanently loses all metadata replicas, one after another, in a cluster whose hosts each have
-//! their own files. Each is replaced by a machine with a new address using one command, and no file
-//! is edited.
+//! Destroys the metadata replicas one after another, in a cluster where each host has its own
+//! configuration files. A single command replaces each with a machine at a new address, without
+//! editing any file.
 
 use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
 use std::collections::BTreeSet;

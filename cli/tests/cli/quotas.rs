@@ -134,7 +134,10 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         );
         let rest = 4 * MIB - capacity * bytes;
         assert!(!put(&clients[1], "more", rest + 1).await);
-        assert!(put(&clients[1], "rest", rest).await, "to the last byte");
+        assert!(
+            put(&clients[1], "rest", rest).await,
+            "the quota can be used up to the last byte"
+        );
         assert!(!put(&clients[0], "more", 1).await);
         assert!(
             put(&clients[0], "rest", rest).await,

@@ -101,7 +101,7 @@ impl Client {
         );
     }
 
-    /// Cancels the calls in flight, and waits until at most `left` remain.
+    /// Cancels the calls in flight, and waits until at most `remaining` are left.
     fn cancel_all_but(&self, remaining: usize) {
         self.is_closed.send_replace(true);
         drop(

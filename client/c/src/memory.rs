@@ -1,13 +1,13 @@
 //! Lends the caller's memory to calls, and detects when the caller owns it again.
 //!
 //! Everything that the fabric derives from the memory (grants, operations, registrations) holds a
-//! [`Described`], and waiters are woken when the last holder is dropped. Reusable memory
-//! (`tenfour_buffer`) is described once for all calls, so that a device registers it once; each
-//! call then waits only for the holders of its own range, regardless of other calls on the same
-//! buffer.
+//! reference to its [`CallerMemory`], and waiters are woken when the last holder is dropped.
+//! Reusable memory (`tenfour_buffer`) has one `CallerMemory` for all calls, so that a device
+//! registers it once; each call then waits only for the holders of its own range, regardless of
+//! other calls on the same buffer.
 //!
-//! Invariant: a described address range is live memory: either the C caller's, until the call
-//! completes or the buffer is freed, or pages that the description owns.
+//! Invariant: the address range of a `CallerMemory` is live memory: either the C caller's, until
+//! the call completes or the buffer is freed, or pages that the `CallerMemory` owns.
 #![allow(unsafe_code)] // Memory is passed as a pointer and a length.
 
 use crate::error::CallError;

@@ -469,9 +469,9 @@ impl NativeClient {
         }
         let calls = self.calls.lock().take();
         py.detach(|| {
-            calls
-                .and_then(Arc::into_inner)
-                .map_or((), ClientCore::close);
+            if let Some(core) = calls.and_then(Arc::into_inner) {
+                core.close();
+            }
         });
     }
 }

@@ -9,7 +9,7 @@
 //! `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET
 //! raises.
 //!
-//! Invariant: the described memory is the view's, and the view lives as long as the description.
+//! Invariant: a `PythonMemory` points to its view's memory, and keeps the view alive.
 #![allow(unsafe_code)] // Python passes memory as a pointer and a length.
 
 mod cuda;

@@ -29,7 +29,7 @@ pub struct ClientConfig {
     /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
     /// Timeout for connecting, including login. 10 s by default. Until a gateway has responded for
-    /// the first time, this also limits client creation and calls, since the addresses may be
+    /// the first time, it also bounds client creation and each call, since the addresses may be
     /// wrong.
     pub connect_deadline: Duration,
     /// A call that gets no response for this long closes its connection; every message for the call
@@ -38,10 +38,10 @@ pub struct ClientConfig {
     pub answer_deadline: Duration,
     /// Which calls are retried, and for how long.
     pub retry: RetryPolicy,
-    /// Whether connections are encrypted. By default, `tcp` connections are if the gateway is on
-    /// another host and supports it, and others only if the gateway requires it: over `verbs` and
-    /// `shm`, encryption costs a pass over all data, and a copy of uploaded data.
-    /// [`WireEncryption::Always`] cannot be combined with `fallback_http`.
+    /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the
+    /// gateway is on another host and supports encryption; other connections only if the gateway
+    /// requires it, since over `verbs` and `shm` it costs a pass over all data, and a copy of
+    /// uploaded data. [`WireEncryption::Always`] cannot be combined with `fallback_http`.
     pub encryption: WireEncryption,
     /// A customer-provided key (SSE-C) with which all objects are stored and read; none by default.
     /// The cluster does not keep it, so losing it loses the objects. As on S3, objects stored

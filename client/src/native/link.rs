@@ -262,7 +262,7 @@ impl Link {
         })
     }
 
-    /// Whether new calls may be made on it.
+    /// Whether the link accepts new calls.
     pub(super) fn is_usable(&self) -> bool {
         let state = self.core.state();
         !state.dead && !state.is_stopping && self.core.connection.is_connected()

@@ -119,8 +119,8 @@ impl Attempts {
 
 impl Client {
     /// Repeats a call until it succeeds, fails permanently, or runs out of attempts. Avoids
-    /// `AsyncFnMut`, because the compiler cannot prove that a future holding a borrowing one is
-    /// `Send`, so the call could not be spawned.
+    /// `AsyncFnMut`: the compiler cannot prove that a future that holds a borrowing async closure
+    /// is `Send`, so the call could not be spawned.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         attempts: &mut Attempts,

@@ -70,9 +70,9 @@ impl Connecting {
 
 impl SharedLink {
     /// Returns the endpoints to try, starting with the last one that accepted a connection. A
-    /// working connection is replaced only at the same endpoint: that its gateway has no capacity
-    /// for a second one is no reason to switch. The client retries there until it succeeds or the
-    /// session ends.
+    /// working connection is replaced only at the same endpoint, even if that gateway has no
+    /// capacity for a second connection. The client retries there until it succeeds or the session
+    /// ends.
     fn order(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let count = if self.link.is_some() {
             1

@@ -145,7 +145,7 @@ impl TokenConnection<'_> {
             .client
             .call(Method::GET, path, Vec::new(), &request_headers)
             .await;
-        // Later writes are rejected, so only now is the data stable.
+        // Ending the exposure makes later writes fail, so the data is stable only from here on.
         let buffer = exposed.end();
         let read = response
             .and_then(check_rdma_reply)

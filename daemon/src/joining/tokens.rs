@@ -46,13 +46,13 @@ pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String
 
 const REMEDY: &str = "create a new one with `tenfour admin token create`";
 
-/// Why a token does not admit a machine.
+/// Why a join token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidToken {
     /// The cluster has no such token.
     #[error("the token was revoked, or expired long ago: {}", REMEDY)]
     Unknown,
-    /// It expired at this time, in milliseconds since 1970.
+    /// The token expired at this time, in milliseconds since the Unix epoch.
     #[error("the token expired {} ago: {}", age(*.0), REMEDY)]
     Expired(u64),
     /// The requested role is not among the token's roles.

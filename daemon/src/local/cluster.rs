@@ -21,7 +21,7 @@ use tenfour_report::health::is_unreadable;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// How long the restart of an existing cluster waits for a node that it can run without.
+/// When an existing cluster restarts, the maximum wait for a node that it can run without.
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the plan is polled for added or removed nodes.
@@ -198,8 +198,8 @@ impl LocalCluster {
     }
 }
 
-/// Removes from the plan the nodes removed with `tenfour admin node remove --config`, which has no
-/// access to the plan.
+/// Updates the plan for nodes that were removed with `tenfour admin node remove --config`, since
+/// that command has no access to the plan.
 async fn follow_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
     for number in layout.plan.node_numbers() {

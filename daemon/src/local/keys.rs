@@ -73,8 +73,8 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
     }
 }
 
-/// The key settings of the last start of the cluster in `root`. If the master key was inside the
-/// cluster's directory, its path follows that directory when it is moved or copied.
+/// Returns the key settings of the last start of the cluster in `root`. If the master key was
+/// inside the cluster's directory, its path follows that directory when it is moved or copied.
 pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
     let config = root.join("gateway-1/config.toml");
     let mut keys = gateway_keys(&config)?;

@@ -27,8 +27,8 @@ const LOG_TAIL_BYTES: u64 = 4096;
 /// minute of uptime.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// Environment variable: a program that is started instead of each process, with the process's name
-/// and command line, and executes that itself. The test harness uses it to enter network namespaces
+/// Environment variable naming a wrapper program. The wrapper receives each process's name and
+/// command line, and executes that command. The test harness uses it to enter network namespaces
 /// and mount small disks.
 const LAUNCHER: &str = "TENFOUR_LAUNCHER";
 

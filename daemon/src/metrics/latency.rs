@@ -239,7 +239,7 @@ mod tests {
     use tenfour_types::metrics::Histogram;
     use tenfour_types::{MetaGroupId, NodeId, TargetId};
 
-    /// The value of a metric, by its name and labels.
+    /// Returns the value of a metric, given its name and labels.
     fn value(page: &str, metric: &str) -> Option<f64> {
         page.lines()
             .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())

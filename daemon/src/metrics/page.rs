@@ -84,7 +84,7 @@ impl MetricsPage {
         self.gauge("health_state", help, f64::from(state as u8));
     }
 
-    /// All metrics that derive from the health model.
+    /// Adds all metrics that derive from the health model.
     pub fn health(&mut self, health: &Health) {
         self.health_state(Verdict::new(health).state);
         self.nodes(&health.status, &health.effective_map);
@@ -94,7 +94,7 @@ impl MetricsPage {
         self.redundancy(health);
     }
 
-    /// The age of the newest backup.
+    /// Adds the age of the newest backup.
     pub fn backups(&mut self, backups: &Backups) {
         if let Some(newest) = backups.newest() {
             let now = SystemTime::now()

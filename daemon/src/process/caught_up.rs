@@ -150,7 +150,7 @@ mod tests {
         );
         assert!(
             is_ready(status(&all, &[1, 2, 4]), 3),
-            "group 1 lives elsewhere"
+            "group 1 is on other replicas"
         );
     }
 }

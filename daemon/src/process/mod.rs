@@ -81,7 +81,7 @@ pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()>
 }
 
 /// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if that is
-/// less than `own` plus the descriptors for cluster connections.
+/// less than `own_descriptors` plus the descriptors for cluster connections.
 fn raise_descriptor_limit(own_descriptors: usize) {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(

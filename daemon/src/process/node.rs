@@ -248,8 +248,8 @@ fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.targets.iter().any(|target| target.replace_lost)
 }
 
-/// Sends heartbeats until `done` resolves, the first one after `after`. Opening large disks can
-/// take longer than the silence after which a node is marked out.
+/// Sends heartbeats until `done` resolves, starting after the delay `after`. Opening large disks
+/// can take longer than the timeout after which a silent node is marked out.
 async fn heartbeat_until<T, B: Future>(
     after: Duration,
     send: impl Fn() -> B,
@@ -480,7 +480,7 @@ async fn heartbeat_loop(
             repair,
             collect,
             scrub,
-            // The first level does not know this field.
+            // `Level::FIRST` does not support this field.
             is_opening: node.is_opening() && metadata.level() > Level::FIRST,
             targets: node
                 .targets()

@@ -1,5 +1,5 @@
 //! `/-/ready` of nodes and metadata replicas (`ready_listen`), which tells a rolling restart when
-//! it may go on to the next process.
+//! it may proceed to the next process.
 
 use crate::hosts::listen_address;
 use crate::http_server::{self, text_reply};

@@ -89,7 +89,7 @@ pub async fn configured_targets<'a>(
     }
 }
 
-/// Fails if the disk of a target that the cluster does not know yet seems not to be mounted.
+/// Fails if a new target's disk appears not to be mounted.
 fn check_new(section: &TargetSection) -> Result<()> {
     if !section.folder.join(SUPERBLOCK).exists() {
         require_mounted(&section.folder)?;

@@ -25,7 +25,7 @@ const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_SAMPLES: usize = 21;
 /// Far above the round-trip time of a local network.
 const LATENCY_WARNING: Duration = Duration::from_millis(5);
-/// Skew becomes noticeable from here: object versions, object locks and lifecycle rules depend on
+/// Clock skew that causes a warning. Object versions, object locks and lifecycle rules depend on
 /// the clocks.
 const SKEW_WARNING: Duration = Duration::from_secs(1);
 /// Request signatures older than this are rejected.
@@ -39,8 +39,8 @@ pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Resu
     let connected = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
     let stream = connected.with_context(|| {
         format!(
-            "failed to connect to {address}: run `tenfour doctor --serve` there, and allow TCP and UDP \
-             to that port"
+            "failed to connect to {address}: run `tenfour doctor --serve` there, and allow TCP \
+             and UDP to that port"
         )
     })?;
     let (local, peer) = (

@@ -18,7 +18,7 @@ use tenfour_types::{HostPort, Scaled};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// Limits a session, since only one peer is served at a time.
+/// Maximum duration of a session, since only one peer is served at a time.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -80,7 +80,7 @@ async fn serve_peer(
     let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
     let echo = bind_no_fragment(SocketAddr::new(ip, local.port())).await;
     let echo = echo.with_context(|| format!("failed to bind UDP port {}", local.port()))?;
-    // An RDMA device would consume these packets itself.
+    // Echo on the RoCE port only without an RDMA device, which would consume these packets itself.
     let roce = match devices::ports(root).is_empty() {
         true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
         false => None,

@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 /// Identifies the protocol, since other processes of the cluster use the same key.
 const HELLO: &[u8] = b"doctor 1";
-/// The same as for all cluster connections.
+/// Same handshake timeout as on all other cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Larger than any valid message.
+/// Maximum line length; larger than any valid message.
 const LINE_BYTES_MAX: usize = 256 << 10;
 
 /// The server's first message.

@@ -127,7 +127,7 @@ impl Candidate for IsaLCandidate {
         self.name
     }
 
-    /// The version in Debian 12 has no CRC-64/NVME.
+    /// Excludes `EncodeAndSum`: the ISA-L version in Debian 12 has no CRC-64/NVME.
     fn supports(&self, operation: Operation) -> bool {
         operation != Operation::EncodeAndSum
     }

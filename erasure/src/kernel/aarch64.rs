@@ -36,13 +36,13 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [uint8x16_t; 2] {
         let [low, high] = &NIBBLE_TABLES[usize::from(constant)];
-        // SAFETY: the instruction set exists; the tables are 16 bytes.
+        // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
         unsafe { [vld1q_u8(low.as_ptr()), vld1q_u8(high.as_ptr())] }
     }
 
     #[inline(always)]
     unsafe fn multiply(self, [low, high]: [uint8x16_t; 2]) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe {
             let low = vqtbl1q_u8(low, vandq_u8(self.0, vdupq_n_u8(15)));
             let high = vqtbl1q_u8(high, vshrq_n_u8::<4>(self.0));
@@ -52,19 +52,19 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { veorq_u8(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn load(from: *const u8) -> Self {
-        // SAFETY: the instruction set exists and 16 bytes are readable.
+        // SAFETY: the CPU supports the instruction set and 16 bytes are readable.
         Self(unsafe { vld1q_u8(from) })
     }
 
     #[inline(always)]
     unsafe fn store(self, to: *mut u8) {
-        // SAFETY: the instruction set exists and 16 bytes are writable.
+        // SAFETY: the CPU supports the instruction set and 16 bytes are writable.
         unsafe { vst1q_u8(to, self.0) };
     }
 

@@ -14,7 +14,7 @@ pub(super) fn second_level_cache_bytes() -> Option<usize> {
         .find_map(|leaf| (0..CACHES_MAX).find_map(|index| unified_second_level(*leaf, index)))
 }
 
-/// Whether Intel made the processor.
+/// Whether the CPU vendor is Intel.
 pub(super) fn is_intel() -> bool {
     let maker = __cpuid(0);
     [maker.ebx, maker.edx, maker.ecx]

@@ -30,7 +30,7 @@ pub(super) struct Constants<V: Vector> {
 
 impl<V: Vector> Constants<V> {
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     #[inline(always)]
     pub(super) unsafe fn new() -> Self {
         // SAFETY: guaranteed by the caller.
@@ -362,7 +362,7 @@ pub(super) unsafe fn update<V: Vector>(
 }
 
 /// # Safety
-/// The instruction set exists.
+/// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
     matrix: &[[u8; COLUMNS]; PARITY_SHARDS],
@@ -384,7 +384,7 @@ unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 }
 
 /// # Safety
-/// The instruction set exists.
+/// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
     sum: S,
@@ -401,7 +401,7 @@ unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
 }
 
 /// # Safety
-/// The instruction set exists.
+/// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn finish_all<V: Vector, S: Checksum<V>>(
     sum: S,

@@ -13,19 +13,19 @@ pub(in crate::kernel) trait Vector: Copy {
     type Factor: Copy;
 
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn factor(constant: u8) -> Self::Factor;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn multiply(self, factor: Self::Factor) -> Self;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn add(self, other: Self) -> Self;
     /// # Safety
-    /// The instruction set exists, and `BYTES` bytes at `from` are readable.
+    /// The CPU must support the instruction set, and `BYTES` bytes at `from` must be readable.
     unsafe fn load(from: *const u8) -> Self;
     /// # Safety
-    /// The instruction set exists, and `BYTES` bytes at `to` are writable.
+    /// The CPU must support the instruction set, and `BYTES` bytes at `to` must be writable.
     unsafe fn store(self, to: *mut u8);
     /// Non-temporal store.
     /// # Safety
@@ -33,7 +33,7 @@ pub(in crate::kernel) trait Vector: Copy {
     unsafe fn stream(self, to: *mut u8);
     /// Orders streamed stores before later ones.
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn fence();
 }
 
@@ -47,18 +47,18 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
 
     /// Prepares the folding constants.
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn new() -> Self;
     /// Returns the initial state.
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn start(self) -> Self::State;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn fold(self, state: Self::State, next: V) -> Self::State;
     /// Returns the checksum. At least one vector must have been folded.
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn finish(self, state: Self::State) -> u64;
 }
 
@@ -88,13 +88,14 @@ impl<V: Vector> Checksum<V> for Unsummed {
 }
 
 /// # Safety
-/// The instruction set exists, and `V::BYTES` bytes at `offset` from each pointer are readable.
+/// The CPU must support the instruction set, and `V::BYTES` bytes at `offset` from each pointer
+/// must be readable.
 #[inline(always)]
 pub(super) unsafe fn load_all<V: Vector>(
     inputs: &[*const u8; DATA_SHARDS],
     offset: usize,
 ) -> [V; DATA_SHARDS] {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let mut values = [V::load(inputs[0].add(offset)); DATA_SHARDS];
         let mut input = 1;
@@ -107,8 +108,9 @@ pub(super) unsafe fn load_all<V: Vector>(
 }
 
 /// # Safety
-/// The instruction set exists, and `V::BYTES` bytes at `offset` from each of the first `ROWS`
-/// pointers are writable. With `STREAM`, those addresses must be aligned to `V::BYTES`.
+/// The CPU must support the instruction set, and `V::BYTES` bytes at `offset` from each of the
+/// first `ROWS` pointers must be writable. With `STREAM`, those addresses must be aligned to
+/// `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>(
     values: &[V; ROWS],
@@ -117,7 +119,7 @@ pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>
 ) {
     let mut row = 0;
     while row < ROWS {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             if STREAM {
                 values[row].stream(outputs[row].add(offset));

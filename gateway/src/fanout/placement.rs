@@ -201,7 +201,7 @@ impl Placement {
         for (target, has_slot) in self.initial.iter().zip(&mut has_slot) {
             let node = map.node_of(*target)?;
             let earlier_shards = requested.iter().filter(|other| **other == node).count();
-            // Usually this is the node's first shard, which needs no look-up of the slot count.
+            // Usually this is the node's first shard, which needs no lookup of the slot count.
             *has_slot = earlier_shards == 0 || earlier_shards < credits.slots_of(node);
             if *has_slot {
                 requested.push(node);

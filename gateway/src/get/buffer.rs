@@ -10,7 +10,7 @@ use std::ops::Range;
 use tenfour_encryption::extent::PackageRange;
 use tenfour_types::Extent;
 
-/// Gathered and prefetching data that has not been delivered.
+/// Data that has been gathered or is being prefetched, and has not been delivered.
 #[derive(Default)]
 pub(super) struct ReadBuffer {
     pub(super) ready: VecDeque<Bytes>,

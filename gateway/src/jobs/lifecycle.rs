@@ -33,8 +33,8 @@ use tokio::time::{Instant, sleep};
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(60));
-/// Any gateway may take over a round that has made no progress for this fraction of a day, within
-/// `TAKEOVER_TIMEOUT_RANGE`. Not every lease holder runs lifecycle scans.
+/// Any gateway may take over a round that has made no progress for this fraction of a day, clamped
+/// to `TAKEOVER_TIMEOUT_RANGE`. This is needed because not every lease holder runs lifecycle scans.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
 const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_secs(2), Duration::from_secs(900));
@@ -137,7 +137,8 @@ impl LifecycleScanner {
             return Ok(());
         };
         let now_ms = self.cluster_time(group).await?;
-        // The local clock only prompts an update, which the next poll sees.
+        // The local clock only triggers a refresh of cluster time, which takes effect at the next
+        // poll.
         if now_ms < midnight_before(tenfour_ops::now_ms(), self.day) {
             self.gateway.metadata().refresh_time().await;
         }

@@ -34,7 +34,7 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// The first round starts this fraction of a day after the gateway.
+/// Delay from the gateway's start to the first round, as a fraction of a day.
 const START_DELAY_DAY_DIVISOR: u32 = 24;
 /// Rows scanned per query.
 const ROWS_PER_PAGE: u32 = 1000;
@@ -174,7 +174,7 @@ impl Gateway {
         }
     }
 
-    /// Whether, by the nodes' reports, the remaining space should be left to clients.
+    /// Whether the nodes report so little free space that it should be left to client writes.
     async fn is_nearly_full(&self) -> Result<bool, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Status).await? {
             ClusterResponse::Status(status) => Ok(is_nearly_full(&status)),

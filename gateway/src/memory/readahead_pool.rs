@@ -15,7 +15,7 @@ const MIN_RETENTION: Duration = Duration::from_secs(1);
 
 /// Buffered data that a reader can gather again.
 pub(crate) trait Readahead: Send + 'static {
-    /// Returns the approximate amount of shared memory held.
+    /// Returns the approximate amount of shared memory held, in bytes.
     fn bytes(&self) -> usize;
 }
 

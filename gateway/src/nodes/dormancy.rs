@@ -4,8 +4,9 @@
 //! Each connection costs memory here, and staging slots on the node that other gateways then lack.
 //! In a small cluster all nodes stay connected.
 //!
-//! Invariant: a dormant node counts as responsive, so nothing avoids it. Acquiring its staging
-//! slots or reading from it wakes it, and it becomes absent only if connecting fails.
+//! Invariant: a dormant node counts as responsive, so placement and reads do not avoid it.
+//! Acquiring its staging slots or reading from it wakes it, and it counts as unavailable only if
+//! connecting fails.
 
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -151,8 +151,8 @@ impl Link {
         &self.connection
     }
 
-    /// Reports whether the node or its targets have left requests without a response for `after`.
-    /// Stores count only if `stores` is set.
+    /// Reports whether the node or its targets have requests that got no response within `after`.
+    /// Stores count only if `include_stores` is set.
     pub(super) fn late(&self, after: Duration, include_stores: bool) -> Late {
         self.state
             .lock()

@@ -82,9 +82,9 @@ impl Outstanding {
             .any(|pending| is_overdue(pending) && Some(pending.since) >= self.last_response)
     }
 
-    /// Reports what has been silent for `after`. Stores count only if `stores` is set. The node
-    /// itself is late if it has sent nothing since an overdue request, or if overdue stores hold
-    /// all its slots.
+    /// Reports whether the node, and which targets, have been silent for `after`. Stores count only
+    /// if `include_stores` is set. The node itself is late if it has sent nothing since an overdue
+    /// request, or if overdue stores hold all its slots.
     pub(super) fn late(&self, after: Duration, include_stores: bool, now: Instant) -> Late {
         let mut late = Late::default();
         let mut used_slots = 0;

@@ -47,7 +47,8 @@ impl StripePlanner {
         }
     }
 
-    /// Follows a source whose size was an upper bound.
+    /// Updates the remaining bytes when a source, whose size was an upper bound, reports its real
+    /// size.
     pub(super) fn shrink_to(&mut self, size: u64) {
         self.remaining = size.saturating_sub(self.consumed);
     }

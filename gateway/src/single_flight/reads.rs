@@ -30,8 +30,8 @@ pub(crate) struct SharedRead {
     work: future::Shared<ReadFuture>,
     /// Whether another reader started it.
     is_joined: bool,
-    /// Allows a retry if other readers may have driven the read: its deadline may have passed, or
-    /// it may have waited for something that this reader does not need.
+    /// Set if the read may be retried. When other readers have driven it, its deadline may have
+    /// passed, or it may have waited for something that this reader does not need.
     retry: Option<ReadSpec>,
     has_failed: bool,
     /// When this reader first waited for it.

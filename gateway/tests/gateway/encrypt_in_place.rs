@@ -92,7 +92,8 @@ impl Setup {
             .unwrap()
     }
 
-    /// Everything that a GET returns except the encryption, and whether there is any.
+    /// Returns everything that a GET returns except the encryption header, and whether that header
+    /// was present.
     async fn observe(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
             .send(Call::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
@@ -345,7 +346,7 @@ async fn reader_that_opened_the_plaintext_is_never_directed_to_ciphertext() {
     let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
     put(gateway, "k", pattern(1, 300_000)).await.unwrap();
     let reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    // What a reader asks when it runs out of segments, or resumes after a pause.
+    // The query that a reader sends when it runs out of segments, or resumes after a pause.
     let segments = async || {
         let (version, range) = (reading.manifest.version, (0, u64::MAX));
         let query = |bucket: &OpenBucket| {

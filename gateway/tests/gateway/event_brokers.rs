@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 type Shared<T> = Arc<Mutex<T>>;
 
-/// Serves each connection in a task of its own.
+/// Starts a listener that serves each connection in its own task.
 async fn listen<T, F>(state: &Shared<T>, serve: fn(TcpStream, Shared<T>) -> F) -> SocketAddr
 where
     T: Send + 'static,
@@ -59,7 +59,7 @@ struct Nats {
     /// The reply to every request.
     reply: &'static str,
     published: Vec<String>,
-    /// Connections that were opened before this was last raised are closed as stale.
+    /// Incrementing this makes the server close all existing connections as stale.
     generation: u32,
 }
 
@@ -138,7 +138,7 @@ async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
             assert_eq!(outcome.is_err(), is_denied, "{outcome:?}");
             assert!(
                 !outcome.is_err_and(|error| error.is_rejection()),
-                "a refused event would be dropped"
+                "a rejected event would be dropped"
             );
         }
     }
@@ -173,12 +173,12 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
     }
 }
 
-/// A Kafka cluster with the topic `events`. Brokers are known by their ports.
+/// A Kafka cluster with the topic `events`. Brokers are identified by their ports.
 #[derive(Default)]
 struct Kafka {
     /// The leader of each partition.
     leaders: Vec<u16>,
-    /// This broker reads requests, and never responds.
+    /// Port of the broker that reads requests but never responds.
     hung: u16,
     throttle_ms: i32,
     /// Partition and record batch.
@@ -196,7 +196,7 @@ fn skip_string(request: &mut Bytes) {
 }
 
 impl Kafka {
-    /// Version 4.
+    /// Writes a Metadata response (version 4).
     fn metadata(&self, out: &mut Vec<u8>) {
         let brokers: BTreeSet<i32> = self.leaders.iter().map(|port| i32::from(*port)).collect();
         out.put_i32(0);
@@ -223,7 +223,7 @@ impl Kafka {
         }
     }
 
-    /// Version 7.
+    /// Handles a Produce request (version 7).
     fn produce(&mut self, port: u16, mut request: Bytes, out: &mut Vec<u8>) {
         skip_string(&mut request);
         assert_eq!(request.get_i16(), -1, "acks=all");
@@ -275,7 +275,7 @@ async fn serve_kafka(mut stream: TcpStream, state: Shared<Kafka>) -> io::Result<
     }
 }
 
-/// Two brokers, of which the first leads the only partition.
+/// Starts two brokers, of which the first leads the only partition.
 async fn kafka() -> (Shared<Kafka>, [u16; 2], Producer) {
     let state = Shared::<Kafka>::default();
     let addresses = [
@@ -301,7 +301,8 @@ async fn throttled_produce_is_not_sent_again_and_delays_the_next() {
     assert!(started.elapsed() >= Duration::from_millis(300));
     let records = cluster.lock().records.clone();
     assert_eq!(records.len(), 2);
-    // Key and value after their zigzag lengths, and no headers.
+    // The record ends with the key and value, each after its zigzag length, and a header count of
+    // zero.
     assert!(
         records[0].1.ends_with(b"\x0afirst\x0afirst\0") && records[1].1.ends_with(b"\x0csecond\0")
     );
@@ -352,5 +353,5 @@ async fn added_kafka_partitions_are_used() {
     };
     timeout(Duration::from_secs(60), partition_used)
         .await
-        .expect("an event goes to the new partition");
+        .expect("an event should reach the new partition");
 }

@@ -203,7 +203,7 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     let text = std::fs::read_to_string(&path).unwrap();
     assert!(
         text.contains("\"status\":503") && text.contains("\"status\":200"),
-        "nothing is missing: {text}"
+        "the log should contain both statuses: {text}"
     );
 }
 

@@ -79,7 +79,10 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         cluster.stop_node(id).await;
     }
     let fetched = ok(Call::new("GET", "/photos/large", ROOT), address).await;
-    assert!(fetched.body.unwrap() == body, "the same bytes");
+    assert!(
+        fetched.body.unwrap() == body,
+        "the body should be unchanged"
+    );
     let part = Call::new("GET", "/photos/large", ROOT).header("range", "bytes=10485750-10485770");
     let part = ok(part, address).await;
     assert_eq!(part.status, StatusCode::PARTIAL_CONTENT);

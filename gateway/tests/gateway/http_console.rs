@@ -170,7 +170,7 @@ async fn stored_html_is_sandboxed() {
         );
         assert_eq!(header(response, "x-content-type-options"), "nosniff");
     }
-    // An object cannot be loaded as a script, whoever signed the URL.
+    // An object cannot be loaded as a script, even with a valid signature.
     let script = Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
     assert_eq!(
         script.send(server.address).await.status,
@@ -209,7 +209,7 @@ async fn recent_requests_require_permission() {
     let (status, body) = recent(ROOT, "/-/admin/v1/audit?limit=2").await;
     assert_eq!(status, StatusCode::OK, "{body}");
     let [rejected, created] = &body["requests"].as_array().unwrap()[..] else {
-        panic!("two requests: {body}")
+        panic!("expected two requests: {body}")
     };
     assert_eq!(
         (&created["method"], &created["path"], &created["status"]),
@@ -378,7 +378,7 @@ async fn sign_in_works_with_identity_provider() {
     );
     let exchanged = provider.exchanged.lock().unwrap().clone();
     let [(authorization, form)] = &exchanged[..] else {
-        panic!("one exchange: {exchanged:?}")
+        panic!("expected one token exchange: {exchanged:?}")
     };
     // RFC 6749 requires both parts to be encoded before they are joined.
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");

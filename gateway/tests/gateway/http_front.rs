@@ -303,7 +303,10 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
         .await;
     assert_eq!(rejected.code(), "BucketNotEmpty");
     let (objects, uploads) = server.model.counts();
-    assert!(objects == 1 && uploads > UPLOADS / 2, "{uploads} are left");
+    assert!(
+        objects == 1 && uploads > UPLOADS / 2,
+        "{uploads} uploads remain"
+    );
     Call::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE)
         .send(server.address)
         .await;
@@ -743,7 +746,7 @@ async fn read_failure_mid_body_aborts_the_response() {
     assert_eq!(put.status, StatusCode::OK);
     let fetched = Call::new("GET", &path, ALICE).send(server.address).await;
     assert_eq!(fetched.status, StatusCode::OK);
-    assert!(fetched.body.is_err(), "the connection broke");
+    assert!(fetched.body.is_err(), "the connection should be aborted");
     server.stop().await;
 }
 
@@ -873,6 +876,10 @@ async fn all_operations_match_s3_for_boto3() {
     let output = output.expect("the boto3 script timed out").unwrap();
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
-    assert_eq!(server.model.counts(), (0, 0), "everything was removed");
+    assert_eq!(
+        server.model.counts(),
+        (0, 0),
+        "everything should have been removed"
+    );
     server.stop().await;
 }

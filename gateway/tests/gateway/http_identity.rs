@@ -42,7 +42,7 @@ async fn user_limits_hold_and_locks_need_bypass() {
     cluster
         .command(ClusterCommand::ChangeIdentities { change })
         .await;
-    // Quotas of users apply once the usage has been counted.
+    // User quotas apply only once the usage has been counted.
     let bucket = gateway
         .metadata()
         .config()

@@ -1,5 +1,5 @@
-//! Condition keys, principals and required permissions as Amazon documents them, over HTTP and
-//! RDMA.
+//! Tests that condition keys, principals and required permissions match Amazon's documentation,
+//! over HTTP and RDMA.
 
 use crate::native_front::{self, ALICE, PROVIDERS};
 use crate::support::client::Call;

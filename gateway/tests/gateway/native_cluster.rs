@@ -205,7 +205,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
     fixture.stop().await;
 }
 
-/// Uses the caller's own memory; the client's pool is far too small for these transfers.
+/// Transfers use the caller's own memory; the client's pool is far too small for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_memory_is_used_in_place() {
     let fixture = ClusterFixture::start().await;
@@ -978,8 +978,8 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     fixture.stop().await;
 }
 
-/// Run in a virtual machine with an RDMA device: `tools/with-rxe --
-/// target/release/deps/native_cluster-… --ignored verbs::`.
+/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/gateway-…
+/// --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

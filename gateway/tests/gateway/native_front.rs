@@ -577,8 +577,8 @@ async fn random_keys_grant_no_access() {
     assert_random_keys_denied(&PROVIDERS, 500).await;
 }
 
-/// 100,000 attempts per provider take minutes: `cargo test -p tenfour-gateway --test native_front
-/// -- --ignored hundred`.
+/// 100,000 attempts per provider take minutes: `cargo test -p tenfour-gateway --test gateway --
+/// --ignored hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
 async fn hundred_thousand_random_keys_grant_no_access() {
@@ -950,8 +950,8 @@ async fn no_memory_leaks_after_a_thousand_connections() {
     assert_no_memory_leak(&PROVIDERS, 500).await;
 }
 
-/// Run in a virtual machine with an RDMA device: `tools/with-rxe --
-/// target/release/deps/native_front-… --ignored verbs::`.
+/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/gateway-…
+/// --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

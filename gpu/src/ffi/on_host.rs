@@ -93,7 +93,7 @@ impl HostDevice {
     }
 }
 
-/// Host memory that stands for both sides of a slot.
+/// Host memory that serves as both the host and the device buffer of a slot.
 #[derive(Debug)]
 pub(crate) struct HostSlot {
     pub(crate) memory: Vec<u8>,

@@ -59,7 +59,7 @@ unsafe impl Send for Kernels {}
 // SAFETY: as above.
 unsafe impl Sync for Kernels {}
 
-/// Memory of the device for chaining values.
+/// Device memory for chaining values.
 struct ChainingValueBuffer {
     start: u64,
     context: Arc<Context>,
@@ -279,8 +279,8 @@ unsafe fn launch_levels(
     unsafe { run(lane, kernels.chunks, chunks)? };
     for _ in 0..LEVELS {
         count /= 2;
-        // SAFETY: each level is written to the other part of the scratch buffer than its input, and
-        // both fit.
+        // SAFETY: each level reads one part of the scratch buffer and writes the other, and both
+        // fit.
         unsafe {
             run(
                 lane,

@@ -180,7 +180,7 @@ fn driver() -> Option<tempfile::TempDir> {
     }
     assert!(
         std::env::var_os("CI").is_none(),
-        "no C++ compiler: install g++ or clang++, or name it in CXX"
+        "no C++ compiler found: install g++ or clang++, or set CXX"
     );
     eprintln!("skipped: no C++ compiler (g++, clang++ or $CXX) to compile the driver");
     None

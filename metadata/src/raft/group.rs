@@ -213,12 +213,12 @@ impl Group {
         }
     }
 
-    /// The leader as this replica knows it.
+    /// Returns the leader known to this replica.
     pub(crate) fn leader(&self) -> Option<u64> {
         leader(&self.raft.server_metrics().borrow())
     }
 
-    /// A member of the group as this replica knows it.
+    /// Returns the member with this id, from this replica's view of the membership.
     pub(crate) fn member(&self, id: u64) -> Option<Replica> {
         self.raft
             .metrics()
@@ -248,8 +248,8 @@ impl Group {
         if let Some(rejection) = self.liveness.lease_rejection() {
             return Ok(rejection);
         }
-        // A peer's survey is not a real vote request, and must learn where this replica's own log
-        // ends.
+        // A peer's survey is not a real vote request, and its response must report the end of this
+        // replica's own log.
         if request.vote != Vote::default()
             && let Some(rejection) = self
                 .network

@@ -110,7 +110,7 @@ impl StateMachine {
         self.applied.subscribe()
     }
 
-    /// The last entry that was applied. Blocks.
+    /// Returns the id of the last applied entry. Blocks.
     pub(crate) fn last_applied(&self) -> Result<Option<LogId>, TableError> {
         self.tables.read(|table| raft_row(table, APPLIED))
     }

@@ -93,7 +93,7 @@ impl PeerLinks {
         }
     }
 
-    /// The connection to a member.
+    /// Returns the link to a member.
     pub(crate) fn link(&self, id: u64, replica: &Replica) -> Result<Arc<Link>, InvalidAddress> {
         Ok(Arc::clone(&self.peer(id, replica)?.link))
     }

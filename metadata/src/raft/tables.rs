@@ -217,7 +217,7 @@ fn apply_each<C: DeserializeOwned, R>(
         .collect()
 }
 
-/// The last entry that was applied to the tables.
+/// Returns the id of the last entry applied to the tables.
 pub(crate) fn applied(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, TableError> {
     raft_row(table, APPLIED)
 }

@@ -31,7 +31,7 @@ const KEYS: u8 = 60;
 /// How far the survivor has processed the split in the parent group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SplitProgress {
-    /// It has not received the split.
+    /// The survivor has not received the split.
     Nothing,
     /// The split is in its log, but not in its tables.
     Log,
@@ -110,7 +110,7 @@ async fn check(metadata: &Metadata, bucket: &Bucket) {
             .await
             .unwrap();
         let IndexResponse::Object(Some(object)) = response.response else {
-            panic!("key {number} of {group}")
+            panic!("key {number} is missing from {group}")
         };
         assert_eq!(object.manifest.etag.md5, [number; 16]);
     }

@@ -180,7 +180,8 @@ async fn replica_levels(
     replicas
 }
 
-/// The lowest level of a new cluster's replicas; `None` if one of them does not respond.
+/// Returns the lowest level among a new cluster's replicas, or `None` if one of them does not
+/// respond.
 pub(super) async fn lowest_level(core: &Core, plan: &BTreeMap<u64, Replica>) -> Option<Level> {
     let max_levels = replica_levels(core, plan.iter()).await;
     let all: Option<Vec<Level>> = max_levels.into_values().collect();

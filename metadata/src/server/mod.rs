@@ -191,7 +191,7 @@ pub(crate) struct Core {
     fatal: watch::Sender<Option<String>>,
 }
 
-/// Why a group did not get its first membership.
+/// Failure to initialize a group's membership.
 #[derive(Debug, thiserror::Error)]
 enum InitialiseError {
     #[error("no such group")]

@@ -21,7 +21,7 @@ pub(super) struct RepairRate {
 }
 
 impl RepairRate {
-    /// `rebuilt`: the bytes that each node has repaired since it started.
+    /// Records a sample. `rebuilt` has the bytes that each node has repaired since it started.
     pub(super) fn sample(
         &mut self,
         now: Instant,

@@ -33,7 +33,7 @@ async fn shrink(core: &Core, database: &Database, id: MetaGroupId) {
             .saturating_sub(FREE_BYTES_MIN);
         let started = Instant::now();
         match tokio::task::spawn_blocking(move || tables.compact_deleted(free_bytes)).await {
-            // Leave half of the time to clients.
+            // Pause for as long as the step took, so that compaction runs at most half of the time.
             Ok(Ok(true)) => tokio::time::sleep(started.elapsed()).await,
             Ok(Err(error)) => {
                 tracing::warn!(

@@ -233,7 +233,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
     postcard::to_extend(value, out).map_err(unencodable)
 }
 
-#[allow(clippy::needless_pass_by_value)] // The signature that `map_err` needs.
+#[allow(clippy::needless_pass_by_value)] // `map_err` needs this signature.
 fn unencodable(error: postcard::Error) -> TableError {
     TableError::Corrupt(format!("failed to encode a row: {error}"))
 }
@@ -312,7 +312,7 @@ impl GroupHead {
     }
 }
 
-/// All leases of an index group.
+/// Returns all leases of an index group.
 pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, TableError> {
     let prefix = keys::state(keys::tag::LEASE);
     let mut found = BTreeMap::new();

@@ -1,9 +1,9 @@
 //! The sled database, with the extra syncs and checks that make acknowledged writes durable.
 //!
-//! On-disk layout: tree `log` maps (group, index, chunk) to a chunk of an entry, and tree `records`
-//! maps (group, name) to a small record. Numbers in keys are big-endian. Each value starts with the
-//! CRC-32C of the key and the rest of the value. In an entry's first chunk, the chunk count follows
-//! the CRC.
+//! On-disk layout: tree `log` maps (group, index, chunk) to a chunk of an entry, and tree `notes`
+//! (the `records` field) maps (group, name) to a small record. Numbers in keys are big-endian. Each
+//! value starts with the CRC-32C of the key and the rest of the value. In an entry's first chunk,
+//! the chunk count follows the CRC.
 
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;

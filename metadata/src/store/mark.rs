@@ -56,8 +56,8 @@ impl Marks {
                 Err(error) => return Err(error),
             }
         }
-        // Earlier versions put all groups in the first block. If it has groups of a later block, it
-        // is the newer copy, and wins.
+        // Earlier versions wrote all groups to the first block. If a group appears both there and
+        // in a later block, the first block is newer and takes precedence.
         let groups = blocks
             .iter()
             .rev()

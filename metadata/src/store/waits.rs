@@ -15,7 +15,7 @@ struct State {
     since: Option<Instant>,
 }
 
-/// Counts as a pending log write until dropped.
+/// Counts as a pending log operation until dropped.
 pub(crate) struct StallGuard(StallTracker);
 
 impl StallTracker {

@@ -51,8 +51,8 @@ pub(crate) enum Request {
         upto: LogId,
         done: DoneSender,
     },
-    /// The replica has left the group. Once the departure is cleaned up, only the vote remains of
-    /// its log.
+    /// Records that the replica has left the group. Once the departure is cleaned up, the log is
+    /// removed and only the vote is kept.
     Leave {
         group: u16,
         departure: Departure,
@@ -137,8 +137,8 @@ impl Writer {
         }
     }
 
-    /// Records that the replica has left a group. Once the departure is cleaned up, only the vote
-    /// remains of the group's log.
+    /// Records that the replica has left a group. Once the departure is cleaned up, the log is
+    /// removed and only the vote is kept.
     pub(crate) async fn leave(&self, group: u16, departure: Departure) -> Result<(), StoreError> {
         self.write(|done| Request::Leave {
             group,

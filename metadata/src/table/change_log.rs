@@ -8,10 +8,10 @@
 //! the oldest files.
 //!
 //! ```text
-//! FOLDER/<its first entry, 16 hexadecimal digits>
-//! head   "10-4keys", version (u16), 0 (6 bytes)
-//! note   length of the keys (u32), first entry (u64), last entry (u64), hash of these and the keys (8), keys
-//! key    space (u8), how much of the key before it begins with (u16), length of the rest (u16), rest
+//! DIR/<first entry, 16 hexadecimal digits>
+//! header "10-4keys", version (u16), 0 (6 bytes)
+//! record length of the keys (u32), first entry (u64), last entry (u64), hash of these and the keys (8), keys
+//! key    space (u8), length of the prefix shared with the previous key (u16), suffix length (u16), suffix
 //! ```
 //! Numbers are little-endian; the hash is BLAKE3, truncated to 8 bytes.
 

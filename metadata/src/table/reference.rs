@@ -6,7 +6,7 @@ use parking_lot::RwLock;
 use std::io::Read;
 use std::sync::Arc;
 
-/// A store that forgets everything when it is dropped.
+/// A store whose data is lost when it is dropped.
 #[derive(Default)]
 pub struct MemoryStore {
     table: RwLock<Arc<MemoryTable>>,

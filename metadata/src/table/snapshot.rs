@@ -303,7 +303,7 @@ fn visit_chunk(
     Ok(rows)
 }
 
-/// The first row of a chunk and what follows it.
+/// Splits a chunk into its first row and the remaining bytes.
 pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
     let (head, rest) = chunk.split_first_chunk::<ROW_HEADER_BYTES>()?;
     let [space, k0, k1, k2, k3, v0, v1, v2, v3] = *head;

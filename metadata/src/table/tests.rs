@@ -328,7 +328,7 @@ fn large_values_survive_sled_and_shrink_again() {
     assert_eq!(open().read(|table| Ok(bytes_of(table))).unwrap(), before);
 }
 
-/// One row in each of these spaces.
+/// Builds changes that write one row to each of these spaces.
 fn row_in_each(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);

@@ -313,7 +313,7 @@ pub async fn leader_of(metadata: &Metadata, group: MetaGroupId) -> u64 {
     panic!("{group} has no leader");
 }
 
-/// What a test needs to write objects.
+/// The client, lease and bucket that a test needs to write objects.
 pub struct Writer {
     pub metadata: Metadata,
     pub lease: Lease,

@@ -1,4 +1,5 @@
-//! Three replicas in one process over loopback TCP, used through the public handle only.
+//! Integration tests with three replicas in one process over loopback TCP, using only the public
+//! API.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

@@ -117,7 +117,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     assert!(reason.contains("directory was removed"), "{reason}");
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 
-    // Bit rot in the log of another.
+    // Simulate bit rot in another replica's log.
     writer.write("the newest", 7).await;
     let file = cluster.dir(2).join("log/db");
     let find = || {
@@ -448,7 +448,10 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
         {
             return;
         }
-        assert!(Instant::now() < deadline, "not {voters:?}: {status:?}");
+        assert!(
+            Instant::now() < deadline,
+            "the voters are not {voters:?}: {status:?}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

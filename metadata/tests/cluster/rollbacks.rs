@@ -1,4 +1,4 @@
-//! A replica whose directory is restored from an earlier copy, as from a volume snapshot.
+//! Tests replicas whose directory is rolled back to an earlier copy, such as a volume snapshot.
 
 use crate::harness::{Cluster, TIMEOUT, Writer};
 use crate::members::wait_until_caught_up;
@@ -10,8 +10,8 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 
 const OBJECTS: u8 = 50;
 
-/// Leaves replica 1 running as the only one that has the acknowledged objects: 3 was down when they
-/// were written, and 2 is rolled back. Both are stopped.
+/// Returns a cluster in which only replica 1 is running and has the acknowledged objects: replica 3
+/// was down when they were written, and replica 2 has been rolled back.
 async fn roll_back_replica_2() -> (Cluster, Writer) {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;

@@ -47,8 +47,8 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
     let writer = Writer::new(cluster.connect().await).await;
     cluster.stop(3).await;
     drop(cluster.connect().await);
-    // Concurrent commands share log entries, so that single entries take longer than openraft
-    // waits.
+    // Concurrent commands share log entries, so a single entry takes longer to send than openraft's
+    // timeout.
     let writes = (0..OBJECTS).map(|number| write_large_manifest(&writer, format!("key-{number}")));
     futures::stream::iter(writes)
         .buffer_unordered(100)

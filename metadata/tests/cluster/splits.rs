@@ -1,4 +1,4 @@
-//! Index groups that split while clients write, read and list.
+//! Tests splitting index groups while clients write, read and list.
 
 use crate::harness::{Cluster, TIMEOUT, Writer};
 use std::collections::BTreeSet;

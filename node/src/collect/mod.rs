@@ -1,22 +1,24 @@
-//! Garbage collection: the copies on this node's targets that nobody needs are buried.
+//! Garbage collection: tombstones the shard copies on this node's targets that are no longer
+//! needed.
 //!
-//! **What is garbage.** A copy whose stripe has no row and never gets one: its object was deleted
-//! or replaced and nobody reads it any more, or its commit never came. And a copy beside the one
-//! that a row names: of a hedged write, of a shard that repair has brought home, of a slot that
-//! moved and is whole elsewhere. Metadata decides all that ([`StripeState`] and the map), never a
-//! clock.
+//! **What is garbage.** A copy is garbage if its stripe has no row and never will: the object was
+//! deleted or replaced and has no readers left, or it was never committed. So is a surplus copy of
+//! a shard that its row locates elsewhere, left by a hedged write, by repair returning the shard to
+//! its home, or by a completed slot move. The metadata alone decides this ([`StripeState`] and the
+//! map), never a clock.
 //!
-//! **Why it is safe** beside everything else is told in `docs/adr/0006-garbage-collection.md`. In
-//! short: what was found to be garbage is asked about again while nobody on this node may call a
-//! copy good ([`Target::lock_for_tombstoning`]), by a map that is fetched after that; a copy on the
-//! home of its shard is kept while a row exists, whatever the row's overrides say; and a metadata
-//! service that is not in the state that the target knows, or in a later one of it, is not believed
+//! **Why it is safe** under concurrency is explained in `docs/adr/0006-garbage-collection.md`. In
+//! short: candidates are checked again while this node cannot confirm any copy as good
+//! ([`Target::lock_for_tombstoning`]), using a map fetched after that check's rows; a copy at its
+//! shard's home is kept as long as the row exists, regardless of overrides; and the metadata
+//! service is trusted only if it is in the state that the target knows, or a successor of it
 //! (`trust`).
 //!
-//! It keeps no state but which incarnation of the metadata a target knows: after a restart it looks
-//! again. A round over all copies begins only when something has changed since the last one.
+//! The only persistent state is each target's known metadata incarnation; after a restart, the
+//! collector scans again. A round over all copies starts only if something has changed since the
+//! last one.
 //!
-//! [`StripeState`]: tenfour_metadata_client::api::index::StripeFate
+//! [`StripeState`]: tenfour_metadata_client::api::index::StripeState
 
 mod classify;
 mod misplaced;

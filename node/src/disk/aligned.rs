@@ -13,10 +13,10 @@ pub struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// A buffer of at least `bytes`, rounded up to whole blocks, at least one.
+    /// Allocates a buffer of `bytes` rounded up to whole blocks, and of at least one block.
     ///
     /// # Panics
-    /// When `bytes` is beyond the address space.
+    /// If `bytes` exceeds the address space.
     pub fn zeroed(bytes: usize) -> Self {
         let bytes = bytes.max(1).next_multiple_of(BLOCK_BYTES);
         #[allow(clippy::expect_used)]

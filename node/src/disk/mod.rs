@@ -61,7 +61,7 @@ pub trait Disk: Send + Sync + 'static {
             .map(Path::to_owned)
             .unwrap_or_default()
     }
-    /// An engine for the calling thread.
+    /// Creates an engine for the calling thread.
     fn engine(&self) -> io::Result<Self::Engine>;
     /// Returns the I/O mode, for the log and for `status`.
     fn io_mode(&self) -> IoMode;

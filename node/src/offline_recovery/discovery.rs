@@ -21,8 +21,8 @@ pub struct Discovered {
 }
 
 /// Queries the seeds for their topology, then the nodes that the newest one names, and so on until
-/// no new address turns up. A seed that was down for a long time is therefore enough, if it knows
-/// one node that is still there.
+/// no new address is found. A seed that was down for a long time is therefore enough, if it knows
+/// one node that still exists.
 pub async fn discover(
     cluster: ClusterId,
     key: &ClusterKey,

@@ -39,8 +39,8 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// A node that listens at these endpoints. Sockets are used only if there is nothing else,
-    /// since they work only on the node's own host.
+    /// Creates an address from a node's endpoints. Unix sockets are used only if there is nothing
+    /// else, since they work only on the node's own host.
     pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
         let (sockets, mut network): (Vec<_>, Vec<_>) = endpoints
             .into_iter()
@@ -97,7 +97,7 @@ impl RecoveryDisks {
     }
 }
 
-/// A fabric domain with the providers that these nodes need.
+/// Opens a fabric domain with the providers that these nodes need.
 pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<Domain, OpenError> {
     let endpoints = || addresses.iter().flat_map(|address| &address.endpoints);
     let mut providers: Vec<Provider> = Vec::new();

@@ -24,7 +24,7 @@ const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
 /// The fastest latency is remembered for one to two such windows.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
-/// Ranks of stripes that survive at most one further loss, and two.
+/// Ranks of stripes that survive at most one further loss, and at most two, respectively.
 const URGENT_RANK: usize = 2;
 const AT_RISK_RANK: usize = 3;
 

@@ -35,7 +35,7 @@ use tokio::time::timeout;
 /// with all its other requests.
 const COMPUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a helper that rejected a request is tried last.
+/// How long a helper is deprioritized after it rejects a request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Handles reconstruction requests from the shard service.

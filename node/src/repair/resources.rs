@@ -22,7 +22,8 @@ use tokio::time::{Instant, timeout};
 /// A lease should not take this long, since its memory was reserved.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: usize = 4096;
-/// Memory and connections are kept this long after helping a node, which is likely to ask again.
+/// Memory and connections are kept this long after helping a node, which is likely to send more
+/// requests.
 const HELPER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct RepairResources {
@@ -37,7 +38,7 @@ pub(super) struct RepairResources {
 #[derive(Default)]
 struct PoolState {
     pool: Option<Arc<RepairPool>>,
-    /// When another node was helped last.
+    /// When this node last reconstructed a shard for another node.
     last_helped: Option<Instant>,
 }
 

@@ -180,7 +180,7 @@ impl ShardSources {
         false
     }
 
-    /// A shard from any of its holders.
+    /// Fetches a shard from any of its holders.
     async fn fetch_from_any(
         &self,
         row: &StripeRow,

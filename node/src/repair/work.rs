@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 const CLEAR_OVERRIDES_BATCH: usize = 128;
 /// Maximum number of urgent stripes remembered as done. The final scan rechecks any others.
 const SEEN_MAX: usize = 1 << 20;
-/// Interval for picking up an operator's change of the pace during a scan.
+/// Interval for picking up an operator's change of the rebalance rate during a scan.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct RoundScheduler<'a> {

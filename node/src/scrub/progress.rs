@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::ScrubProgress;
 use tenfour_types::TargetId;
 
-/// What was wrong with a shard.
+/// The problem found with a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Finding {
     /// The data differs from what was written.

@@ -11,7 +11,7 @@ use tenfour_types::TargetId;
 pub(super) const STATE_KEY: &str = "scrub";
 const VERSION: u8 = 2;
 
-/// How far a cycle is.
+/// The phase of a scrub cycle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Phase {
     /// The stripe table is compared with the index.
@@ -29,9 +29,9 @@ pub(super) struct ScrubState {
     pub(super) phase: Phase,
     /// The current time.
     pub(super) uptime_s: u64,
-    /// When the cycle began.
+    /// When the current cycle started.
     pub(super) started: u64,
-    /// When the last one ended.
+    /// When the last cycle ended.
     pub(super) ended: Option<u64>,
     /// The latest request that this cycle covers.
     pub(super) request: u64,
@@ -189,12 +189,12 @@ mod tests {
             uptime_s: 10,
             ..ScrubState::default()
         };
-        assert!(!state.is_due(FIRST, 0, day), "it has just started");
+        assert!(!state.is_due(FIRST, 0, day), "the target has just started");
         state.uptime_s = 600;
         assert!(state.is_due(FIRST, 0, day) && !state.is_due(FIRST, 0, None));
         state.begin(0, 1);
         state.uptime_s = 90_000;
-        assert!(!state.is_due(FIRST, 0, day), "it is still running");
+        assert!(!state.is_due(FIRST, 0, day), "the cycle is still running");
         assert!(
             state.is_due(FIRST, 1, None),
             "a request covers all current data, so the cycle restarts"
@@ -223,7 +223,7 @@ mod tests {
             .min();
         assert!(
             min_spread > Some(3600),
-            "50 of them within {min_spread:?} s"
+            "50 targets start within {min_spread:?} s"
         );
     }
 }

@@ -46,7 +46,7 @@ impl EpochCheck {
         }
     }
 
-    /// Whether a record may be stored on a target by a sender of this epoch.
+    /// Checks whether a sender at this epoch may store a record on the target.
     pub(super) fn admit(&self, target: TargetId, sender: Epoch) -> Result<(), ShardError> {
         let latest = self.latest.read();
         match latest.is_stale_sender(target, sender) {

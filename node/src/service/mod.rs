@@ -28,7 +28,7 @@ use tenfour_types::shard_service::{ShardError, TargetStatus, Topology};
 use tenfour_types::{ClusterId, NodeId, TargetId};
 use tokio::sync::watch;
 
-/// What all connections share.
+/// State shared by all connections.
 pub(crate) struct NodeState {
     /// The open targets.
     targets: watch::Sender<Targets>,
@@ -125,8 +125,8 @@ impl NodeState {
         *self.helper.write() = Arc::downgrade(helper);
     }
 
-    /// The last topology from the metadata service or, if there was none since the start, the
-    /// newest one on the open targets.
+    /// Returns the last topology from the metadata service or, if there has been none since
+    /// startup, the newest one on the open targets.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         let live = self.topology.read().clone();
         live.or_else(|| {

@@ -3,7 +3,7 @@
 //!
 //! Each function accepts any input, panics if an invariant is violated, and returns whether the
 //! input decoded. Where a checksum would reject nearly all inputs, they are also tried with
-//! corrected checksums: outsiders should not be able to produce these, but our own bugs can.
+//! corrected checksums: random corruption does not produce such inputs, but our own bugs can.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, Verified, read_tombstones, write_tombstones};

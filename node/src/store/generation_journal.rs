@@ -20,7 +20,7 @@ use std::io::{self, ErrorKind};
 const FILE: &str = "lives";
 const HEADER_BYTES: usize = 64;
 const HEADERS_PER_BLOCK: usize = BLOCK_BYTES / HEADER_BYTES;
-/// Many times the number of generations that start between two checkpoints.
+/// Ring size: many times the number of generations that start between two checkpoints.
 const RING_ENTRIES: usize = 1024;
 const RING_BYTES: usize = RING_ENTRIES * HEADER_BYTES;
 const COPIES: usize = 2;

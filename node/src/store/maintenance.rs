@@ -325,8 +325,8 @@ impl<D: Disk> Maintenance<D> {
             None => self.create(&header),
         });
         if prepared.is_err() {
-            // Skip this order, which may be journalled. Until now, a checkpoint would have reported
-            // it as not yet started.
+            // Skip this order, which may already be in the journal. It is consumed only now, so
+            // checkpoints taken meanwhile report it as not yet started.
             shared.space.lock().next_order += 1;
         }
         match prepared {

@@ -110,7 +110,7 @@ pub struct Target<M> {
     settings: TargetSettings,
     /// Held shared while relying on a copy's presence, and exclusively while tombstoning copies.
     lock_for_tombstoning: RwLock<()>,
-    /// The content of its `topology` file.
+    /// Cached contents of the target's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
 }
 
@@ -405,7 +405,7 @@ impl<M> Target<M> {
     }
 
     /// Blocks tombstoning while held. Repair holds it while it confirms a copy. A deleter rechecks
-    /// the map after it gets the exclusive lock, so it sees a map at least as new as the one by
+    /// the map after it gets the exclusive lock, so its map is at least as new as the one under
     /// which repair needed the copy.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.lock_for_tombstoning.read().await
@@ -428,7 +428,7 @@ impl<M> Target<M> {
         self.view.save_incarnation(incarnation)
     }
 
-    /// The cluster topology that is stored on this disk.
+    /// Returns the cluster topology stored on this disk.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.topology.lock().clone()
     }

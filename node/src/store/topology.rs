@@ -19,7 +19,7 @@ use tenfour_types::{ClusterId, Wire};
 const FILE: &str = "topology";
 const TEMP_FILE: &str = "topology.new";
 const MAGIC: [u8; 8] = *b"10-4topo";
-/// Far more than the addresses of the largest cluster need.
+/// Maximum file size; far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the topology stored in `dir`, if that is a target of `cluster`. Blocking.
@@ -30,8 +30,8 @@ pub fn topology_of(dir: &Path, cluster: ClusterId) -> Option<Topology> {
     read(&RealDisk::open_plain(dir).ok()?)
 }
 
-/// `None` if the file is missing or damaged. Either way the node writes it again, and other disks
-/// have copies.
+/// Reads the topology. Returns `None` if the file is missing or damaged; the node then rewrites it,
+/// and other disks have copies.
 pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
     let read = || {
         let file = disk.open(FILE)?;

@@ -68,7 +68,8 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
         incarnation.write(&self.disk)
     }
     fn write_topology(&self, topology: &Topology) -> io::Result<()> {
-        // Leave nothing in the mount point if the disk was unmounted a moment ago.
+        // Check the superblock first, so that nothing is written into the mount point of a disk
+        // that was just unmounted.
         self.disk.identity(super::superblock::SUPERBLOCK)?;
         super::topology::write(&self.disk, topology)
     }

@@ -45,7 +45,8 @@ pub fn is_local(address: IpAddr) -> bool {
     }
 }
 
-/// Decides by the URL's text alone: behind a proxy, names often do not resolve.
+/// Whether the URL names a local host, judging by its text alone, since names often do not resolve
+/// behind a proxy.
 pub(super) fn is_local_host(uri: &Uri) -> bool {
     let host = host(uri).trim_end_matches('.').to_ascii_lowercase();
     match host.parse() {

@@ -55,7 +55,8 @@ impl Connector {
             .filter(|_| !addresses.iter().any(|address| is_local(address.ip())))
     }
 
-    /// Plain HTTP is forwarded instead, because proxies usually allow tunnels to port 443 only.
+    /// Whether a proxied request needs a `CONNECT` tunnel. Plain HTTP is forwarded instead, because
+    /// proxies usually allow tunnels to port 443 only.
     pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
         self.addresses.is_some() || uri.scheme_str() == Some("https")
     }

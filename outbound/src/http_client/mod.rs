@@ -51,7 +51,8 @@ pub struct HttpClient {
 }
 
 impl HttpClient {
-    /// Blocks while it reads the CA certificates. Connections are opened on demand.
+    /// Creates a client, blocking while it reads the CA certificates. Connections are opened on
+    /// demand.
     pub fn new(options: Options<'_>) -> Result<Self, TlsClientError> {
         Self::with_proxies(options, PROXIES.clone())
     }
@@ -97,7 +98,8 @@ pub fn is_proxied(uri: &Uri) -> bool {
     connector::proxy_for(&PROXIES, uri).is_some()
 }
 
-/// Unlike `Matcher::from_env`, ignores `ALL_PROXY`, which usually names a SOCKS proxy.
+/// Builds the proxy matcher from environment variables. Unlike `Matcher::from_env`, ignores
+/// `ALL_PROXY`, which usually names a SOCKS proxy.
 fn proxies(variable: impl Fn(&str) -> Option<String>) -> Matcher {
     let value = |name: &str| {
         let value = variable(name).filter(|value| !value.is_empty());
@@ -126,7 +128,7 @@ fn proxies(variable: impl Fn(&str) -> Option<String>) -> Matcher {
 pub struct RequestError(legacy::Error);
 
 impl RequestError {
-    /// The message, preceded by the stage that failed.
+    /// Returns the message, prefixed with the stage that failed.
     pub fn with_stage(&self) -> String {
         if self.0.source().is_some() {
             format!("{}: {self}", self.0)

@@ -8,7 +8,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 
-/// For `user:secret`.
+/// Basic credentials for `user:secret`, in lower case.
 const CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
 
 fn client(options: Options<'_>, variables: &[(&str, &str)]) -> HttpClient {

@@ -98,7 +98,7 @@ fn assert_near(moved: usize, minimum: usize, label: &str) {
     );
     assert!(
         moved * 10 <= minimum * 13,
-        "{label}: {moved} moves where {minimum} would do"
+        "{label}: {moved} moves, but the minimum is {minimum}"
     );
 }
 
@@ -279,7 +279,7 @@ fn loss_immediately_moves_only_lost_slots() {
             let (moved, _) = settle(&mut map, 100, false);
             assert!(
                 moved * 10 <= held * 3,
-                "{nodes} nodes: {moved} more where {held} were lost"
+                "{nodes} nodes: {moved} further moves after {held} slots were lost"
             );
         }
     }

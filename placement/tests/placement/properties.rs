@@ -264,7 +264,7 @@ fn rebalance_and_check(
         );
     }
     let off = imbalance(map, &new);
-    assert!(off < 0.1, "{label}: {off} off balance");
+    assert!(off < 0.1, "{label}: imbalance of {off}");
     let moves = diff(old, &new);
     for step in &moves {
         let slot = new[step.group.0 as usize].slot(step.index);
@@ -290,7 +290,7 @@ fn assert_near(moves: usize, minimum: usize, label: &str) {
     );
     assert!(
         moves * 10 <= minimum * 13,
-        "{label}: {moves} moves where {minimum} would do"
+        "{label}: {moves} moves, but the minimum is {minimum}"
     );
 }
 
@@ -765,7 +765,7 @@ fn substitutes_follow_the_weights() {
     let heavy = (0..1000).filter(|&seed| first(seed) == spare[0]).count();
     assert!(
         (700..800).contains(&heavy),
-        "{heavy} of 1000 where 750 are expected"
+        "{heavy} of 1000; expected about 750"
     );
 }
 
@@ -814,7 +814,7 @@ proptest! {
         let minimum = old.iter().flat_map(targets).filter(|&target| gone(target)).count();
         let moves = diff(&old, &rebalance(&old, &map)).len();
         prop_assert!(map.nodes.len() == 1 || moves >= minimum);
-        prop_assert!(moves * 10 <= minimum * 13 + 50, "{} moves where {} would do", moves, minimum);
+        prop_assert!(moves * 10 <= minimum * 13 + 50, "{} moves, but the minimum is {}", moves, minimum);
     }
 
     #[test]

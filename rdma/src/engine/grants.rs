@@ -117,7 +117,7 @@ enum Memory {
     OnDevice { _keepalive: Option<Keepalive> },
 }
 
-/// Who gets the memory when the engine is done.
+/// The recipient of the memory once the engine has finished with it.
 enum Owner {
     Grant,
     Sealer(oneshot::Sender<Buffer>),

@@ -74,7 +74,7 @@ impl Pages {
         &self.pool
     }
 
-    /// Returns their byte offset in the pool.
+    /// Returns the run's byte offset in the pool.
     pub(super) fn offset(&self) -> usize {
         self.first as usize * PAGE_BYTES
     }

@@ -1,19 +1,18 @@
-//! The fabric over a TCP stream, for hosts without a common RDMA device.
+//! The `tcp` provider: the fabric over a TCP stream, for hosts without a common RDMA device.
 //!
-//! A stream carries frames in both directions ([`frame`]): this end's requests and, in between, its
-//! answers to the peer's. The responder checks every request against its grants before the first
-//! payload byte lands, and receives the payload straight into the granted memory. What was executed
-//! is acknowledged in order and in batches.
+//! A stream carries frames in both directions ([`frame`]): this end's requests, interleaved with
+//! its responses to the peer's. The responder checks each request against its grants before
+//! accepting any payload, and receives the payload directly into the granted memory. Executed
+//! requests are acknowledged in order and in batches.
 //!
-//! What it cannot do: stop a write in the middle of a `read(2)`, so that `seal` waits for one
-//! system call; and notice a silent peer faster than the operation timeout and the kernel's
-//! keep-alive do.
+//! Limits: a write cannot be interrupted during a `read(2)`, so `seal` may wait for one system
+//! call. A silent peer is detected only by the operation timeout or the kernel's keep-alive.
 //!
-//! Where both ends agreed to encrypt, the same bytes travel in records ([`crate::wire::stream`]):
-//! they are copied at either end, and nothing is taken out of a record that was not authenticated.
+//! If both ends agreed to encrypt, the same bytes travel in records ([`crate::wire::stream`]). This
+//! costs a copy at each end, and a record's contents are used only after it is authenticated.
 //!
-//! Invariant: the stream is always at a frame boundary or ends: a refused frame is the last one
-//! that is read as one.
+//! Invariant: frame parsing never loses synchronization: after a rejected frame, no further bytes
+//! are parsed as frames.
 
 pub(crate) mod frame;
 mod reader;

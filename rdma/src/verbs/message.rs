@@ -2,8 +2,8 @@
 //! without I/O.
 //!
 //! ```text
-//! head of a SEND, 8 bytes   0 kind   1 flags (bit 0: last fragment)   2..4 credits given back   4..8 code (bye)   then payload
-//! greeting, 12 bytes        0..4 "10-4"   4 version   5 own length   6..8 receives   8..12 zero
+//! SEND header, 8 bytes   0 kind   1 flags (bit 0: last fragment)   2..4 returned credits   4..8 code (bye)   then payload
+//! greeting, 12 bytes     0..4 "10-4"   4 version   5 greeting length   6..8 receives   8..12 zero
 //! ```
 //!
 //! Integers are little-endian. A message longer than a slot is sent as consecutive fragments on its

@@ -1,10 +1,10 @@
-//! What is encrypted on its way, and how two ends agree on that.
+//! Encryption in transit, and its negotiation.
 //!
-//! Each end says under its proof of the cluster key what it can and wants ([`EncryptionOffer`]),
-//! and both come to the same decision: who is between them can make two ends that want to encrypt
-//! neither speak plain text nor read what they say, unless he has the cluster key. The keys then
-//! come from [`tls`], or from [`legacy`] if the peer does not speak TLS. They encrypt a TCP
-//! [`stream`], or the [`payload`] of one-sided writes.
+//! Each end sends an [`EncryptionOffer`], authenticated with the cluster key, and both reach the
+//! same decision. Without the cluster key, a man in the middle can neither downgrade two ends that
+//! want encryption nor read their traffic. The keys then come from [`tls`], or from [`legacy`] if
+//! the peer does not speak TLS. They encrypt a TCP [`stream`], or the [`payload`] of one-sided
+//! writes.
 
 pub(crate) mod keys;
 pub(crate) mod legacy;

@@ -5,8 +5,8 @@
 //! the grant. That memory has no space for the tag, so it follows the WRITE in a message:
 //!
 //! ```text
-//! 0 what: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE
-//! 1 of a WRITE: key (8), address (8), bytes (4), tag (16)      then the message, or the immediate data (4)
+//! 0 kind: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE
+//! 1 for a WRITE: key (8), address (8), bytes (4), tag (16)     then the message, or the immediate data (4)
 //! ```
 //!
 //! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs are
@@ -115,8 +115,7 @@ pub(crate) struct PayloadCipher {
 pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, Direction>);
 
 impl PayloadCipher {
-    /// Returns the cipher and channel binding for a connection with direct memory access (`shm` or
-    /// `verbs`).
+    /// Derives the cipher for a connection with direct memory access (`shm` or `verbs`).
     pub(crate) fn derive(secret: &SharedSecret, is_initiator: bool) -> Result<Self, Unspecified> {
         let initiators = (
             secret.keys("initiator to acceptor")?,

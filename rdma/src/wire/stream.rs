@@ -7,7 +7,7 @@ use super::tls::{self, Tls};
 use aws_lc_rs::error::Unspecified;
 use std::io;
 
-/// An encrypted stream, and the value that binds a login to it.
+/// An encrypted stream, and its channel binding for logins.
 pub(crate) struct Channel {
     pub(crate) sealer: Sealer,
     pub(crate) opener: Opener,

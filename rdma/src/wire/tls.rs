@@ -1,9 +1,9 @@
 //! TLS 1.3 between two ends that have completed the cluster-key handshake.
 //!
-//! The initiator is the TLS client. The acceptor presents a throw-away raw public key (RFC 7250),
-//! which identifies nobody. Instead, each end's first application data is a MAC of an exported
-//! value under the session key of the handshake. A man in the middle has a different TLS session
-//! with each end, so he can neither forward these confirmations nor compute them.
+//! The initiator is the TLS client. The acceptor presents an ephemeral raw public key (RFC 7250),
+//! which does not authenticate it. Instead, each end's first application data is a MAC of an
+//! exported value under the session key of the handshake. A man in the middle has a different TLS
+//! session with each end, and so can neither forward these confirmations nor compute them.
 
 use super::keys::SharedSecret;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
@@ -45,7 +45,8 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Runs the TLS handshake, and exchanges confirmations. Returns `None` if the peer's is wrong.
+    /// Runs the TLS handshake, and exchanges confirmations. Returns `None` if the peer's
+    /// confirmation is wrong.
     ///
     /// Reads nothing past the peer's confirmation, so the stream can be put to other uses
     /// afterwards.
@@ -257,7 +258,7 @@ fn client() -> Result<Connection, rustls::Error> {
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.resumption = Resumption::disabled();
-    // The name is not checked, and an address is not sent.
+    // The server name is not checked. An IP address is used, so that no SNI is sent.
     Ok(ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?.into())
 }
 
@@ -288,7 +289,8 @@ fn ephemeral_key() -> Option<CertifiedKey> {
     Some(CertifiedKey::new(vec![public], key))
 }
 
-/// `getrandom(2)`, which the simulation controls. rustls orders extensions by these numbers.
+/// Uses `getrandom(2)`, which the simulation controls. rustls shuffles its extensions with these
+/// random numbers.
 #[derive(Debug)]
 struct KernelRandom;
 

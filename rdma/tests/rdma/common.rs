@@ -28,8 +28,8 @@ macro_rules! on_every_provider {
                 crate::common::soon(crate::common::encrypted(super::$case(super::Provider::Tcp))).await;
             })*
         }
-        /// Run in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/conformance-…
-        /// --ignored`.
+        /// Run in a VM with an RDMA device:
+        /// `tools/with-rxe -- target/release/deps/rdma-… --ignored`.
         #[cfg(feature = "verbs")]
         mod verbs {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,7 +172,7 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     output
 }
 
-/// Awaits `future`, and panics if it exceeds the scaled `STEP_TIMEOUT`.
+/// Awaits `future`, and panics if it exceeds the scaled step timeout.
 pub async fn soon<F: Future>(future: F) -> F::Output {
     timeout(scaled(STEP_TIMEOUT), future)
         .await

@@ -1,7 +1,7 @@
 //! Conformance tests that every provider must pass: successful operations.
 //!
 //! Providers are listed in `on_every_provider!`. Rejected operations are tested in
-//! `conformance_refusals.rs`.
+//! `conformance_rejections.rs`.
 
 use crate::common::{self, Fabric, LONG, frozen, pattern, rounds, slowness, soon};
 use bytes::Bytes;

@@ -409,8 +409,8 @@ fn dates_match_the_calendar() {
 
 #[test]
 fn signing_key_matches_aws_example() {
-    // The secret and the date of the example in the AWS General Reference, for the service s3;
-    // computed with Python's hmac.
+    // Uses the secret and date of the example in the AWS General Reference, for the service s3. The
+    // expected key was computed with Python's hmac.
     let key = SigningKey::derive(
         "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY",
         "20150830",

@@ -34,7 +34,7 @@ pub enum NodeAction {
     Replace,
     /// Remove the node permanently.
     Remove,
-    /// Return a node that was marked out to service.
+    /// Return a node to service after it was marked out.
     Return,
 }
 

@@ -103,7 +103,7 @@ pub struct RoleCaller<'a> {
     pub identity: &'a Identity,
     /// Condition context of the request.
     pub context: Context,
-    /// Such as `sts:AssumeRole`.
+    /// The IAM action, such as `sts:AssumeRole`.
     pub action: &'static str,
     /// Whether the caller is already in a role session (role chaining).
     pub is_chained: bool,

@@ -102,8 +102,8 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
         tags.session_tags(&[])?,
     );
     if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &request_context) {
-        // A user that can own buckets needs no policy to delegate part of its own rights. It
-        // chooses the name, so the name must not grant any more.
+        // A user that can own buckets needs no policy to delegate a subset of its own permissions.
+        // Since it chooses the federated user's name, that name must not grant any extra access.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }

@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(
             midnight_after(25_000, 1, Duration::from_secs(10)),
             40_000,
-            "a short day"
+            "with a shortened day"
         );
         assert_eq!(
             midnight_after(u64::MAX, u32::MAX, DAY) / DAY_MS,

@@ -41,11 +41,10 @@ struct AccessDetails {
     resource: String,
     /// Condition keys supplied by the operation rather than by the request's headers.
     extra_keys: Vec<(String, String)>,
-    /// Prefixes, in lower case, of the condition keys that must not come from the head of the
-    /// request.
+    /// Lower-case prefixes of the condition keys that must not be taken from the request's headers.
     ignored_prefixes: &'static [&'static str],
     object: ObjectState,
-    /// The canonical id of whoever initiated the multipart upload that the request is for.
+    /// Canonical id of the principal that initiated the request's multipart upload.
     initiator: Option<String>,
     /// Another request that has to be allowed as well.
     prerequisite: Option<AccessRequest>,
@@ -144,9 +143,9 @@ impl AccessRequest {
         })
     }
 
-    /// Like [`Self::with_condition_keys`], and drops the keys of the request's head that start with
-    /// one of these lower-case prefixes. For headers that the operation ignores: they must not
-    /// satisfy a condition.
+    /// Like [`Self::with_condition_keys`], but first drops the existing keys that start with one of
+    /// the lower-case prefixes in `ignored`. This keeps headers that the operation ignores from
+    /// satisfying a condition.
     pub fn replacing_condition_keys(
         &self,
         ignored: &'static [&'static str],
@@ -224,8 +223,9 @@ impl AccessRequest {
         }
     }
 
-    /// Authorizes against the cached configuration, and retries with a fresh one on failure. For
-    /// anonymous requests, it was already refreshed.
+    /// Authorizes against the cached configuration, and retries with a fresh one on failure.
+    /// Anonymous requests are not retried, because the configuration was already refreshed for
+    /// them.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.requester.is_anonymous() => {
@@ -279,7 +279,7 @@ impl AccessRequest {
         .is_allowed(config)
     }
 
-    /// Whether it is allowed. A denial is not recorded for the audit log.
+    /// Returns whether the request is allowed, without recording the decision in the audit log.
     pub fn is_allowed(&self, config: &Config) -> bool {
         Self {
             requester: self.requester.unaudited(),

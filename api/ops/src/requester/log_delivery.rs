@@ -13,9 +13,9 @@ use tenfour_types::{BucketName, ObjectKey};
 /// Whether a bucket accepts a log object from the service `logging.s3.amazonaws.com`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogDelivery {
-    /// Its policy or ACL allows the service to write it.
+    /// The bucket's policy or ACL allows the write.
     Granted,
-    /// Its policy denies that, or cannot be parsed.
+    /// The bucket's policy denies the write, or cannot be parsed.
     Denied,
     /// Neither granted nor denied.
     Unspecified,

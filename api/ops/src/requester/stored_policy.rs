@@ -17,14 +17,14 @@ const PRINCIPAL_IDS_LEVEL: Level = Level(4);
 
 /// A bucket policy and the ids that it is bound to.
 pub struct StoredPolicy<'a> {
-    /// As the client sent it.
+    /// The policy text, as the client sent it.
     pub text: &'a str,
     /// Empty if the policy was stored before level 4: its principals are then matched by ARN.
     pub ids: PrincipalIds,
 }
 
 impl<'a> StoredPolicy<'a> {
-    /// The policy of a bucket, if it has one.
+    /// Returns the bucket's policy, if it has one.
     pub fn from_settings(settings: &'a BucketSettings) -> Option<Self> {
         let document = settings.documents.get(POLICY)?;
         let bound = document
@@ -36,7 +36,7 @@ impl<'a> StoredPolicy<'a> {
         Some(Self { text, ids })
     }
 
-    /// The document to store in a cluster at this level.
+    /// Returns the document to store in a cluster at `level`.
     pub fn document(&self, level: Level) -> String {
         if self.ids.is_empty() || level < PRINCIPAL_IDS_LEVEL {
             return self.text.to_owned();
@@ -44,7 +44,8 @@ impl<'a> StoredPolicy<'a> {
         format!("{}\0{}", self.text, serde_json::json!(self.ids))
     }
 
-    /// Parses it without the checks for new policies: another release may have stored it.
+    /// Parses the policy without the checks that apply to new policies, since another release may
+    /// have stored it.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.ids))
     }

@@ -48,7 +48,7 @@ impl AuditTrail {
     /// made with an older configuration.
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
-        // A verdict without an action is a denial from before any action was evaluated.
+        // A verdict without an action is a denial that was made before any action was evaluated.
         verdicts.retain(|known| !known.action.is_empty());
         let is_same = |known: &&mut Verdict| {
             known.action == verdict.action && known.resource == verdict.resource

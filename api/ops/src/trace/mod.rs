@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_types::{NodeId, ShardIndex, TargetId};
 
-/// Span error for a disk whose response was no longer awaited.
+/// Span error for a disk that responded too slowly, so that the request stopped waiting for it.
 pub const LATE: &str = "late: hedged with other disks";
-/// Maximum number of child spans, which large objects can reach.
+/// Maximum number of child spans per trace. Requests for large objects can reach it.
 const SPANS_MAX: usize = 1000;
 
 tokio::task_local! {

@@ -1,6 +1,6 @@
 //! S3 over RDMA controlled by HTTP headers: connects to the queue pairs of third-party clients, and
-//! transfers bodies over them. The HTTP side is in `crate::http`; the header formats are in
-//! `tenfour_types::rdma_token`.
+//! transfers bodies over them. The HTTP side is in the S3 crate (`api/s3`); the header formats are
+//! in `tenfour_types::rdma_token`.
 //!
 //! There are three modes. A *connection* (`/.s3rdma-rc/connect`) carries many transfers; each names
 //! client memory, which the gateway reads or writes, and the client can access no gateway memory. A
@@ -175,7 +175,7 @@ pub struct TokenService {
 enum Device {
     Closed,
     Failed(Instant, String),
-    /// With the time of the last check.
+    /// The open device, and when its presence was last checked.
     Open(Arc<OpenDevice>, Instant),
 }
 
@@ -386,8 +386,8 @@ impl TokenService {
         Ok(TokenSource::pull(pull, memory.bytes, checks))
     }
 
-    /// Writes `bytes` of an object into the client's memory. If that is not supported, nothing is
-    /// consumed from `sink`.
+    /// Writes `bytes` of an object into the client's memory. If the descriptor is not supported,
+    /// nothing is consumed from `sink`.
     pub async fn deliver(
         &self,
         owner: &str,

@@ -124,8 +124,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Leases the next chunk. Waits for other clients' memory only if none of this transfer's own
-    /// WRITEs is in flight.
+    /// Leases the next chunk. Waits for other clients to free memory only if none of this
+    /// transfer's own WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
         let bytes = usize::try_from(self.bytes - self.copied)
             .unwrap_or(usize::MAX)

@@ -1,4 +1,5 @@
-//! Tracks idle clients, so that the longest idle can be evicted when others wait for a connection.
+//! Tracks idle clients, so that the one that has been idle longest can be evicted when others wait
+//! for a connection.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
-//! The bodies of requests. An object's bytes are read off the socket straight into the pipeline's
-//! buffers (`payload`); what the S3 library reads itself, XML and forms, is received whole before
-//! that ([`buffered`]).
+//! Request bodies. Object data is read from the socket directly into the pipeline's buffers
+//! (`payload`). Bodies that the S3 library parses itself (XML and forms) are buffered completely
+//! first ([`buffered`]).
 
 pub mod buffered;
 pub(crate) mod chunk_signer;

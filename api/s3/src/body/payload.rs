@@ -111,9 +111,9 @@ impl RawBody {
     }
 }
 
-/// The body of a browser form, from the first byte of its file on.
+/// The body of a browser form, starting at the first byte of its file.
 pub struct FormFile {
-    /// What `scanner` has released so far.
+    /// File data that `scanner` has already returned.
     pub first: Bytes,
     /// Finds the end of the file.
     pub scanner: FileScanner,
@@ -158,7 +158,7 @@ pub struct BodySource<B> {
     bytes_read: u64,
     frame: Bytes,
     framing: Option<Decoder>,
-    /// For the file of a form. `size` is an upper bound until the scanner finds the end.
+    /// Set for form uploads. `size` is an upper bound until the scanner finds the end of the file.
     scanner: Option<FileScanner>,
     size_min: u64,
     ended: bool,

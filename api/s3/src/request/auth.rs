@@ -79,7 +79,8 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = requester(context);
         self.key_usage.record(&requester, "s3");
-        // Use the headers as sent: the library does not see all those that an object stores.
+        // Use the headers as the client sent them: some that are stored with the object are hidden
+        // from the library.
         let sent = normalize::sent(context.extensions_mut());
         let operation = context.s3_op().name();
         refuse_unsupported(context.headers()).map_err(s3)?;

@@ -38,7 +38,7 @@ pub type Fields = BTreeMap<String, String>;
 
 /// A form whose file is still to be read.
 pub struct FormUpload {
-    /// With `${filename}` replaced.
+    /// Form fields, with `${filename}` substituted.
     pub fields: Fields,
     /// The rest of the body.
     pub file: FormFile,
@@ -107,7 +107,7 @@ pub async fn receive(
     Err(malformed())
 }
 
-/// A request that s3s routes to PostObject, carrying `upload`.
+/// Builds a placeholder request that s3s routes to PostObject, with `upload` in its extensions.
 pub fn placeholder(mut parts: Parts, upload: FormUpload) -> Request<Body> {
     const BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
                         --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--x--\r\n";
@@ -125,11 +125,11 @@ pub fn placeholder(mut parts: Parts, upload: FormUpload) -> Request<Body> {
 /// The parsed start of a form.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Form<'a> {
-    /// With its two leading hyphens.
+    /// The boundary, including its two leading hyphens.
     pub boundary: &'a [u8],
-    /// With `${filename}` replaced.
+    /// Form fields, with `${filename}` substituted.
     pub fields: Fields,
-    /// The input from the first byte of the file on.
+    /// The remaining input, starting at the first byte of the file.
     pub file: &'a [u8],
 }
 
@@ -168,7 +168,7 @@ impl<'a> Form<'a> {
     }
 }
 
-/// `None` if the result would be too large.
+/// Substitutes `${filename}` in all fields. Returns `None` if the result would be too large.
 fn with_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
     let count: usize = fields
         .values()

@@ -112,7 +112,8 @@ fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
     ))
 }
 
-/// Removes what S3 allows beyond JSON: trailing commas, and the escape `\$`.
+/// Converts a policy to strict JSON by removing S3's extensions: trailing commas and the `\$`
+/// escape.
 fn strict_json(json: &[u8]) -> Vec<u8> {
     let mut strict = Vec::with_capacity(json.len());
     let (mut is_string, mut rest) = (false, json);
@@ -166,7 +167,7 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// A whole number, which may be quoted or written as a float.
+/// Parses a non-negative integer, which may be quoted or written as a float.
 fn size(value: &Value) -> Option<u64> {
     let number: f64 = text(value)?.trim().parse().ok()?;
     (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)

@@ -68,7 +68,7 @@ pub async fn verify(
     Ok(Requester::new(access_key, secret_key.expose()).with_condition_keys(condition_keys))
 }
 
-/// The value of a field that the form must have.
+/// Returns the value of a required field.
 pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rejection> {
     fields
         .get(&name.to_ascii_lowercase())
@@ -81,7 +81,7 @@ pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rejection
         })
 }
 
-/// The access key and the scope of a SigV4 form.
+/// Returns the access key and credential scope of a SigV4 form.
 fn credential<'a>(
     fields: &'a Fields,
     rules: &RequestRules,

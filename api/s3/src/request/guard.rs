@@ -220,7 +220,7 @@ pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Reje
     auth::bucket_name(name).map(drop)
 }
 
-/// Whether it is a control request of S3 over RDMA.
+/// Whether the request is an S3-over-RDMA control request.
 pub fn is_control(parts: &Parts, rules: &RequestRules) -> bool {
     CONTROL_PREFIXES
         .iter()

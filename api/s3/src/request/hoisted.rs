@@ -13,7 +13,8 @@ use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
 use tenfour_ops::headers::is_stored;
 
-/// Parameters that describe the signature or the framing of the body, without `x-amz-`.
+/// Parameters that describe the signature or the body framing, and so are not headers. The `x-amz-`
+/// prefix is omitted.
 const NOT_HEADERS: [&str; 12] = [
     "algorithm",
     "content-sha256",
@@ -29,7 +30,7 @@ const NOT_HEADERS: [&str; 12] = [
     "user-agent",
 ];
 
-/// Copies the headers in `query` into `headers`, as far as `signature` covers them.
+/// Copies header parameters from `query` into `headers`, if `signature` covers them.
 pub fn merge(
     headers: &mut HeaderMap,
     method: &Method,
@@ -90,7 +91,8 @@ fn is_header(name: &str) -> bool {
     }
 }
 
-/// An empty value does not contradict a header.
+/// Whether a parameter is ignored because its value is empty, so that it cannot conflict with a
+/// header.
 fn is_ignored(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::keeps_empty_value(&name.to_ascii_lowercase())
 }

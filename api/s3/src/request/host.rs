@@ -290,8 +290,8 @@ impl MisaddressedRequests {
 }
 
 /// Returns whether the request, read as path-style, deletes exactly this bucket, which is how an
-/// operator frees the host name. If it was meant for an object of that name, it fails as long as
-/// the bucket has any object.
+/// operator frees the host name. If the client meant to delete an object of that name, the request
+/// fails unless the bucket is empty.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()

@@ -1,6 +1,6 @@
-//! Requests before their operation: what is refused (`guard`), how they are signed ([`signature`]),
-//! by whom and for which bucket ([`credentials`], [`session`], `auth`, [`host`]), and what the S3
-//! library has to be handed in other words (`normalize`, `form`).
+//! Request processing before the operation runs: validation (`guard`), signature checks
+//! ([`signature`]), identity and bucket resolution ([`credentials`], [`session`], `auth`,
+//! [`host`]), and rewriting for the S3 library (`normalize`, `form`).
 
 pub(crate) mod auth;
 pub mod credentials;

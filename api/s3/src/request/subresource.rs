@@ -58,7 +58,8 @@ const SUBRESOURCES: [&str; 42] = [
 /// and other vendors' appends and links.
 const NEAR_MISSES: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
-/// Rejects a request that s3s routed to `operation` although its query asks for something else.
+/// Rejects a request that s3s routed to `operation` although its query names a different
+/// subresource.
 pub fn reject_unknown_subresource(
     operation: &str,
     query: Option<&str>,
@@ -105,7 +106,8 @@ fn is_rdma_descriptor(name: &str) -> bool {
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))
 }
 
-/// Compares without case and punctuation. `allows_typos` tolerates one edit, or two in long names.
+/// Compares names, ignoring case and punctuation. `allows_typos` tolerates one edit, or two in long
+/// names.
 fn resembles(name: &str, known: &str, allows_typos: bool) -> bool {
     if name.len().abs_diff(known.len()) > 4 {
         return false;

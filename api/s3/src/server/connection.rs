@@ -40,8 +40,8 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers: as many as an object can store with three-letter names. Space
-/// for all of them is reserved on every parse.
+/// Maximum number of request headers: the most that an object can store if all have three-letter
+/// names. Space for all of them is reserved on every parse.
 const HEADERS_MAX: usize = 512;
 /// After a new connection has waited this long, a client that paused while reading its response is
 /// disconnected.

@@ -70,7 +70,7 @@ const SERVER: HeaderName = HeaderName::from_static("server");
 /// The HTTP request handler.
 pub struct Handler {
     service: S3Service,
-    /// Serves control requests.
+    /// Serves S3-over-RDMA control requests.
     control: S3Service,
     /// Only verifies signatures.
     verifier: S3Service,
@@ -278,7 +278,7 @@ impl Handler {
             headers.insert(HOST_ID, id.clone());
             headers.insert(REQUEST_ID, id);
         }
-        // Also on 403: clients discover the region with an unsigned HEAD.
+        // Send the region on 403 too: clients discover it with an unsigned HEAD.
         if reads_bucket
             && status != 404
             && let Ok(region) = HeaderValue::from_str(&self.rules.region)
@@ -360,8 +360,8 @@ impl Handler {
         Ok((admitted, service))
     }
 
-    /// With SigV2, botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Others sign what
-    /// they send.
+    /// Appends a slash to the path if the SigV2 signature covers one. botocore sends `/bucket` but
+    /// signs `/bucket/`, as S3 expects; other clients sign the path that they send.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
         if path.ends_with('/') || host::names_object(parts, &self.rules) {

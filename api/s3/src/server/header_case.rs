@@ -16,7 +16,7 @@ use std::sync::OnceLock;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::OnceCell;
 
-/// All other headers, such as `x-amz-*`, are in lower case.
+/// Header names that S3 capitalizes. All others, such as `x-amz-*`, are in lower case.
 const NAMES: [&str; 24] = [
     "Accept-Ranges",
     "Access-Control-Allow-Credentials",

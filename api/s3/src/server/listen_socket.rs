@@ -24,7 +24,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Timeout for a connection accepted before the gateway is ready. Each gets one response.
+/// Timeout for a connection accepted before the gateway is ready. Such a connection serves one
+/// request.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of such connections served at once; others wait.
 const NOT_READY_CONNECTIONS_MAX: usize = 64;

@@ -1,5 +1,5 @@
-//! The HTTP server: the listener, connections and their limits, TLS, and the handler that passes
-//! each request through the sibling modules.
+//! The HTTP server: the listener, connections and their limits, TLS, and the top-level request
+//! handler.
 
 pub mod connection;
 pub mod connection_limiter;

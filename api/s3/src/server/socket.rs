@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Number of shortage checks per window, once a client has stalled.
 const CHECKS_PER_WINDOW: u32 = 20;
 
-/// How long the unread rest of a request is read and discarded after the response.
+/// How long to read and discard the remainder of a request after the response is sent.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// A client connection, with or without TLS.

@@ -182,8 +182,7 @@ impl Operations {
         ))
     }
 
-    /// Fails if the bucket is being deleted. Otherwise S3 lets an owner recreate an existing
-    /// bucket, but only in us-east-1.
+    /// Fails if the bucket is being deleted.
     async fn check_not_deleting(&self, access: &AccessRequest) -> S3Result<()> {
         match buckets::find(&*self.backend, access)
             .await

@@ -75,9 +75,9 @@ impl Operations {
     }
 }
 
-/// Validates the target bucket. It must have the same owner, and must not deny log delivery. That
-/// alone does not isolate teams, since root owns the buckets of all IAM users, so the target must
-/// also allow log delivery, or the requester must be allowed to write the logs.
+/// Validates the target bucket. It must have the same owner, and must not deny log delivery. Root
+/// owns the buckets of all IAM users, so a common owner does not isolate teams. Therefore the
+/// target must also allow log delivery, or the requester must be allowed to write the logs.
 fn check_target(
     config: &Config,
     access: &AccessRequest,

@@ -96,8 +96,8 @@ impl Stream {
         self.arrived_bytes + self.in_flight_bytes
     }
 
-    /// Returns the `epoll` event mask. `sent` is the number of bytes that the peer has not read
-    /// yet.
+    /// Returns the `epoll` event mask. `unread_by_peer` is the number of bytes sent that the peer
+    /// has not read yet.
     pub fn readiness(&self, unread_by_peer: usize) -> i32 {
         if self.is_connecting {
             return 0;
@@ -265,7 +265,7 @@ impl World {
             .is_none_or(|stream| stream.arrived_bytes == 0)
     }
 
-    /// `shutdown` of the sending side.
+    /// Shuts down the sending side, like `shutdown(SHUT_WR)`.
     pub fn shutdown_write(&mut self, stream: usize) -> i32 {
         let Some(sender) = self.descriptors.stream(stream) else {
             return -libc::ENOTSOCK;

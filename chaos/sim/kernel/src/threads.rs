@@ -285,7 +285,7 @@ fn reap() {
     while real_syscall(libc::SYS_tgkill, [process, id as usize, 0, 0, 0, 0]) == 0 {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
-    // The real kernel has written a zero to the word that `pthread_join` waits for.
+    // The real kernel has cleared the futex word on which `pthread_join` waits.
     with(|world| world.threads.wake_joiners());
 }
 

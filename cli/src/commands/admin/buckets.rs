@@ -159,7 +159,8 @@ fn display_name(config: &Config, access_key: &str) -> String {
     tenfour_access::directory::escape_unprintable(name).into_owned()
 }
 
-/// Credentials and owner id of the user with this access key or name; root's by default.
+/// Returns the credentials and owner id of the user with this access key or name; root's by
+/// default.
 fn owner_of<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
         let root = root(config).context("the cluster has no root user")?;

@@ -40,7 +40,8 @@ pub async fn run(arguments: CheckPoliciesArguments) -> Result<()> {
                 json!({ "policy": policy, "statement": statement, "effect": effect, "problem": problem }),
             );
         } else {
-            // Policies are user input, and must not control the terminal.
+            // Policies are user input, so replace control characters before printing them to the
+            // terminal.
             let line = format!("{policy}, {statement} ({effect}): {problem}");
             println!("{}", line.replace(char::is_control, "\u{fffd}"));
         }

@@ -107,7 +107,7 @@ fn expected(path: &Path) -> Result<BTreeMap<NodeId, String>> {
         .collect())
 }
 
-/// The hosts whose nodes have not registered.
+/// Returns the hosts whose nodes have not registered.
 fn missing(expected: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
     let missing = expected
         .iter()

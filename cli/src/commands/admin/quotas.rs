@@ -223,7 +223,8 @@ async fn change_user_quota(
     bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
 }
 
-/// A user's quota is stored under its owner id, whichever of its access keys names it.
+/// Returns the owner id for an access key. A user's quota is stored under this id, regardless of
+/// which of its keys is given.
 fn owner_id(config: &Config, access_key: &str) -> Result<String> {
     ensure!(
         config.users.contains_key(access_key),

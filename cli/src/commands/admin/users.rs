@@ -157,7 +157,8 @@ async fn add(
     let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
-        // An existing user with this name keeps it in policies.
+        // If a user with this name exists, persist it, so that policies with that name keep
+        // referring to it.
         let same_name = directory(config).persist_user(&user.display_name);
         let documents = same_name
             .map(|changes| changes.documents)

@@ -22,7 +22,8 @@ pub struct JoinOptions {
     pub address: String,
     /// Its failure domain.
     pub rack: Option<String>,
-    /// If empty, the roles in `cluster.toml`, or else a node.
+    /// Processes to run. If empty, the host's roles in `cluster.toml` apply, or else it runs a
+    /// node.
     pub roles: Vec<String>,
     /// Disk directories; if empty, the default for all nodes.
     pub disks: Vec<String>,
@@ -174,8 +175,8 @@ pub fn assign(
     })
 }
 
-/// Two machines with the same name that join concurrently would get the same host id, and thus the
-/// same disk ids.
+/// Rejects a name that another joining machine already has. Both would get the same host id, and
+/// thus the same disk ids.
 fn reject_duplicate_name(
     joined: &BTreeMap<u32, String>,
     used: &UsedIds,

@@ -68,9 +68,9 @@ pub fn check_no_conflicts(
 
 /// Creates the missing directories of a node's disks, after checking all of them.
 ///
-/// This usually runs as root, who can write into an unmounted mount point. So a directory is
-/// created only directly in a mounted file system or in `into`. Anywhere else the operator has to
-/// create it.
+/// This usually runs as root, which can write into an unmounted mount point. A directory is
+/// therefore created only directly under a mount point or `config_dir`. Anywhere else, the operator
+/// has to create it.
 pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing = Vec::new();
     for target in &node.targets {

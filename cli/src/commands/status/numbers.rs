@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 
-/// Disk ids from here on are assigned by the cluster.
+/// First disk id of the range that the cluster assigns automatically.
 const FIRST_ASSIGNED_ID: u32 = 1_000_000;
-/// Disk ids that a shared configuration file derives from directory names start here.
+/// First disk id of the range that a shared configuration file derives from directory names.
 const FIRST_DIR_DERIVED_ID: u32 = 1000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 const REQUESTS_MAX: usize = 10;
 /// A disk or replica is flagged as slow if its latency exceeds the median by this factor.
 const SLOW_FACTOR: f64 = 4.0;
-/// Its latency must also exceed the median by this many seconds, so that negligible differences are
-/// not flagged.
+/// Minimum excess over the median latency, in seconds, for a disk or replica to be flagged as slow.
+/// Keeps negligible differences from being flagged.
 const SLOW_MARGIN_SECONDS: f64 = 0.01;
 
 /// A cluster's metrics at one point in time.
@@ -143,7 +143,7 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
     rates
 }
 
-/// A counter that decreased was reset by a gateway restart.
+/// Returns a counter's increase. A decrease means that a gateway restart reset the counter.
 fn counter_delta(before: u64, after: u64) -> u64 {
     after.checked_sub(before).unwrap_or(after)
 }
@@ -224,7 +224,7 @@ fn replicas(before: &Sample, after: &Sample, seconds: f64) -> Vec<ReplicaRate> {
     rates
 }
 
-/// Returns the latency above which a disk or replica is slow. `all` must be sorted.
+/// Returns the latency above which a disk or replica is slow. `latencies` must be sorted.
 fn slow_threshold(latencies: &[f64]) -> f64 {
     let median = latencies.get(latencies.len() / 2).copied().unwrap_or(0.0);
     if latencies.len() < 2 {

@@ -13,7 +13,8 @@ use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::TargetId;
 
-/// Polls until the output contains all of these: a busy machine may delay a heartbeat.
+/// Polls until the output contains all `expected` strings, since a busy machine may delay a
+/// heartbeat.
 #[track_caller]
 fn eventually_contains(expected: &[&str], output: impl Fn() -> String) {
     let start = Instant::now();
@@ -42,7 +43,8 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             .output();
         String::from_utf8_lossy(&output.expect("failed to run the command").stdout).into_owned()
     };
-    // `up` gives each node one disk, so node 1 hands over to a node that this test configures.
+    // `up` gives each node one disk, so drain node 1 onto a five-disk node that this test
+    // configures.
     let disk = |id: u32| temp_dir.path().join(format!("disk-{id}"));
     let mut file: NodeFile =
         config::read(&up.dir.join("node-01/config.toml")).expect("a node configuration file");

@@ -162,7 +162,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     drop(metas.remove(1));
     let joined = hosts.join(6, &["--replace", "host-2"]);
     assert!(joined.status.success(), "{}", output_text(&joined));
-    // With `replace_lost` it starts under the next free id, 7, which no file names.
+    // With `replace_lost`, the new replica starts under the next free id, 7, which no file names.
     metas.extend(hosts.start_ready("meta", &[6]));
     let (gateway, client) = hosts.serve();
     block_on(eventually(async || client.put("old", body(3)).await));
@@ -185,7 +185,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
         })
     });
 
-    // Only the replica that the file does not name survives. It has more than any backup.
+    // Only the replica that the file does not name survives. It has newer data than any backup.
     drop((gateway, nodes, metas.drain(..2)));
     for lost in ["meta-1", "meta-2", "meta-3"] {
         fs::remove_dir_all(root.join(lost)).expect("removed");
@@ -221,7 +221,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     assert_eq!(
         readiness("node", 1),
         Some(503),
-        "it listens, but only for the restore"
+        "the node listens, but only to serve the restore"
     );
     let (succeeded, text) = hosts.admin(&restore);
     assert!(

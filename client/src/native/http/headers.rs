@@ -229,7 +229,7 @@ fn decode_rfc2047(value: &[u8]) -> Option<String> {
     String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
 }
 
-/// `bytes 2-4/10`
+/// Parses a `Content-Range` such as `bytes 2-4/10` into a half-open range and the object size.
 fn content_range(text: &str) -> Option<((u64, u64), u64)> {
     let (bounds, size) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = bounds.split_once('-')?;

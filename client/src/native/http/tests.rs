@@ -92,7 +92,7 @@ async fn silent_gateway_does_not_block_http_fallback() {
     for _ in 0..3 {
         timeout(Duration::from_secs(60), put(&client, 100))
             .await
-            .expect("a response over HTTP")
+            .expect("the PUT completes over HTTP")
             .unwrap();
     }
 }

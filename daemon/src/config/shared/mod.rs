@@ -80,7 +80,8 @@ struct HostSection {
     gateway: RoleSetting,
 }
 
-/// Either whether a host runs a role, or the role's host-specific options.
+/// A role's entry in a host section: a boolean that enables the role, or a table of host-specific
+/// options.
 #[derive(Deserialize, Clone)]
 #[serde(untagged)]
 enum RoleSetting {

@@ -58,13 +58,13 @@ impl Checksum<V> for Folded {
     unsafe fn start(self) -> __m512i {
         // The initial value (all ones, XORed into the first 4 bytes), shifted back by one vector.
         const SEED: i64 = shifted(0xffff_ffff << 32, 32 - 512).cast_signed();
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
     }
 
     #[inline(always)]
     unsafe fn fold(self, state: __m512i, next: V) -> __m512i {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { fold_step(state, self.fold_constants, next.0) }
     }
 
@@ -76,7 +76,7 @@ impl Checksum<V> for Folded {
             fold_constants(128),
             fold_constants(0),
         ];
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe {
             let [first, second] = split_halves(xor_lanes(fold_step(
                 state,

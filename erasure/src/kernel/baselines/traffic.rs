@@ -73,14 +73,14 @@ impl Traffic {
 /// A vector whose load the compiler can be kept from optimizing away.
 trait KeepAlive: Vector {
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn keep(self);
 }
 
 impl KeepAlive for avx2::V {
     #[inline(always)]
     unsafe fn keep(self) {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { keep_256(self.0) };
     }
 }
@@ -88,7 +88,7 @@ impl KeepAlive for avx2::V {
 impl KeepAlive for gfni512::V {
     #[inline(always)]
     unsafe fn keep(self) {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { keep_512(self.0) };
     }
 }
@@ -108,31 +108,31 @@ fn keep_512(value: __m512i) {
 }
 
 /// # Safety
-/// AVX2 exists; as [`crate::kernel::generic::encode`] otherwise.
+/// The CPU must support AVX2; as [`crate::kernel::generic::encode`] otherwise.
 #[target_feature(enable = "avx2")]
 unsafe fn move_256<const WRITES: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe { move_all::<avx2::V, WRITES, STREAM>(inputs, outputs, bytes) };
 }
 
 /// # Safety
-/// AVX-512F exists; as [`crate::kernel::generic::encode`] otherwise.
+/// The CPU must support AVX-512F; as [`crate::kernel::generic::encode`] otherwise.
 #[target_feature(enable = "avx512f")]
 unsafe fn move_512<const WRITES: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe { move_all::<gfni512::V, WRITES, STREAM>(inputs, outputs, bytes) };
 }
 
 /// # Safety
-/// The instruction set exists; as [`crate::kernel::generic::encode`] otherwise.
+/// The CPU must support the instruction set; as [`crate::kernel::generic::encode`] otherwise.
 #[inline(always)]
 unsafe fn move_all<V: KeepAlive, const WRITES: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],

@@ -27,19 +27,19 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn same(value: u32) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm256_set1_epi32(value.cast_signed()) })
     }
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm256_add_epi32(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe {
             _mm256_or_si256(
                 _mm256_slli_epi32::<LEFT>(self.0),
@@ -50,7 +50,7 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe {
             let chosen = _mm256_and_si256(_mm256_xor_si256(c.0, d.0), b.0);
             self.add(Self(_mm256_xor_si256(chosen, d.0)))
@@ -61,7 +61,7 @@ impl Words for W {
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
         // The two terms have no bits in common, so they can be added separately, and only the
         // second depends on `b`.
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe {
             self.add(Self(_mm256_andnot_si256(d.0, c.0)))
                 .add(Self(_mm256_and_si256(d.0, b.0)))
@@ -70,13 +70,13 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add(Self(_mm256_xor_si256(_mm256_xor_si256(c.0, d.0), b.0))) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe {
             let not_d = _mm256_xor_si256(d.0, _mm256_set1_epi32(-1));
             self.add(Self(_mm256_xor_si256(c.0, _mm256_or_si256(b.0, not_d))))
@@ -86,7 +86,7 @@ impl Words for W {
     /// Transposes two 8×8 matrices of words, by interleaving words, then pairs, then vector halves.
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
-        // SAFETY: the instruction set exists and 64 bytes of each input are readable.
+        // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
         unsafe {
             let mut words = [Self::same(0); BLOCK_WORDS];
             let mut half = 0;
@@ -138,7 +138,7 @@ impl Words for W {
             words[lane] = chains[lane][word];
             lane += 1;
         }
-        // SAFETY: the instruction set exists; the array is 32 bytes.
+        // SAFETY: the CPU supports the instruction set; the array is 32 bytes.
         Self(unsafe { _mm256_loadu_si256(words.as_ptr().cast()) })
     }
 

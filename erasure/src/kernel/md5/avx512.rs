@@ -26,7 +26,7 @@ impl W {
     /// Adds the three-input boolean function with the truth table `TABLE` to `self`.
     #[inline(always)]
     unsafe fn add_table<const TABLE: i32>(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add(Self(_mm512_ternarylogic_epi32::<TABLE>(b.0, c.0, d.0))) }
     }
 }
@@ -36,50 +36,50 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn same(value: u32) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm512_set1_epi32(value.cast_signed()) })
     }
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm512_add_epi32(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm512_rol_epi32::<LEFT>(self.0) })
     }
 
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add_table::<0b1100_1010>(b, c, d) }
     }
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add_table::<0b1110_0100>(b, c, d) }
     }
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add_table::<0b1001_0110>(b, c, d) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add_table::<0b0011_1001>(b, c, d) }
     }
 
     /// Transposes a 16×16 matrix of words, by interleaving words, then pairs, then vector quarters.
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
-        // SAFETY: the instruction set exists and 64 bytes of each input are readable.
+        // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
         unsafe {
             let mut lines = [_mm512_loadu_si512(inputs[0].add(offset).cast()); 16];
             let mut lane = 1;
@@ -131,7 +131,7 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
-        // SAFETY: the instruction set exists; all 16 gathered words are within the array.
+        // SAFETY: the CPU supports the instruction set; all 16 gathered words are within the array.
         Self(unsafe {
             _mm512_i32gather_epi32::<4>(places(), chains.as_ptr().cast::<i32>().add(word))
         })
@@ -139,7 +139,8 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
-        // SAFETY: the instruction set exists; all 16 scattered words are within the array.
+        // SAFETY: the CPU supports the instruction set; all 16 scattered words are within the
+        // array.
         unsafe {
             _mm512_i32scatter_epi32::<4>(
                 chains.as_mut_ptr().cast::<i32>().add(word),
@@ -153,7 +154,7 @@ impl Words for W {
 /// Returns the offset of each chain, in words.
 #[inline(always)]
 unsafe fn places() -> __m512i {
-    // SAFETY: the instruction set exists.
+    // SAFETY: the CPU supports the instruction set.
     unsafe {
         let numbers = _mm512_set_epi32(15, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0);
         _mm512_mullo_epi32(numbers, _mm512_set1_epi32(4))

@@ -124,40 +124,40 @@ trait Words: Copy {
     const LANES: usize;
 
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn same(value: u32) -> Self;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn add(self, other: Self) -> Self;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self;
     /// Returns `self + f(b, c, d)`; likewise for `g`, `h` and `i`. Implementations minimize the
     /// dependency chain from `b`, which is ready last.
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self;
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self;
-    /// The 16 words of the block that begins at `offset` of each input.
+    /// Loads the 16 words of the block at `offset` of each input.
     /// # Safety
-    /// The instruction set exists, and 64 bytes at `offset` from each of the first `LANES` inputs
-    /// are readable.
+    /// The CPU must support the instruction set, and 64 bytes at `offset` from each of the first
+    /// `LANES` inputs must be readable.
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
     /// Loads word `word` of the first `LANES` chains.
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self;
     /// Stores the lanes to word `word` of the chains.
     /// # Safety
-    /// The instruction set exists.
+    /// The CPU must support the instruction set.
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize);
 }
 
@@ -170,7 +170,7 @@ impl<W: Words> Words for Pair<W> {
 
     #[inline(always)]
     unsafe fn same(value: u32) -> Self {
-        // SAFETY: as the caller promises, here and below.
+        // SAFETY: guaranteed by the caller, here and below.
         unsafe { Self(W::same(value), W::same(value)) }
     }
 
@@ -285,8 +285,8 @@ const fn by_7(at: usize) -> usize {
 /// Compresses `blocks` blocks of each input into its chain.
 ///
 /// # Safety
-/// The instruction set exists, and `64 * blocks` bytes at each of the first `W::LANES` inputs are
-/// readable.
+/// The CPU must support the instruction set, and `64 * blocks` bytes at each of the first
+/// `W::LANES` inputs must be readable.
 #[inline(always)]
 unsafe fn advance<W: Words>(
     chains: &mut [Chain; LANES_MAX],
@@ -330,7 +330,7 @@ unsafe fn advance<W: Words>(
 pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], before: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
-        // SAFETY: the instructions exist.
+        // SAFETY: the CPU supports these instructions.
         return unsafe { summed::compress(chain, blocks, before) };
     }
     compress(chain, blocks);

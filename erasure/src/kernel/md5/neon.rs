@@ -29,51 +29,51 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn same(value: u32) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { vdupq_n_u32(value) })
     }
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { vaddq_u32(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { vsriq_n_u32::<RIGHT>(vshlq_n_u32::<LEFT>(self.0), self.0) })
     }
 
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add(Self(vbslq_u32(b.0, c.0, d.0))) }
     }
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add(Self(vbslq_u32(d.0, b.0, c.0))) }
     }
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add(Self(veorq_u32(veorq_u32(c.0, d.0), b.0))) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { self.add(Self(veorq_u32(c.0, vornq_u32(b.0, d.0)))) }
     }
 
     /// Transposes four 4×4 matrices of words, by interleaving words, then pairs.
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
-        // SAFETY: the instruction set exists and 64 bytes of each input are readable; the loads
-        // need no alignment.
+        // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable; the
+        // loads need no alignment.
         unsafe {
             let mut words = [Self::same(0); BLOCK_WORDS];
             let mut word = 0;
@@ -107,14 +107,14 @@ impl Words for W {
             chains[2][word],
             chains[3][word],
         ];
-        // SAFETY: the instruction set exists and the array is 16 bytes.
+        // SAFETY: the CPU supports the instruction set and the array is 16 bytes.
         Self(unsafe { vld1q_u32(words.as_ptr()) })
     }
 
     #[inline(always)]
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         let mut words = [0; 4];
-        // SAFETY: the instruction set exists and the array is 16 bytes.
+        // SAFETY: the CPU supports the instruction set and the array is 16 bytes.
         unsafe { vst1q_u32(words.as_mut_ptr(), self.0) };
         let mut lane = 0;
         while lane < 4 {
@@ -130,7 +130,7 @@ impl Words for W {
 /// The CPU must support NEON.
 #[inline(always)]
 unsafe fn pairs([a, b]: [uint32x4_t; 2]) -> [W; 2] {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let (a, b) = (vreinterpretq_u64_u32(a), vreinterpretq_u64_u32(b));
         [

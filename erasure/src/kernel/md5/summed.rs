@@ -41,6 +41,6 @@ pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], before: u64) -> u
         }
     }
     *chain = chains[0];
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe { remainder(folded) }
 }

@@ -37,7 +37,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [__m256i; 2] {
         let [low, high] = &NIBBLE_TABLES[usize::from(constant)];
-        // SAFETY: the instruction set exists; the tables are 16 bytes.
+        // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
         unsafe {
             let low = _mm_loadu_si128(low.as_ptr().cast::<__m128i>());
             let high = _mm_loadu_si128(high.as_ptr().cast::<__m128i>());
@@ -50,7 +50,7 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn multiply(self, [low, high]: [__m256i; 2]) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe {
             let mask = _mm256_set1_epi8(15);
             let low = _mm256_shuffle_epi8(low, _mm256_and_si256(self.0, mask));
@@ -62,25 +62,26 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm256_xor_si256(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn load(from: *const u8) -> Self {
-        // SAFETY: the instruction set exists and 32 bytes are readable.
+        // SAFETY: the CPU supports the instruction set and 32 bytes are readable.
         Self(unsafe { _mm256_loadu_si256(from.cast()) })
     }
 
     #[inline(always)]
     unsafe fn store(self, to: *mut u8) {
-        // SAFETY: the instruction set exists and 32 bytes are writable.
+        // SAFETY: the CPU supports the instruction set and 32 bytes are writable.
         unsafe { _mm256_storeu_si256(to.cast(), self.0) };
     }
 
     #[inline(always)]
     unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the instruction set exists, 32 bytes are writable, and `to` is a multiple of 32.
+        // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `to` is a
+        // multiple of 32.
         unsafe { _mm256_stream_si256(to.cast(), self.0) };
     }
 

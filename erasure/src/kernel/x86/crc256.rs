@@ -40,13 +40,13 @@ impl<V: Register> Checksum<V> for Folded {
     #[inline(always)]
     unsafe fn start(self) -> __m256i {
         const SEED: i64 = crc64::seed(256);
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { lanes([[SEED, 0], [0; 2]]) }
     }
 
     #[inline(always)]
     unsafe fn fold(self, state: __m256i, next: V) -> __m256i {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { fold_step(state, self.fold_constants, next.register()) }
     }
 
@@ -54,7 +54,7 @@ impl<V: Register> Checksum<V> for Folded {
     unsafe fn finish(self, state: __m256i) -> u64 {
         const FINAL_CONSTANTS: [[i64; 2]; 2] =
             [crc64::fold_constants(128), crc64::fold_constants(0)];
-        // SAFETY: the instruction set exists; PCLMULQDQ and SSE2 come with it.
+        // SAFETY: the CPU supports the instruction set; PCLMULQDQ and SSE2 come with it.
         unsafe {
             let ends = fold_step(state, lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
             crc64::remainder(_mm_xor_si128(
@@ -66,10 +66,10 @@ impl<V: Register> Checksum<V> for Folded {
 }
 
 /// # Safety
-/// AVX2 exists.
+/// The CPU must support AVX2.
 #[inline(always)]
 unsafe fn lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe { _mm256_set_epi64x(d, c, b, a) }
 }
 
@@ -79,7 +79,7 @@ unsafe fn lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
 /// The CPU must support AVX2 and VPCLMULQDQ.
 #[inline(always)]
 unsafe fn fold_step(folded: __m256i, fold_constants: __m256i, next: __m256i) -> __m256i {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let first = _mm256_clmulepi64_epi128::<0x00>(folded, fold_constants);
         let second = _mm256_clmulepi64_epi128::<0x11>(folded, fold_constants);

@@ -35,13 +35,13 @@ impl<V: Register> Checksum<V> for Folded {
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
         const SEED: i64 = crc64::seed(512);
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
     }
 
     #[inline(always)]
     unsafe fn fold(self, state: __m512i, next: V) -> __m512i {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { fold_step(state, self.fold_constants, next.register()) }
     }
 
@@ -53,7 +53,7 @@ impl<V: Register> Checksum<V> for Folded {
             crc64::fold_constants(128),
             crc64::fold_constants(0),
         ];
-        // SAFETY: the instruction set exists; PCLMULQDQ and SSE2 come with it.
+        // SAFETY: the CPU supports the instruction set; PCLMULQDQ and SSE2 come with it.
         unsafe {
             crc64::remainder(xor_lanes(fold_step(
                 state,
@@ -65,10 +65,10 @@ impl<V: Register> Checksum<V> for Folded {
 }
 
 /// # Safety
-/// AVX-512F exists.
+/// The CPU must support AVX-512F.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn lanes([[a, b], [c, d], [e, f], [g, h]]: [[i64; 2]; 4]) -> __m512i {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe { _mm512_set_epi64(h, g, f, e, d, c, b, a) }
 }
 
@@ -96,7 +96,7 @@ pub(in crate::kernel) unsafe fn fold_step(
 /// The CPU must support AVX-512F.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn xor_lanes(lanes: __m512i) -> __m128i {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let halves = _mm256_xor_si256(
             _mm512_castsi512_si256(lanes),

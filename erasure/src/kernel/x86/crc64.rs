@@ -74,7 +74,7 @@ const fn quotient() -> u64 {
 /// The CPU must support PCLMULQDQ.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn remainder(folded: __m128i) -> u64 {
-    // SAFETY: as the caller promises; every x86-64 processor has SSE2.
+    // SAFETY: guaranteed by the caller; every x86-64 processor has SSE2.
     unsafe {
         let [first, second] = split_halves(folded);
         let [carried, low] = carryless(first, const { shifted(ONE, 2 * 64 - 1) });
@@ -86,10 +86,10 @@ pub(in crate::kernel) unsafe fn remainder(folded: __m128i) -> u64 {
 }
 
 /// # Safety
-/// PCLMULQDQ exists.
+/// The CPU must support PCLMULQDQ.
 #[inline(always)]
 unsafe fn carryless(a: u64, b: u64) -> [u64; 2] {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let [a, b] = [
             _mm_cvtsi64_si128(a.cast_signed()),
@@ -100,10 +100,10 @@ unsafe fn carryless(a: u64, b: u64) -> [u64; 2] {
 }
 
 /// # Safety
-/// SSE2 exists.
+/// The CPU must support SSE2.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn split_halves(value: __m128i) -> [u64; 2] {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let second = _mm_cvtsi128_si64(_mm_unpackhi_epi64(value, value));
         [

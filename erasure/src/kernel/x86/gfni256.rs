@@ -36,37 +36,38 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn factor(constant: u8) -> __m256i {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { _mm256_set1_epi64x(BIT_MATRICES[usize::from(constant)].cast_signed()) }
     }
 
     #[inline(always)]
     unsafe fn multiply(self, factor: __m256i) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm256_gf2p8affine_epi64_epi8::<0>(self.0, factor) })
     }
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm256_xor_si256(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn load(from: *const u8) -> Self {
-        // SAFETY: the instruction set exists and 32 bytes are readable.
+        // SAFETY: the CPU supports the instruction set and 32 bytes are readable.
         Self(unsafe { _mm256_loadu_si256(from.cast()) })
     }
 
     #[inline(always)]
     unsafe fn store(self, to: *mut u8) {
-        // SAFETY: the instruction set exists and 32 bytes are writable.
+        // SAFETY: the CPU supports the instruction set and 32 bytes are writable.
         unsafe { _mm256_storeu_si256(to.cast(), self.0) };
     }
 
     #[inline(always)]
     unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the instruction set exists, 32 bytes are writable, and `to` is a multiple of 32.
+        // SAFETY: the CPU supports the instruction set, 32 bytes are writable, and `to` is a
+        // multiple of 32.
         unsafe { _mm256_stream_si256(to.cast(), self.0) };
     }
 

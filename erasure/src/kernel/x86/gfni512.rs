@@ -39,37 +39,38 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn factor(constant: u8) -> __m512i {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe { _mm512_set1_epi64(BIT_MATRICES[usize::from(constant)].cast_signed()) }
     }
 
     #[inline(always)]
     unsafe fn multiply(self, factor: __m512i) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm512_gf2p8affine_epi64_epi8::<0>(self.0, factor) })
     }
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm512_xor_si512(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn load(from: *const u8) -> Self {
-        // SAFETY: the instruction set exists and 64 bytes are readable.
+        // SAFETY: the CPU supports the instruction set and 64 bytes are readable.
         Self(unsafe { _mm512_loadu_si512(from.cast()) })
     }
 
     #[inline(always)]
     unsafe fn store(self, to: *mut u8) {
-        // SAFETY: the instruction set exists and 64 bytes are writable.
+        // SAFETY: the CPU supports the instruction set and 64 bytes are writable.
         unsafe { _mm512_storeu_si512(to.cast(), self.0) };
     }
 
     #[inline(always)]
     unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the instruction set exists, 64 bytes are writable, and `to` is a multiple of 64.
+        // SAFETY: the CPU supports the instruction set, 64 bytes are writable, and `to` is a
+        // multiple of 64.
         unsafe { _mm512_stream_si512(to.cast(), self.0) };
     }
 

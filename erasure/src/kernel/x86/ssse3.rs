@@ -29,7 +29,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [__m128i; 2] {
         let [low, high] = &NIBBLE_TABLES[usize::from(constant)];
-        // SAFETY: the instruction set exists; the tables are 16 bytes.
+        // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
         unsafe {
             [
                 _mm_loadu_si128(low.as_ptr().cast()),
@@ -40,7 +40,7 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn multiply(self, [low, high]: [__m128i; 2]) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         unsafe {
             let mask = _mm_set1_epi8(15);
             let low = _mm_shuffle_epi8(low, _mm_and_si128(self.0, mask));
@@ -51,25 +51,26 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: the instruction set exists.
+        // SAFETY: the CPU supports the instruction set.
         Self(unsafe { _mm_xor_si128(self.0, other.0) })
     }
 
     #[inline(always)]
     unsafe fn load(from: *const u8) -> Self {
-        // SAFETY: the instruction set exists and 16 bytes are readable.
+        // SAFETY: the CPU supports the instruction set and 16 bytes are readable.
         Self(unsafe { _mm_loadu_si128(from.cast()) })
     }
 
     #[inline(always)]
     unsafe fn store(self, to: *mut u8) {
-        // SAFETY: the instruction set exists and 16 bytes are writable.
+        // SAFETY: the CPU supports the instruction set and 16 bytes are writable.
         unsafe { _mm_storeu_si128(to.cast(), self.0) };
     }
 
     #[inline(always)]
     unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the instruction set exists, 16 bytes are writable, and `to` is a multiple of 16.
+        // SAFETY: the CPU supports the instruction set, 16 bytes are writable, and `to` is a
+        // multiple of 16.
         unsafe { _mm_stream_si128(to.cast(), self.0) };
     }
 

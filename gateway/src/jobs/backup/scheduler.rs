@@ -83,7 +83,8 @@ struct SchedulerTask {
     /// Value of the gateway's disk-full counter when it was last acted on.
     disk_full_rejections: u64,
     full: FullBackupTask,
-    /// Number of a backup that cannot serve as a base, because no replica had the changes since.
+    /// Number of a backup that cannot serve as a base, because no replica still has the changes
+    /// made since it.
     unusable_base: Option<u64>,
 }
 

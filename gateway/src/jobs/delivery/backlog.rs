@@ -20,7 +20,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 pub(super) enum BacklogAction {
     Wait,
     Deliver,
-    /// Drop the backlog, unless a bucket still has a rule for its target.
+    /// The target is no longer configured: drop the backlog, unless a bucket still has a rule for
+    /// the target.
     Abandoned,
 }
 
@@ -54,7 +55,7 @@ impl BacklogState {
         }
     }
 
-    /// Takes note of progress made by another gateway.
+    /// Records progress made by another gateway.
     pub(super) fn observe(&mut self, backlog: &Backlog, now: Instant) {
         if !self.is_running && backlog.delivered_below > self.delivered_below {
             (self.delivered_below, self.since, self.is_owner) =

@@ -122,7 +122,8 @@ impl Delivery {
         }
     }
 
-    /// Whether any events can be pending.
+    /// Whether events may be pending: a backlog exists, or a bucket has a notification
+    /// configuration.
     fn may_have_events(&self) -> bool {
         let config = self.gateway.metadata().config();
         !self.backlogs.is_empty() || !config.buckets_with(DOCUMENT).is_empty()

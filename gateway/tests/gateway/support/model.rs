@@ -34,7 +34,7 @@ use tenfour_types::{
 /// Reads of keys with this suffix fail midway.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
 /// Writes to keys with this suffix fail unless their data arrives promptly, like a pipeline that
-/// cannot store earlier stripes.
+/// fails to store earlier stripes.
 pub const WRITE_TIMES_OUT_SUFFIX: &str = ".hasty";
 /// Uploads to keys with this suffix complete just before they would be aborted.
 pub const COMPLETES_SUFFIX: &str = ".completes";

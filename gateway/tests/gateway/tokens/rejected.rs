@@ -619,7 +619,7 @@ async fn missing_device_is_reported_with_reason() {
         );
         assert!(
             response.text().contains(&reason.to_string()),
-            "{} says {reason}",
+            "{} should contain {reason}",
             response.text()
         );
     }

@@ -347,7 +347,10 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 .await
                 .map_err(|(_, error)| error)
                 .unwrap();
-            assert!(read.buffer[..] == bytes[start..end], "{range:?}, agreed on");
+            assert!(
+                read.buffer[..] == bytes[start..end],
+                "{range:?}, with a negotiated transfer"
+            );
         }
         let code = |error: TokenCallError| error.to_string();
         let into = client.buffer(100).await.unwrap();
@@ -983,7 +986,7 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
             alice.connect().await.unwrap(),
         ];
         let Err(rejected) = bob.connect().await else {
-            panic!("a fifth session")
+            panic!("a fifth session was accepted")
         };
         assert!(
             rejected.to_string().contains("SlowDown") && rejected.is_retryable(),

@@ -181,7 +181,7 @@ fn non_device_memory_is_rejected() {
     assert_eq!(
         rejected(BorrowedRange(start, 1)),
         PointerError::Unknown(start),
-        "it was freed"
+        "the memory was freed"
     );
 }
 

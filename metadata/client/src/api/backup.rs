@@ -83,8 +83,8 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started: u64,
-    /// Highest number of a complete backup when it started. Increments based on it have higher
-    /// numbers.
+    /// Highest number of a complete backup when that full backup started. Increments based on it
+    /// have higher numbers.
     pub started_after: u64,
     /// Random id of the newest backup's series; increments build only on backups of the same
     /// series. It is 0 just after a restore, which forces the next backup to be a full one.

@@ -456,12 +456,12 @@ pub enum ClusterResponse {
     BackupSeries(BackupSeries),
     /// `None` if every replica hosts every group.
     Locations(Option<Locations>),
-    /// To `RefreshTime`: the request was noted, and the commit follows.
+    /// For `RefreshTime`: the request was accepted, and the commit follows.
     TimeRequested,
-    /// To `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach
+    /// For `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach
     /// back to the caller's version.
     ConfigBatch(Option<ConfigBatch>),
-    /// To `Config`, `ConfigSince` and `ConfigChangesSince` from
+    /// For `Config`, `ConfigSince` and `ConfigChangesSince` from
     /// [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on: the config may not fit into a
     /// response.
     ConfigIsPaged,

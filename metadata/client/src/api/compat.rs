@@ -85,12 +85,12 @@ mod tests {
         bytes_read: 4,
         bytes_per_second: 5,
     };
-    /// Node 7, epoch 300, target 3 poisoned, its repair.
+    /// Node 7, epoch 300, target 3 poisoned, and `REPAIR`.
     const HEARTBEAT: &[u8] = &[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5];
     /// Epoch 300.
     const HEARTBEAT_RESPONSE: &[u8] = &[0xac, 2];
-    /// `Status`; the cluster; epoch 300 and an empty map; a lease and its holder; a group that is
-    /// not fenced; a silent node; a suspected one; its repair.
+    /// The `Status` variant, cluster id, epoch 300 with an empty map, a lease and its holder, a
+    /// group with pending fences, a silent node, a suspected node, and `REPAIR`.
     const STATUS: &[u8] = &[
         2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g', b'w',
         1, 1, 1, 7, 30, 1, 7, 1, 7, 1, 2, 3, 4, 5,

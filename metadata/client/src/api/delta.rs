@@ -38,14 +38,15 @@ impl fmt::Debug for Delta {
 }
 
 impl Delta {
-    /// The step from `old` to `new`.
+    /// Computes the delta from `old` to `new`.
     pub fn between(old: &[u8], new: &[u8]) -> Self {
         let windows = old.chunks_exact(WINDOW_BYTES).enumerate();
         let offsets: HashMap<&[u8], usize> = windows
             .map(|(number, window)| (window, number * WINDOW_BYTES))
             .collect();
         let (mut parts, mut literal) = (Vec::new(), Vec::new());
-        // `expected` is the offset in `old` at which the next bytes are, unless they have moved.
+        // `expected` is the offset in `old` at which the next bytes should be, if they have not
+        // moved.
         let (mut rest, mut expected) = (new, 0);
         while let Some((first, tail)) = rest.split_first() {
             let offset: Option<usize> =

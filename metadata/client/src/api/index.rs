@@ -55,7 +55,8 @@ pub enum IndexCommand {
         key: ObjectKey,
         /// Headers of the future object.
         headers: Headers,
-        /// The checksum that the client announced: its kind and whether it is of the whole object.
+        /// The checksum algorithm that the client chose, and whether it is full-object rather than
+        /// composite.
         checksum: Option<(ChecksumKind, bool)>,
         created_ms: u64,
     },
@@ -223,8 +224,8 @@ pub enum IndexCommand {
 /// The ciphertext of a version, durable but not yet committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncryptedCopy {
-    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if the
-    /// version has another one by now.
+    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if it
+    /// has changed since.
     pub source: CommandId,
     /// The wrapped data key.
     pub encryption: Encryption,
@@ -255,7 +256,7 @@ pub enum Fence {
     /// A batch of an epoch's slot moves, followed by its `Epoch` fence.
     Moves {
         epoch: Epoch,
-        /// At most [`MOVES_MAX`] of its moves.
+        /// At most [`MOVES_MAX`] of the epoch's moves.
         moves: Vec<SlotMove>,
     },
     /// The metadata group of each of the 1,024 key slots.
@@ -274,8 +275,8 @@ pub enum Fence {
     TargetsClosed(Vec<TargetId>),
     /// Reverses `TargetsClosed`.
     TargetsOpened(Vec<TargetId>),
-    /// The cluster time, according to most machines, in milliseconds since the Unix epoch. It never
-    /// decreases.
+    /// The cluster time, as agreed by a majority of machines, in milliseconds since the Unix epoch.
+    /// It never decreases.
     Time(u64),
     /// Each group's share of a bucket's quota. Commits that exceed the share are rejected.
     QuotaShares {
@@ -363,20 +364,20 @@ pub enum IndexDone {
         version: CommandId,
         etag: ETag,
     },
-    /// `PutVersion` and `ChangeAttributes`: the version.
+    /// For `PutVersion` and `ChangeAttributes`: the version id.
     Version(VersionId),
-    /// `CompleteVersion`: as `Completed`.
+    /// For `CompleteVersion`: like `Completed`, with the version id.
     CompletedVersion {
         version: CommandId,
         etag: ETag,
         /// The S3 version id.
         id: VersionId,
     },
-    /// `DeleteVersion`.
+    /// For `DeleteVersion`.
     VersionDeleted {
         /// The new delete marker or the deleted version; `None` if there was neither.
         id: Option<VersionId>,
-        /// Whether that is a marker.
+        /// Whether `id` is a delete marker.
         is_marker: bool,
     },
 }
@@ -516,7 +517,7 @@ pub enum IndexQuery {
     Usage { buckets: Vec<BucketId> },
     /// Small objects that are worth repacking.
     Repackable {
-        /// After this row of the group.
+        /// Resume the scan after this row key.
         after: Option<Vec<u8>>,
         /// Number of rows to scan; capped at 1,000.
         limit: u32,

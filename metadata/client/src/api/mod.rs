@@ -32,7 +32,7 @@ pub use memo::Memo;
 use serde::{Deserialize, Serialize};
 use tenfour_types::{CommandId, ConfigVersion};
 
-/// A command with an id that makes it apply only once, however often it is sent.
+/// A command with an id, so that it is applied only once, however often it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Envelope<C> {
     /// The reply is stored under this id until the lease's watermark passes it.
@@ -41,7 +41,6 @@ pub struct Envelope<C> {
     /// fenced to a later one rejects it with [`IndexRejection::StaleConfig`], and the sender
     /// authorizes it again.
     pub config: ConfigVersion,
-    /// What to do.
     pub command: C,
 }
 
@@ -51,6 +50,5 @@ pub struct ClusterEnvelope {
     /// Set for commands that must not be applied twice. Internal commands that may be repeated have
     /// none.
     pub id: Option<CommandId>,
-    /// The command to apply.
     pub command: ClusterCommand,
 }

@@ -25,7 +25,6 @@ pub struct GcProgress {
     pub rounds: u64,
     /// Shard copies tombstoned as garbage.
     pub copies_buried: u64,
-    /// Their bytes.
     pub bytes_buried: u64,
     /// In the last round: copies of uncommitted stripes that a commit may still reference.
     pub copies_open: u64,
@@ -73,7 +72,7 @@ pub struct OfflineDisk {
     pub target: TargetId,
     /// The disk's directory; empty if none is configured.
     pub folder: String,
-    /// The disk is still being opened, and will be served afterwards; its shards are not at fault.
+    /// The disk is still being opened, and will be served afterwards; its shards are not lost.
     pub is_late: bool,
     /// A description of the cause.
     pub why: String,

@@ -6,11 +6,8 @@ use tenfour_types::{Digest, LeaseId, NodeId, ShardIndex, StripeId, TargetId};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredShard {
     pub stripe: StripeId,
-    /// Which of the 14.
     pub index: ShardIndex,
-    /// Its digest.
     pub digest: Digest,
-    /// Where it is.
     pub target: TargetId,
     /// Size on disk in bytes.
     pub bytes: u32,

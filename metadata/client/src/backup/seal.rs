@@ -4,9 +4,9 @@
 //!   0  magic "10-4back"     8
 //!   8  version = 1          u16
 //!  10  zero                 [2]
-//!  12  sealed length, bytes u32     of what follows the header
+//!  12  sealed length, bytes u32     excludes the header
 //!  16  salt                 [32]    random, the same in all chunks of a backup
-//!  48  ChaCha20-Poly1305 of the content, its tag (16) at the end
+//!  48  content, encrypted with ChaCha20-Poly1305, then the tag (16)
 //! ```
 //! Numbers are little-endian. The key is derived with BLAKE3 from the cluster key and the salt, so
 //! each backup has its own. The nonce is the stripe's counter, which is unique within a backup. The

@@ -46,7 +46,8 @@ impl Metadata {
         if let Some(config) = self.catch_up(Config::clone(&known)).await? {
             return Ok(self.publish(config));
         }
-        // One caller loads all pages. Those that waited only need the changes since.
+        // Only one caller loads all pages. Callers that waited for it need only the changes since
+        // then.
         let _loading = self.shared.loading.lock().await;
         let known: Arc<Config> = self.config();
         let config = match self.catch_up(Config::clone(&known)).await? {
@@ -59,7 +60,7 @@ impl Metadata {
         Ok(self.publish(config))
     }
 
-    /// Returns the newest config of the handle.
+    /// Caches `config` unless a newer one is cached, and returns the newest.
     fn publish(&self, config: Config) -> Arc<Config> {
         replace_if_newer(&self.shared.config, Arc::new(config), |config| {
             config.version

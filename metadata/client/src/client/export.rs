@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 /// Timeout for freezing a group, and for each chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which a consistent set of snapshots is attempted.
+/// Time limit for obtaining a consistent set of snapshots.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -29,7 +29,8 @@ use tickets::TicketState;
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 /// An idle lease publishes its read floor once in this many rounds.
 const IDLE_ROUNDS: u64 = 10;
-/// It does so only if the group has advanced by this many entries, or a release is waiting for it.
+/// An idle lease publishes only if the group has advanced by this many entries, or a release is
+/// waiting for the lease.
 const IDLE_ENTRIES: u64 = 64;
 /// Maximum number of watermarks per round for a group with pending releases. Each releases a
 /// bounded batch, and millions may be pending after a backup.
@@ -79,7 +80,8 @@ enum PublishReason {
 
 #[derive(Default)]
 struct GroupState {
-    /// Earlier reads may depend on this group's data, although they queried its parent.
+    /// Number of the first read that started after this group became known. Earlier reads may
+    /// depend on this group's data, although they queried its parent.
     first_read: u64,
     /// Number of reads in progress at each log index.
     reads: BTreeMap<u64, usize>,

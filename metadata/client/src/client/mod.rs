@@ -64,7 +64,7 @@ pub struct MetadataConfig {
 }
 
 impl MetadataConfig {
-    /// With the default deadline of 10 seconds.
+    /// Creates a configuration with the default deadline of 10 seconds.
     pub fn new(
         cluster: ClusterId,
         cluster_key: ClusterKey,
@@ -140,7 +140,7 @@ struct Shared {
     /// Held while all pages of the config are loaded.
     loading: Mutex<()>,
     replicas: watch::Sender<Replicas>,
-    /// Only increases.
+    /// The cached cluster level, which only increases.
     level: AtomicU16,
 }
 

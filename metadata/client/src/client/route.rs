@@ -18,9 +18,9 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// Longer, because commands of group 0 wait for their fences.
+/// Attempt timeout for commands of group 0, which wait for their fences.
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Longer, because a membership change waits for the new replica to catch up.
+/// Attempt timeout for membership changes, which wait for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Short enough to try other replicas within the same heartbeat if the leader vanishes. Otherwise
 /// the new leader might mark the node down before hearing from it.
@@ -30,7 +30,7 @@ const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
 /// Default limit on the addresses remembered beyond the configured ones.
 const LEARNED_MAX: usize = 16;
-/// The limit while all of them are connected, since each may lead a group.
+/// Limit on learned addresses while all of them are connected, since each may lead a group.
 const CONNECTED_MAX: usize = 128;
 /// Number of groups whose leaders are cached.
 const GROUPS_MAX: usize = 128;

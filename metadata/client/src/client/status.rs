@@ -14,7 +14,7 @@ pub struct GroupStatus {
     pub group: MetaGroupId,
     /// The leader that the replica follows.
     pub leader: Option<u64>,
-    /// Its term.
+    /// The replica's current term.
     pub term: u64,
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
@@ -56,7 +56,7 @@ impl MetadataStatus {
             .map(|(replica, _)| replica)
     }
 
-    /// All groups, each as [`MetadataStatus::group`] shows it.
+    /// Returns the view of each group, as chosen by [`MetadataStatus::group`].
     pub fn groups(&self) -> impl Iterator<Item = &GroupStatus> {
         let views = self
             .replicas

@@ -6,10 +6,10 @@
 //! the process at every start.
 //!
 //! ```text
-//! keyspaces/N/current    number of the list u64 | its XXH3 u128 | 0 u8
+//! keyspaces/N/current    list number u64 | list XXH3 u128 | 0 u8
 //! keyspaces/N/vNUMBER    the list
-//! any list or table      ... | contents | "SFA!" | 1 u8 | 0 u8 | XXH3 of the contents u128 | where they begin u64 | their length u64
-//! contents               "TOC!" | sections u32 | (begin u64 | length u64 | length of its name u16 | name)*
+//! any list or table      ... | contents | "SFA!" | 1 u8 | 0 u8 | contents XXH3 u128 | contents offset u64 | contents length u64
+//! contents               "TOC!" | sections u32 | (offset u64 | length u64 | name length u16 | name)*
 //! section "tables"       levels u8 | (runs u8 | (tables u32 | (number u64 | 25 bytes)*)*)*
 //! ```
 

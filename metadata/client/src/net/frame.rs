@@ -40,7 +40,7 @@ pub enum Kind {
     SnapshotResume = 7,
     /// Peer: one heartbeat for all groups that the sender leads. From level 3 on.
     GroupHeartbeats = 8,
-    /// Peer: a leader confirms that it is still followed in a group. From level 3 on.
+    /// Peer: a leader confirms its leadership of a group. From level 3 on.
     ConfirmLeader = 9,
     /// An envelope for an index group.
     Commit = 16,

@@ -34,7 +34,7 @@ pub enum Role {
 /// Why a peer's hello is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// It cannot be decoded.
+    /// The hello cannot be decoded.
     #[error("failed to decode the peer's hello")]
     Malformed,
     /// The protocol versions differ.

@@ -59,8 +59,8 @@ impl SizeLimit {
         bytes
     }
 
-    /// Moves the limit towards the size that would have taken `target`. It grows only while it
-    /// holds entries back, and at most doubles.
+    /// Moves the limit towards the size that would have taken `target`. The limit grows only after
+    /// it has truncated a request, and at most doubles.
     fn adapt(&self, bytes: usize, was_truncated: bool, elapsed: Duration, target: Duration) {
         let limit = self.0.load(Ordering::Relaxed);
         let fitting = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;
@@ -123,7 +123,7 @@ impl InFlight {
     }
 
     /// Whether this request carries the first entries of `rpc`. A leader never changes its own log,
-    /// so positions are enough to tell.
+    /// so comparing positions is enough.
     fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id) && self.last <= last_log_id(rpc)
     }
@@ -158,7 +158,7 @@ async fn send(
 }
 
 /// Sends heartbeats, which openraft suspends while entries are in flight. Returns when the
-/// connection closes, which unanswered heartbeats cause.
+/// connection closes, as it does if heartbeats get no response.
 async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Duration) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,

@@ -72,8 +72,8 @@ enum HeartbeatReply {
     NotFollowing,
 }
 
-/// The groups that need openraft's own heartbeat, each with whether it follows the leader
-/// nevertheless.
+/// The groups that need openraft's own heartbeat, each with a flag for whether the member still
+/// follows the leader.
 pub(crate) type FallbackGroups = Vec<(u16, bool)>;
 
 /// Links by replica id.

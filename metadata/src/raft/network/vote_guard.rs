@@ -33,7 +33,7 @@ pub(in crate::raft) struct VoteGuard(Mutex<PeerLogs>);
 
 #[derive(Default)]
 struct PeerLogs {
-    /// The highest commit position that a leader has sent since the start.
+    /// The highest commit position that a leader has sent since startup.
     committed: Option<LogId>,
     /// The end of the most recent log that a survey has found.
     surveyed: Option<LogId>,
@@ -103,8 +103,8 @@ pub(in crate::raft) async fn survey(
     std::future::pending::<()>().await;
 }
 
-/// A request for the lowest possible vote changes nothing, and replicas of every level reject it
-/// with the end of their log.
+/// Returns the end of a peer's log. A request for the lowest possible vote changes nothing, and
+/// replicas of every level reject it with the end of their log.
 async fn last_log_of(
     network: &GroupNetwork,
     id: u64,

@@ -12,10 +12,10 @@
 //! slots away from the shards would only hide them. Only an operator can bring back a node that is
 //! out.
 //!
-//! A node reports it if none of its disks is open yet, which can take long with large disks.
-//! Meanwhile it is down but never out, because it monitors its own disks and reports an
-//! unresponsive one as poisoned. Nodes of earlier versions do not, and are marked out after six
-//! times the normal timeout.
+//! A node's heartbeat says when none of its disks is open yet, which can take long with large
+//! disks. Meanwhile the node is down but never out, because it monitors its own disks and reports
+//! an unresponsive one as poisoned. Nodes of earlier versions do not monitor them, and are marked
+//! out after six times the normal timeout.
 //!
 //! A gateway's lease delays garbage collection of everything deleted since its last heartbeat. A
 //! lease that expires while its gateway is suspended is fenced like any other: later commits under

@@ -23,7 +23,7 @@ const MOVER_POLL_INTERVAL: Duration = Duration::from_millis(300);
 const LOCATION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for a request to a group's leader, after which it is retried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between automatic moves, which leaves the replicas to clients.
+/// Pause between automatic moves, so that the replicas have capacity for client requests.
 const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
@@ -237,7 +237,7 @@ async fn rebalance(
         return Ok(());
     }
     let status = metadata.status().await?;
-    // Eligible hosts respond, and are not still catching up with group 0.
+    // A host is eligible if it responds and has caught up with group 0.
     let purged_index = status
         .group(MetaGroupId(0))
         .map_or(0, |purged_index| purged_index.purged_index);

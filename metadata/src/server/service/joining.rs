@@ -32,7 +32,7 @@ pub struct JoinRequest {
 /// Returns the response to a join request, or the reason for rejecting it. May block.
 pub type JoinHandler = Arc<dyn Fn(&JoinRequest) -> Result<Vec<u8>, JoinDenied> + Send + Sync>;
 
-/// The reason for a denial. Its message is sent to the machine.
+/// The reason for denying a join request. Its message is sent to the joining machine.
 pub type JoinDenied = Box<dyn std::error::Error + Send + Sync>;
 
 /// Serves the single request of a connection authenticated by a join token.
@@ -81,7 +81,7 @@ pub(super) async fn serve(
         .map_err(|_| ConnectionError::JoinTimeout)?
 }
 
-/// Why a machine is given nothing.
+/// Failure to build the response to a join request.
 #[derive(Debug, thiserror::Error)]
 enum JoinPayloadError {
     #[error("this replica does not accept join requests: try another replica")]

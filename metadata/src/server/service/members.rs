@@ -406,7 +406,7 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
     }
 }
 
-/// Why a replica cannot become a member.
+/// Reason for rejecting a replica as a member.
 #[derive(Debug, thiserror::Error)]
 enum MemberError {
     #[error(transparent)]

@@ -1,5 +1,5 @@
 //! Size limit for the configuration below level 4, where all buckets and users are sent in a single
-//! message. If they exceeded it, the cluster could not even be asked to remove any.
+//! message. If they exceeded it, even requests to remove some would fail.
 //!
 //! The leader checks before it proposes a command, so the check need not be deterministic across
 //! replicas. The rest of the message is headroom for commands in flight.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tenfour_types::MetaGroupId;
 use tokio::task::JoinError;
 
-/// Why a group cannot be started or removed on this replica.
+/// Failure to start or remove a group on this replica.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::server) enum GroupFactoryError {
     #[error(transparent)]

@@ -62,7 +62,7 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
     }
 }
 
-/// Why a step of a split failed. It is retried.
+/// Failure of a split step. The step is retried.
 #[derive(Debug, thiserror::Error)]
 enum SplitError {
     #[error(transparent)]

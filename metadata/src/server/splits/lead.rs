@@ -81,7 +81,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             }
             None => false,
         };
-        // Leave half of the time to clients.
+        // Pause for as long as the step took, so that split work runs at most half of the time.
         let pause = if made_progress {
             started.elapsed()
         } else {

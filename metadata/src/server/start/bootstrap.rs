@@ -180,7 +180,7 @@ fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut 
     }));
 }
 
-/// Why an attempt to complete a new cluster failed. It is retried.
+/// Failure of an attempt to finish the bootstrap. The attempt is retried.
 #[derive(Debug, thiserror::Error)]
 enum BootstrapError {
     #[error(transparent)]

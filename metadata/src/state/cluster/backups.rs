@@ -35,8 +35,8 @@ pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, Tabl
     rows::get(table, Space::State, &keys::state(tag::BACKUPS_BEFORE))
 }
 
-/// Records in restored tables the complete, older backups that they depend on, some of which they
-/// may not list. Abandons any backup that was in progress, and ends the series, so that no
+/// Adds to restored tables the older, complete backups that the restored state depends on, if they
+/// are not listed yet. Abandons any backup that was in progress, and ends the series, so that no
 /// incremental backup builds on it.
 pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
     let BackupSeries {
@@ -100,8 +100,8 @@ pub(super) fn finish(
         backups: mut known,
         full,
     } = backup_series(cluster.table)?;
-    // The cluster has reached level 3 since this backup started, and incremental backups may depend
-    // on others.
+    // If full backups are recorded, the cluster has reached level 3 since this backup started, and
+    // incremental backups may depend on others.
     let is_late = !full.kept.is_empty();
     if is_late || known.highest() >= backup.number || backup.number > known.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));

@@ -24,7 +24,8 @@ pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
     )?)))
 }
 
-/// The current config, built from an earlier one if the change log reaches back to it.
+/// Returns the current config, built incrementally from `known` if the change log still covers that
+/// version.
 pub fn cluster_config_after(
     table: &dyn Table,
     known: &Arc<Config>,
@@ -36,7 +37,7 @@ pub fn cluster_config_after(
     }
 }
 
-/// The entries that follow `after`, or the first ones.
+/// Returns a page of the entries after `after`, or the first page.
 pub fn config_page(
     table: &dyn Table,
     after: Option<&ConfigKey>,
@@ -44,7 +45,8 @@ pub fn config_page(
     page(table, after, BATCH_BYTES)
 }
 
-/// The entries that changed after a version; `None` if the change log does not reach back to it.
+/// Returns the entries that changed after version `known`, or `None` if the change log no longer
+/// covers it.
 pub fn config_updates(
     table: &dyn Table,
     known: ConfigVersion,
@@ -52,7 +54,7 @@ pub fn config_updates(
     updates(table, known, BATCH_BYTES)
 }
 
-/// A final batch with the current version and the slots only.
+/// Returns a final batch that has only the current version and the slots.
 pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     Ok(ConfigBatch {
         entries: vec![slots(table)?],

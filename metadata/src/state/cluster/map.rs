@@ -77,7 +77,7 @@ pub(super) fn build_groups(
     if !old.groups.is_empty() {
         return Ok(Err(ClusterRejection::GroupsExist));
     }
-    // Limited because every gateway and node holds the whole map.
+    // The count is limited because every gateway and node holds the whole map.
     let max_groups = group_count_max(cluster_level(cluster.table)?);
     if count.is_some_and(|count| !(1..=max_groups).contains(&(count as usize))) {
         return Ok(Err(ClusterRejection::GroupCount));

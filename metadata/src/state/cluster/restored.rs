@@ -19,8 +19,8 @@ use tenfour_types::{Epoch, LeaseId, NodeId, TargetId};
 
 /// Far more versions, epochs or buckets than can have been created since the backup.
 const ID_GAP: u64 = 1 << 32;
-/// The same bound per second. Deriving a minimum from the clock keeps a second restore of the same
-/// state above the ids allocated after the first.
+/// Upper bound on the ids allocated per second. Deriving a minimum from the clock keeps a second
+/// restore of the same state above the ids allocated after the first.
 const IDS_PER_SECOND: u64 = 1 << 16;
 /// Gap for lease ids, of which stripes store only 48 bits.
 const LEASE_GAP: u64 = 1 << 24;
@@ -75,7 +75,7 @@ pub fn prepare_restored_state(
     cluster.counters.round = skip_ahead(cluster.counters.round);
     cluster.counters.config.0 = skip_ahead(cluster.counters.config.0);
     cluster.config_changed()?;
-    // Nodes remember the number of the last scrub request they have served.
+    // Nodes remember the number of the last scrub request that they served, so skip past it.
     let scrub = skip_ahead(last_scrub(cluster.table)?);
     rows::put(cluster.table, Space::State, keys::state(tag::SCRUB), &scrub)?;
     record_replacements(&mut cluster, &in_use.targets)?;

@@ -38,7 +38,8 @@ pub(super) fn apply(
         Fence::Config(version) => group.head.config = group.head.config.max(*version),
         Fence::Epoch(epoch) => group.head.epoch = group.head.epoch.max(*epoch),
         Fence::Moves { epoch, moves } => record_moves(group, number, *epoch, moves)?,
-        // Only the initial assignment from bootstrap. Later ones arrive with splits.
+        // This fence carries only the initial assignment from bootstrap. Later assignments arrive
+        // with splits.
         Fence::Slots(assignment) if slots::grouping_version(group.table)? == ConfigVersion(0) => {
             slots::SlotMap::new(group.head.group, assignment).save(group.table);
         }

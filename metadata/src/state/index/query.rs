@@ -46,7 +46,7 @@ pub fn query_index(
     })
 }
 
-/// The bucket that a query is about.
+/// Returns the bucket that a query refers to.
 fn bucket_of(query: &IndexQuery) -> Option<BucketId> {
     match query {
         IndexQuery::Object { bucket, .. }

@@ -1,10 +1,10 @@
 //! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full
 //! scan.
 //!
-//! Invariant: once [`ListStripes`](crate::api::IndexCommand::ListStripes) has covered the whole
-//! table, the index matches the rows exactly. From the first such command on, every row change also
-//! updates the index. Before that there is no index, because an older replica would not maintain
-//! it.
+//! Invariant: once [`ListStripes`](tenfour_metadata_client::api::index::IndexCommand::ListStripes)
+//! has covered the whole table, the index matches the rows exactly. From the first such command on,
+//! every row change also updates the index. Before that there is no index, because an older replica
+//! would not maintain it.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -15,8 +15,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{GroupId, StripeId, StripeRow};
 
-/// Minimum initial number of stripes scanned per selector. With many selectors, a few each fill a
-/// page.
+/// Minimum initial number of stripes scanned per selector. With many selectors, a few stripes from
+/// each fill a page.
 const PER_SELECTOR_MIN: usize = 16;
 
 /// Returns the selectors under which a row is indexed.
@@ -230,7 +230,7 @@ fn scan_selectors(
                 return Ok(Scan::Stop);
             };
             if entry_selector != selector {
-                // Selectors without stripes are skipped, however many they are.
+                // Skip all selectors without stripes in one step.
                 next = selectors
                     .partition_point(|selector| *selector < entry_selector)
                     .max(at + 1);

@@ -1,10 +1,10 @@
 //! Group splits: half of a group's keys move to a new group, and both start with all rows that the
 //! parent had at that point.
 //!
-//! The split takes effect at the fence [`Fence::Split`](crate::api::index::Fence::Split). Every
-//! replica keeps a copy of the parent's tables that applies the same entries up to that fence, and
-//! [`split_off`] turns the copy into the child's tables. Afterwards each group removes the rows of
-//! the other's keys.
+//! The split takes effect at the fence
+//! [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split). Every replica keeps a copy
+//! of the parent's tables that applies the same entries up to that fence, and [`split_off`] turns
+//! the copy into the child's tables. Afterwards each group removes the rows of the other's keys.
 //!
 //! **Stripes** may hold objects of both groups. Both then have a row for the stripe, under its
 //! original id, which names the parent. A shard is garbage only when neither group needs it, so

@@ -2,11 +2,12 @@
 //! quotas.
 //!
 //! Invariant: a bucket's usage is the sum over its counted rows: versions up to one key, and
-//! unfinished uploads up to another. [`CountUsage`](crate::api::IndexCommand::CountUsage) backfills
-//! tables that predate usage counting. Changes behind its cursor update the sum immediately; rows
-//! ahead of it are counted when it reaches them. Nothing is counted before the first such command,
-//! because an older replica would not count. After a split, rows count only in the group that owns
-//! their key.
+//! unfinished uploads up to another.
+//! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) backfills tables
+//! that predate usage counting. Changes behind its cursor update the sum immediately; rows ahead of
+//! it are counted when it reaches them. Nothing is counted before the first such command, because
+//! an older replica would not count. After a split, rows count only in the group that owns their
+//! key.
 
 pub(super) mod leaving;
 

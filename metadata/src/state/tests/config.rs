@@ -67,7 +67,7 @@ fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
         .unwrap();
 }
 
-/// Sets a document that takes `bytes` together with its name.
+/// Sets a document whose name and text together take `bytes` bytes.
 fn set_document(
     group_0: &mut GroupZero,
     bucket: BucketId,

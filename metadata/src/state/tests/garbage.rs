@@ -50,7 +50,7 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         [referenced.clone(), StripeState::Undecided]
     );
 
-    // All stripes below 4000 are decided: one without a row can no longer get one.
+    // All stripe ids below 4000 are now decided: those without a row can never be committed.
     replica.watermark(1, 4, 0).unwrap();
     let queried = [
         stripe_id(1, 3000),

@@ -115,7 +115,7 @@ fn new_nodes_get_slots_only_after_admission() {
     let share = slots_of(&after, 15) + slots_of(&after, 16);
     assert!(
         (90..=130).contains(&share) && moved * 10 <= share * 13,
-        "{moved} moved for {share}"
+        "{moved} slots moved for a share of {share}"
     );
     assert_eq!(after.groups_at_full_width(), 64);
 }
@@ -207,7 +207,7 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
     let moved = rebalance(&mut group_0);
     assert!(
         moved >= held && moved * 10 <= held * 13,
-        "{moved} moved for {held}"
+        "{moved} slots moved to drain {held}"
     );
     group_0.run(remove.clone()).unwrap();
     assert!(

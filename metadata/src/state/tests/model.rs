@@ -188,7 +188,7 @@ impl Model {
                     .get(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
                 let Body::Parts { parts, .. } = &manifest.body else {
-                    panic!("a completion must have a body of parts")
+                    panic!("a completion must have a `Body::Parts`")
                 };
                 if parts.is_empty() {
                     return Err(IndexRejection::Malformed(

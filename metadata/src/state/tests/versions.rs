@@ -424,7 +424,7 @@ impl Model {
                     .max((*below as usize).min(self.events.len()));
                 Ok(IndexDone::Done)
             }
-            other => panic!("not sent here: {other:?}"),
+            other => panic!("unexpected command: {other:?}"),
         }
     }
 
@@ -491,7 +491,7 @@ impl Model {
                 versions
                     .iter()
                     .all(|known| known.attributes.id.order < id.order),
-                "{id:?} is the newest"
+                "{id:?} must be the newest"
             );
         }
         if let Some(newest) = versions.first_mut() {
@@ -717,7 +717,7 @@ impl Harness {
             };
             assert!(
                 is_forgotten && reply == Err(IndexRejection::NoSuchUpload),
-                "{envelope:?}: {reply:?}, not {expected:?}"
+                "{envelope:?}: got {reply:?}, expected {expected:?}"
             );
             self.model.replies.insert(envelope.id, reply);
         }
@@ -1401,8 +1401,8 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
         }
         put
     };
-    // Queue so much data for release ahead of the object in the shared stripe that the watermark
-    // does not reach it, and the later PUTs release it instead.
+    // Queue a large object for release ahead of the one in the shared stripe, so that the
+    // watermarks do not get to the latter, and the later PUTs release it instead.
     let long = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run(id(1, 1), long).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();

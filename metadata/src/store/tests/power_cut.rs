@@ -216,7 +216,8 @@ fn every_acknowledged_entry_survives_a_power_cut() {
             let first = state.last_purged_log_id.map_or(0, |id| id.index + 1);
             assert!(
                 first <= last,
-                "group {group}: {first} entries are purged, {last} was the last"
+                "group {group}: {first} entries were purged, but the last acknowledged one is \
+                 {last}"
             );
             for index in first..=last {
                 let found = store.try_get_log_entries(index..index + 1).await.unwrap();

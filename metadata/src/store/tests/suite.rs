@@ -200,7 +200,10 @@ mod reopened {
         for from in 0..12 {
             let entries = log.limited_get_log_entries(from, 13).await.unwrap();
             let bytes = postcard::to_stdvec(&entries).unwrap().len();
-            assert!(bytes < MESSAGE_BYTES_MAX, "{bytes} bytes from {from} on");
+            assert!(
+                bytes < MESSAGE_BYTES_MAX,
+                "a read from index {from} returned {bytes} bytes"
+            );
         }
     }
 

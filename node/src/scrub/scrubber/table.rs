@@ -111,7 +111,7 @@ fn selectors(map: &ClusterMap, target: TargetId) -> Vec<StripeSelector> {
         .collect()
 }
 
-/// The shards of a stripe that must be on the target.
+/// Returns the shards of a stripe that must be on the target.
 fn expected_shards(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<ShardKey> {
     let is_local = |index: &ShardIndex| match row.override_for(*index) {
         Some(elsewhere) => elsewhere == target,

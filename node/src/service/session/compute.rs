@@ -10,8 +10,8 @@ use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, ShardError};
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// One part in this many of the staging memory stays free. Otherwise two nodes that reconstruct for
-/// each other could deadlock on memory, and block clients too.
+/// 1/N of the staging memory stays free. Otherwise two nodes that reconstruct for each other could
+/// deadlock on memory, and block clients too.
 const RESERVE_DIVISOR: usize = 8;
 
 impl Session {

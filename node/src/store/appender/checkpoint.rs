@@ -84,8 +84,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         !state.stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
-    /// Waits until a durable checkpoint covers the log so far, then lets maintenance look for space
-    /// again.
+    /// Waits until a durable checkpoint covers the log so far, then lets maintenance search for
+    /// free space again.
     pub(super) fn checkpoint_now(&self) {
         let order = self.shared.space.lock().position().order;
         self.wait_until(|state| state.checkpointed_order >= order);

@@ -20,7 +20,8 @@ const CACHE_BYTES: u64 = 16 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 const MEMTABLE_BYTES_MAX: u64 = 8 << 20;
 const OPEN_FILES_MAX: usize = 64;
-/// A single fjall worker can deadlock, since it both fills and drains the work queue.
+/// Number of fjall workers. A single one can deadlock, since it both fills and drains the work
+/// queue.
 const WORKERS: usize = 2;
 
 const CHECKPOINT: &str = "checkpoint";

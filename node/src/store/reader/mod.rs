@@ -53,7 +53,7 @@ pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
 
-/// Blocks of a shard, verified unless the fetch asked otherwise.
+/// Blocks of a shard, verified unless the fetch was `unverified`.
 pub struct Fetched<M> {
     /// The caller's buffer.
     pub memory: M,

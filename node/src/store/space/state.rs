@@ -12,11 +12,11 @@ use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
 /// Maximum bytes moved per flush, unless a single record is longer.
 pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
-/// Bounds on the bytes zeroed ahead of the last record. Within them, the amount follows how much
-/// the target holds.
+/// Bounds on the bytes zeroed ahead of the last record. Within them, the amount grows with the data
+/// that the target holds.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// A batch larger than the half that is zeroed first would wait forever.
+// Only half of the zero-ahead range is zeroed urgently, so a larger batch would wait forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX

@@ -115,8 +115,8 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
     });
 }
 
-/// A shard of a down node is placed next to another shard, and a slot then moves to the same node
-/// before that shard has returned home.
+/// A down node's shard is stored on a node that already holds another shard. A slot then moves to
+/// that node too, before the first shard has returned home.
 #[test]
 fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
     run(async |provider| {

@@ -196,7 +196,7 @@ fn unindexed_segment_is_not_reused() {
     fixture.cut_power(0, None);
     fixture.disk.set_faults(slow());
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
-    // More than fits.
+    // More shards than fit on the disk.
     let responses: Vec<_> = (1000..2000)
         .map(|number| start_store(&target, number, SMALL))
         .collect();

@@ -247,7 +247,7 @@ fn a_target_without_descriptors() {
         assert_eq!(verify(&target, 0, SMALL), Err(ShardError::Overloaded));
         assert_eq!(fetch(&target, 1, SMALL), Err(ShardError::Overloaded));
     }
-    // More than fits into the segments that are already open.
+    // More shards than fit into the segments that are already open.
     let responses: Vec<_> = (100..300)
         .map(|number| start_store(&target, number, SMALL))
         .collect();

@@ -30,8 +30,7 @@ const JOURNAL_FILE: &str = "lives";
 
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 1000);
 
-/// Creates a target and reopens it, after which the index's journal file is no longer than its
-/// contents.
+/// Creates a target and reopens it, which trims the index's journal file to its contents.
 fn create_at(fixture: &Fixture, level: Level) -> TestTarget {
     drop(create(fixture.disk.clone(), SETTINGS()).unwrap());
     open_at(fixture, level).0
@@ -220,7 +219,8 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     // Let the next segment be prepared, so that the checkpoint includes it.
     fixture.wait_until_idle();
     drop(target);
-    // The release expects a version 1 summary of each segment, with the order of its generation.
+    // The release expects a version 1 summary of each segment, with the order number of the
+    // segment's generation.
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (number, summary) in (0..).zip(summaries) {

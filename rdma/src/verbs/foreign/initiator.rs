@@ -1,8 +1,8 @@
 //! A DC initiator: an unconnected queue pair. Each work request names a target, to which the device
 //! connects on demand.
 //!
-//! It is created once, and leased to one transfer at a time ([`super::lending`]). A failure puts it
-//! in the error state, after which it is reset. The kernel defines the allowed transitions
+//! It is created once, and leased to one transfer at a time ([`super::initiator_pool`]). A failure
+//! puts it in the error state, after which it is reset. The kernel defines the allowed transitions
 //! (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
 //! Invariant: between transfers, nothing can be posted and no data moves.

@@ -3,9 +3,9 @@
 //! A domain consists of one device, one protection domain and one pool, which is registered for
 //! local access only. Each queue pair has its own completion queue, so that none can starve
 //! another. All signal one completion channel, which a task waits on ([`link`] handles the
-//! completions). [`port`] selects a queue pair's source GID, and [`pair`] brings the queue pair up.
-//! On mlx5 devices ([`mlx5`]), dynamically connected targets are reached through leased queue pairs
-//! ([`initiator_pool`]).
+//! completions). [`port`] selects a queue pair's source GID, and [`queue_pair`] brings the queue
+//! pair up. On mlx5 devices ([`mlx5`]), dynamically connected targets are reached through leased
+//! queue pairs ([`initiator_pool`]).
 //!
 //! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
 //! before the memory of its operations, its completion queue and its protection domain. Resources

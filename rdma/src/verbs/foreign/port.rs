@@ -44,7 +44,7 @@ pub(super) struct Gid {
 }
 
 impl Port {
-    /// The first active port of the device.
+    /// Returns the device's first active port.
     pub(super) fn first(context: Context, class: (u8, u8)) -> io::Result<Option<Self>> {
         for number in 1..=context.attributes()?.phys_port_cnt {
             if let Some(port) = Self::active(context, number, None, class)? {

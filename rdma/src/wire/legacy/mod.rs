@@ -1,19 +1,18 @@
 //! **Legacy: only for peers of release be64bb09**, which encrypt but do not speak TLS. Remove this
 //! module when that release is no longer supported.
 //!
-//! Keys that two ends have in common, and that cannot be computed from anything that is kept:
-//! forward secrecy.
+//! Key agreement with forward secrecy: the shared keys cannot be derived from any stored secret.
 //!
 //! ```text
 //! secret           = HKDF-SHA256, extract: salt = session key of the handshake, input = X25519 of both nonces
-//! initiator's      = expand(secret, "initiator to acceptor")     32 bytes: of what the initiator sends
+//! initiator's      = expand(secret, "initiator to acceptor")     32 bytes, for data that the initiator sends
 //! acceptor's       = expand(secret, "acceptor to initiator")
-//! binding          = expand(secret, "binding")                   names this connection to whoever proves something over it
-//! over shm, verbs  = expand(secret, "written by the initiator"), expand(secret, "written by the acceptor") beside the first two
+//! binding          = expand(secret, "binding")                   channel binding for logins over this connection
+//! over shm, verbs  = expand(secret, "written by the initiator"), expand(secret, "written by the acceptor") in addition to the first two
 //! ```
 //!
-//! The session key covers the cluster key and both nonces: who has no cluster key cannot be one of
-//! the ends.
+//! The session key covers the cluster key and both nonces, so a peer without the cluster key cannot
+//! derive the secret.
 
 pub(crate) mod record;
 
@@ -36,8 +35,8 @@ impl EphemeralKeyPair {
     /// Uses the system's random number generator, since a forked process would repeat its parent's
     /// user-space sequence.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
-        // Not AWS-LC's generator, whose slow first seeding unencrypted connections need not wait
-        // for.
+        // Avoid AWS-LC's generator: its initial seeding is slow, and would delay unencrypted
+        // connections too.
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
         let private = PrivateKey::from_private_key(&X25519, &*seed)?;
@@ -69,7 +68,7 @@ impl EphemeralKeyPair {
     }
 }
 
-/// The two directions of a stream.
+/// Returns the record ciphers for the two directions of a stream.
 pub(crate) fn records(
     secret: &SharedSecret,
     is_initiator: bool,

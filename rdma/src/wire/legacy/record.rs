@@ -1,15 +1,15 @@
 //! The record layer of release be64bb09.
 //!
 //! ```text
-//! 0 length of the plain text (4), 1 to 16,384   4 AES-256-GCM of it   … tag (16)
+//! 0 plain-text length (4), 1 to 16,384   4 AES-256-GCM ciphertext   … tag (16)
 //!
-//! nonce     = 0 (4) ‖ number of the record in its direction, from 0 (8); the length is authenticated with it
-//! key       = expand(secret, "key"), 32 bytes; after 2^20 records the secret is expand(secret, "next"), and the key anew of that
+//! nonce     = 0 (4) ‖ record number in this direction, from 0 (8); the length is the associated data
+//! key       = expand(secret, "key"), 32 bytes; every 2^20 records, secret = expand(secret, "next") and the key is derived again
 //! ```
 //!
-//! All numbers are little-endian. A record that was changed, repeated, left out or exchanged is not
-//! the next one, and ends the stream. 16 KiB are copied, encrypted and copied again within a core's
-//! first cache; and no key encrypts more than 16 GiB.
+//! All numbers are little-endian. A modified, replayed, dropped or reordered record fails
+//! authentication, and ends the stream. A 16 KiB record stays in a core's L1 cache while it is
+//! copied, encrypted and copied again. No key encrypts more than 16 GiB.
 
 use crate::wire::keys::RecordKeys;
 use aws_lc_rs::aead::Aad;

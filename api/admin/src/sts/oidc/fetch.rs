@@ -1,10 +1,10 @@
 //! HTTP client for identity providers.
 //!
-//! The destination is controlled by whoever may create providers, by the providers, and by their
-//! DNS. To prevent request forgery, HTTPS is required, and loopback and link-local addresses are
-//! allowed only for local providers. The check applies to the resolved addresses, not to host
-//! names. Redirects are not followed, and nothing from a response is passed to the caller except
-//! public keys and the signing-in user's token.
+//! The destination is controlled by any principal that may create providers, by the providers, and
+//! by their DNS. To prevent request forgery, HTTPS is required, and loopback and link-local
+//! addresses are allowed only for local providers. The check applies to the resolved addresses, not
+//! to host names. Redirects are not followed, and nothing from a response is passed to the caller
+//! except public keys and the signing-in user's token.
 
 use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
@@ -26,9 +26,9 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of a host's addresses to try.
 const ADDRESSES_MAX: usize = 4;
-/// Leaves part of [`FETCH_TIMEOUT`] for the response.
+/// Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Limit for a lookup whose result is optional, because the proxy can resolve the name.
+/// Timeout for a DNS lookup whose result is optional, because the proxy can resolve the name.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -58,7 +58,7 @@ pub struct FormPost {
     pub authorization: Option<String>,
 }
 
-/// What is requested from a provider.
+/// The resource requested from a provider.
 #[derive(Clone, Copy)]
 pub enum Resource<'a> {
     /// The discovery document.
@@ -105,7 +105,7 @@ async fn fetch(
     let exchange = async {
         let blocks_local = !issuer.allows_local && !is_provider_local;
         let addresses = if !blocks_local && is_proxied(&uri) {
-            // Leave the name to the proxy, unless it stands for this machine.
+            // Let the proxy resolve the name, unless it resolves to a local address.
             let resolved = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), resolved)
                 .await
                 .ok()
@@ -152,7 +152,7 @@ enum GetError {
     Body(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Sends the request over `stream`, and returns the response body.
+/// Sends the request with `client`, and returns the response body.
 async fn send_request(
     client: &HttpClient,
     uri: &Uri,
@@ -199,8 +199,8 @@ async fn send_request(
     Ok(body.map_err(GetError::Body)?.to_bytes())
 }
 
-/// Whether a URL may be requested. Only a local provider may use localhost, and only there plain
-/// HTTP.
+/// Whether a URL may be requested. Only a local provider may use localhost, and plain HTTP is
+/// allowed only to localhost.
 fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
     if uri
         .authority()

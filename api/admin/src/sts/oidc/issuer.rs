@@ -44,17 +44,18 @@ pub struct IdentityProviderConfig {
     pub ca_file: Option<PathBuf>,
     /// A bearer token for the discovery document and the signing keys.
     pub token_file: Option<PathBuf>,
-    /// Where the signing keys are fetched without discovery.
+    /// URL from which to fetch the signing keys, bypassing discovery.
     pub jwks_url: Option<String>,
 }
 
 impl IdentityProviderConfig {
-    /// Whether these are the settings of an issuer. A trailing slash is ignored.
+    /// Whether these settings apply to `issuer`. A trailing slash is ignored.
     pub fn is_for(&self, issuer: &str) -> bool {
         self.url.trim_end_matches('/') == issuer.trim_end_matches('/')
     }
 
-    /// Checks the URLs and reads the files, so that a mistake is reported at startup. Blocks.
+    /// Checks the URLs and reads the files, so that a mistake is reported at startup. Performs
+    /// blocking I/O.
     pub fn validate(&self) -> Result<(), IssuerError> {
         let keys_url = self.jwks_url.as_ref().unwrap_or(&self.url);
         for url in [&self.url, keys_url] {
@@ -114,7 +115,7 @@ pub struct Issuer<'a> {
 }
 
 impl Issuer<'_> {
-    /// Reads the CA file on every call, so that it can be rotated.
+    /// Builds an HTTP client. Reads the CA file on every call, so that it can be rotated.
     pub(super) async fn client(
         self,
         uri: &Uri,
@@ -134,11 +135,11 @@ impl Issuer<'_> {
         Ok(client.await??)
     }
 
-    /// The `Authorization` header for a GET of `uri`.
+    /// Returns the `Authorization` header for a GET of `uri`.
     ///
-    /// A discovery document can name any host, so the token goes only to the issuer's own, or to
-    /// one that the configured CA certifies: Kubernetes advertises its keys at the API server's IP
-    /// address.
+    /// A discovery document can name any host, so the token is sent only to the issuer's own
+    /// origin, or to a host with a certificate from the configured CA: Kubernetes advertises its
+    /// keys at the API server's IP address.
     pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig {
             token_file: Some(file),

@@ -208,8 +208,8 @@ impl KeyCache {
             return cache.clone();
         }
         if all.len() >= PROVIDERS_MAX {
-            // Some entries belong to deleted providers. The others' keys are fetched again on
-            // demand.
+            // The cache can fill up only with entries of deleted providers. Clear it; keys are
+            // fetched again on demand.
             all.clear();
         }
         let cache = Arc::new(Self {

@@ -23,7 +23,7 @@ const PARAMETERS: [(&str, &str); 4] = [
     ("versionId", "s3:VersionId"),
 ];
 
-/// Subresources whose PUT carries in its body what other operations carry in headers.
+/// Subresources whose PUT has its attributes in the body instead of in headers.
 const IN_BODY: [&str; 3] = ["tagging", "retention", "legal-hold"];
 
 /// A request as the client sent it, before it is rewritten for the S3 library.
@@ -104,8 +104,8 @@ fn signature_age(signed_at: &str) -> Option<ConditionValue> {
     ))
 }
 
-/// The condition keys of a form's signature, which is in its body. `date` is the field
-/// `x-amz-date`, which only version 4 signs.
+/// Returns the condition keys for a form's signature, which is in the body. `date` is the
+/// `x-amz-date` field, which only SigV4 signs.
 pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
     let version = (
         "s3:signatureversion".to_owned(),

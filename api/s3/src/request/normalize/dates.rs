@@ -71,7 +71,7 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
     let mut text = text.trim().to_owned();
     match text.as_bytes() {
         [_, _, _, _, b'-', _, _, b'-', _, _] => text.push_str("T00:00:00"),
-        // strftime's `%z` has no colon, even after a time that has some.
+        // strftime's `%z` omits the colon from the offset, even if the time uses colons.
         [
             ..,
             b'+' | b'-',

@@ -42,8 +42,8 @@ pub(super) async fn remove(
     Ok(())
 }
 
-/// Fails, or with `wait` waits, while any of the node's targets holds a shard whose home is
-/// elsewhere.
+/// Fails if any of the node's targets holds a shard whose home is elsewhere. With `wait`, waits
+/// until none does.
 async fn wait_for_no_displaced_shards(
     metadata: &Metadata,
     node: NodeId,

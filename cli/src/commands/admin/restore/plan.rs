@@ -93,7 +93,8 @@ pub(super) async fn for_multi_host_cluster(
             path.display()
         );
     }
-    // Nodes report no replicas as long as these are the initial ones, which every file names.
+    // Nodes report no replicas while the membership is still the initial one, which every
+    // configuration file lists.
     let peers = topology
         .map(current_replicas)
         .filter(|found| !found.is_empty())
@@ -175,8 +176,8 @@ pub(super) async fn for_multi_host_cluster(
     Ok(job)
 }
 
-/// The disks to read, and the newest topology that they hold. The configuration file only provides
-/// the first nodes to ask: hosts may have joined or been replaced since it was written.
+/// Returns the disks to read, and the newest topology that they hold. The configuration file only
+/// provides the seed nodes: hosts may have joined or been replaced since it was written.
 async fn find_disks(
     arguments: &RestoreArguments,
     path: &Path,
@@ -213,8 +214,8 @@ async fn find_disks(
     ))
 }
 
-/// One replica per address: while a replica replaces its lost store, both its old and its new,
-/// higher id are members.
+/// Returns one replica per address. While a replica replaces its lost store, both its old id and
+/// its new, higher id are members.
 fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
     let by_address: BTreeMap<HostPort, u64> = topology
         .replicas
@@ -245,8 +246,8 @@ fn check_file_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner, user) = (found.uid(), geteuid().as_raw());
-    // If the directory does not exist yet, any user with permission may create it, except root, who
-    // has permission everywhere.
+    // If the directory does not exist yet, any user with permission may create it. Root is
+    // rejected, since it has permission everywhere.
     if owner != user && (existing == path || user == 0) {
         bail!(
             "{} is owned by user {owner}, who could not start the metadata service if user {user} \
@@ -257,7 +258,8 @@ fn check_file_owner(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The nodes that discovery starts from: those of `--nodes`, or all in a file for all hosts.
+/// Returns the seed nodes for discovery: those given by `--nodes`, or else all nodes in a
+/// configuration file for all hosts.
 fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> {
     if !arguments.nodes.is_empty() {
         let resolve = |name: &String| {

@@ -353,8 +353,8 @@ mod ethernet {
             outcome(&get("/photos/k", &client.token).send(server.address).await).0,
             500
         );
-        // Each failure resets an initiator. One that has just finished may be returned too late for
-        // the next request.
+        // Each failure resets an initiator. An initiator that has just finished may not be back in
+        // the pool in time for the next request.
         let after = client.command("count");
         assert!(
             after.1 - before.1 == 8 && after.0 - before.0 <= 2,
@@ -543,7 +543,7 @@ mod lacking {
     }
 }
 
-/// NVIDIA's own client library.
+/// Tests with NVIDIA's own client library.
 mod cuobject {
     use super::*;
 

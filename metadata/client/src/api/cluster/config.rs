@@ -1,7 +1,7 @@
-//! Buckets, users and their settings, and the units in which they are distributed.
+//! Buckets, users and their settings, and the batches in which they are distributed.
 //!
-//! Versions of a [`Config`] share all entries that did not change, so creating the next version,
-//! and finding what changed between two, costs as much as the change.
+//! Versions of a [`Config`] share all unchanged entries, so the cost of creating the next version,
+//! or of diffing two, is proportional to the change.
 
 use super::{Bucket, BucketSettings, Grouping, Identities, User};
 use crate::api::memo::Memo;
@@ -14,7 +14,7 @@ use tenfour_types::{BucketId, BucketName, ConfigVersion, MetaGroupId, SharedMap}
 /// The configuration that every request is authorized against.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Config {
-    /// Rises with every change.
+    /// Incremented by every change.
     pub version: ConfigVersion,
     /// By name.
     pub buckets: SharedMap<BucketName, Bucket>,
@@ -31,13 +31,14 @@ pub struct Config {
     /// Values computed from this version.
     #[serde(skip)]
     pub memo: Memo,
-    /// The latest results of [`Config::derive`], shared by all versions that descend from each
-    /// other.
+    /// The latest results of [`Config::derive`], shared between a config and all versions updated
+    /// from it.
     #[serde(skip)]
     pub lineage: Arc<Memo>,
 }
 
-/// Names an entry of the [`Config`]. Stored in the change log; pages follow this order.
+/// Identifies an entry of the [`Config`]. Stored in the change log; its order is the order of
+/// pagination.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ConfigKey {
     /// The assignment of key slots to metadata groups.
@@ -78,7 +79,7 @@ impl ConfigEntry {
     }
 }
 
-/// A page of all entries, or the entries that a range of versions changed.
+/// One page of the full config, or the entries changed by a range of versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConfigBatch {
     /// The version at which a page was read, or the last version whose changes are included.
@@ -88,7 +89,7 @@ pub struct ConfigBatch {
     /// The values when the batch was read. They are newer than `version` if more changes follow, so
     /// a config is only consistent after the last batch.
     pub entries: Vec<ConfigEntry>,
-    /// No further pages or changes follow.
+    /// Whether this is the last page, or the last batch of changes.
     pub is_last: bool,
 }
 
@@ -101,7 +102,7 @@ impl Config {
         self.settings.get(&bucket).cloned().unwrap_or_default()
     }
 
-    /// This config with a batch applied.
+    /// Returns this config with a batch applied.
     pub fn updated(mut self, batch: ConfigBatch) -> Self {
         let identities = Arc::make_mut(&mut self.identities);
         identities.revision = batch.identities_revision;
@@ -152,7 +153,7 @@ impl Config {
         self.buckets.get(self.bucket_index().by_id.get(&id)?)
     }
 
-    /// The buckets that an access key owns, by name.
+    /// Returns the buckets that an access key owns, sorted by name.
     pub fn buckets_of(&self, owner: &str) -> Vec<&Bucket> {
         let index = self.bucket_index();
         let names = index
@@ -163,7 +164,8 @@ impl Config {
         names.filter_map(|name| self.buckets.get(name)).collect()
     }
 
-    /// The buckets that have a document, or object lock for [`BucketSettings::OBJECT_LOCK`].
+    /// Returns the buckets that have this document. For [`BucketSettings::OBJECT_LOCK`], returns
+    /// those with object lock.
     pub fn buckets_with(&self, document: &str) -> SharedMap<BucketId, ()> {
         let index = self.derive(|index: &Arc<DocumentIndex>, other| {
             let mut index = DocumentIndex::clone(index);

@@ -18,12 +18,13 @@ pub enum ClusterRejection {
     BucketOwnedByYou,
     #[error("no such bucket")]
     NoSuchBucket,
-    /// That round of closing has ended: the bucket was reopened, or is closing in a later round.
+    /// The bucket is no longer in that closing round: it was reopened, or is closing in a later
+    /// round.
     #[error("the bucket is not being closed in that round")]
     NotClosing,
     #[error("the bucket is not empty")]
     BucketNotEmpty,
-    /// Too many buckets of a user, or buckets and users of the cluster.
+    /// The user's bucket limit, or the cluster's limit on buckets and users, has been reached.
     #[error(
         "the user's bucket limit, or the cluster's limit on buckets and users, has been reached"
     )]
@@ -34,17 +35,16 @@ pub enum ClusterRejection {
     NoSuchNode,
     #[error("no such lease")]
     NoSuchLease,
-    /// The target belongs to another node, or there is none of that id.
+    /// The target is unknown, or belongs to another node.
     #[error("disk {0} is unknown, or belongs to another node")]
     TargetRejected(TargetId),
     #[error("placement groups already exist")]
     GroupsExist,
     #[error("no disks are registered")]
     NoTargets,
-    /// The cluster exists already, or not yet.
     #[error("the cluster is already bootstrapped, or has not been bootstrapped yet")]
     Bootstrapped,
-    /// Too many placement groups or index groups, or none.
+    /// The number of placement groups or index groups is zero or too large.
     #[error("the number of groups is out of range")]
     GroupCount,
     #[error("an access key must have 1 to {} bytes", ACCESS_KEY_BYTES_MAX)]
@@ -53,10 +53,9 @@ pub enum ClusterRejection {
     BackupAlreadyStarted,
     #[error("a newer backup of the metadata finished first")]
     BackupSuperseded,
-    /// The node is marked out.
     #[error("node {number} is marked out; run `tenfour admin node return {number}` to bring it back", number = .0.0)]
     NodeIsOut(NodeId),
-    /// No other node could take over its slots.
+    /// No other node could take over the node's slots.
     #[error("no other node is left to take over its shards")]
     LastNode,
     #[error("node {} is not a new node waiting to be admitted; only such a node can replace another", .0.0)]

@@ -27,7 +27,7 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// The name of the object lock configuration among those of the documents.
+    /// Pseudo document name under which the object lock configuration is indexed.
     pub const OBJECT_LOCK: &str = "object-lock";
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {

@@ -39,7 +39,7 @@ pub enum SplitPhase {
     Copying,
     /// The new group owns half of the keys, and is being bootstrapped.
     Bootstrapping,
-    /// Both serve, and each removes the rows of the other's keys.
+    /// Both groups serve requests, and each removes the rows of the other's keys.
     Trimming,
 }
 

@@ -16,6 +16,6 @@ pub struct LifecycleRound {
     pub after: Option<ObjectKey>,
     /// Versions and uploads scanned.
     pub rows: u64,
-    /// Those that expired and were removed.
+    /// Versions and uploads that expired and were removed.
     pub removed: u64,
 }

@@ -31,14 +31,14 @@ pub enum IndexRejection {
         /// The oldest accepted epoch.
         oldest: Epoch,
     },
-    /// Buckets or users changed since the command was authorized: refresh the config, authorize
-    /// again, send under a new id.
+    /// Buckets or users changed since the command was authorized. Refresh the config, authorize
+    /// again, and resend under a new id.
     #[error("the command was authorized with an outdated version of buckets and users")]
     StaleConfig {
-        /// The group's version.
+        /// The group's config version.
         current: ConfigVersion,
     },
-    /// The bucket's incarnation is closed.
+    /// The bucket is being deleted, or was deleted.
     #[error("the bucket was deleted")]
     BucketClosed,
     /// The lease has ended or is unknown. An earlier transmission of the command may have been
@@ -51,8 +51,7 @@ pub enum IndexRejection {
     /// The key does not belong to this group, or the command contradicts itself.
     #[error("malformed command: {0}")]
     Malformed(String),
-    /// Its retention or a legal hold keeps the version from being deleted, or the retention from
-    /// being shortened.
+    /// A retention period or legal hold prevents deleting the version, or shortening its retention.
     #[error("the version is locked")]
     Locked,
     #[error("no such version")]

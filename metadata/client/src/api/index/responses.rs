@@ -40,7 +40,7 @@ pub enum IndexResponse {
     /// `None` if the upload does not exist.
     Parts(Option<PartView>),
     IsEmpty(bool),
-    /// To `Stripes` and `StripesWithOverrides`.
+    /// For `Stripes` and `StripesWithOverrides`.
     Stripes(Vec<StripeRow>),
     StripeStates(Vec<StripeState>),
     /// `None` if nothing is waiting to be released.
@@ -75,7 +75,7 @@ pub struct PendingRelease {
     /// The log index at which it was replaced: it waits for every lease whose `reads_below` is
     /// lower.
     pub since: u64,
-    /// No lease blocks it, so each following watermark releases a part.
+    /// Whether no lease blocks it any more, so that each further watermark releases a batch.
     pub is_releasable: bool,
 }
 
@@ -106,7 +106,7 @@ pub const SEGMENTS_MAX: usize = 256;
 /// Maximum number of stripe rows per response.
 pub const STRIPES_MAX: usize = 4096;
 
-/// An object as a reader needs it.
+/// The result of an object lookup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectView {
     /// The manifest, with an empty body: `segments` locate the data instead.
@@ -122,7 +122,7 @@ pub struct ObjectView {
 /// A run of object bytes in one stripe.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Segment {
-    /// The first object byte of it.
+    /// Offset of the segment's first byte in the object.
     pub object_offset: u64,
     pub extent: Extent,
     pub row: Arc<StripeRow>,
@@ -150,7 +150,7 @@ pub struct ListPage {
     pub has_more: bool,
 }
 
-/// One line of a listing.
+/// One entry of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ListEntry {
     Object {
@@ -191,7 +191,8 @@ pub struct UploadView {
     pub upload: UploadId,
     /// Milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The checksum that was announced.
+    /// The checksum algorithm that the client chose, and whether it is full-object rather than
+    /// composite.
     pub checksum: Option<(ChecksumKind, bool)>,
     /// Headers of the future object.
     pub headers: Headers,

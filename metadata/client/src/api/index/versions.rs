@@ -15,7 +15,7 @@ pub struct NewVersion {
     pub versioning: Versioning,
     /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
-    /// The version id and the delete-marker flag in here are set by the group.
+    /// The group sets the version id and the delete-marker flag in these attributes.
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,
@@ -23,7 +23,7 @@ pub struct NewVersion {
     pub is_retained_by_default: bool,
 }
 
-/// What must hold for a version to be deleted.
+/// Conditions for deleting a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Conditions {
     pub object: Precondition,
@@ -143,14 +143,14 @@ pub struct VersionsRequest {
     pub prefix: String,
     /// Keys that contain it after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
-    /// Versions after this key, or after this one of its versions.
+    /// Start after this key, or after this version of it.
     pub after: Option<(String, Option<VersionRef>)>,
     /// Maximum number of versions and common prefixes together; capped at `LIST_KEYS_MAX`.
     pub limit: u32,
     pub with_tags: bool,
 }
 
-/// One page of all versions, in the order of keys, and the newest of a key first.
+/// One page of a version listing, in key order, with each key's newest version first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionPage {
     /// Versions and common prefixes.
@@ -159,7 +159,7 @@ pub struct VersionPage {
     pub is_truncated: bool,
 }
 
-/// One line of a listing of versions.
+/// One entry of a version listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VersionListEntry {
     Version(VersionEntry),

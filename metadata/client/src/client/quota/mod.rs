@@ -114,8 +114,8 @@ impl Metadata {
     }
 
     /// Ensures that the groups' shares do not exceed the bucket's quota in total, and that the
-    /// group in `need` has space for the additional usage. If the quota has changed, the new one is
-    /// used.
+    /// group in `need` has capacity for the additional usage. If the quota has changed, the new one
+    /// is used.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,
