@@ -285,7 +285,7 @@ mod tests {
             "echo 1 > /sys/class/net/eth1/ecn/roce_rp/enable/3"
         );
         assert!(
-            find_by_prefix(&findings, "mlx5_0 has lost packets")
+            find_by_prefix(&findings, "mlx5_0 (eth1) has lost packets")
                 .text
                 .contains("packet_seq_err 12")
         );

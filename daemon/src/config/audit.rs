@@ -95,7 +95,7 @@ impl AuditSection {
         match self.on_failure.as_str() {
             "drop" => Ok(OnFailure::Drop),
             "refuse" => Ok(OnFailure::Refuse),
-            other => bail!("invalid audit.on_failure = {other:?}: must be drop or refuse"),
+            other => bail!("audit: `on_failure` must be drop or refuse, not {other:?}"),
         }
     }
 }

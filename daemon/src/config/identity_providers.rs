@@ -74,8 +74,8 @@ mod tests {
         );
         for (texts, expected) in [
             (&["url = 'https://a'", "url = 'https://a/'"][..], "twice"),
-            (&["url = 'a'"], "not a URL"),
-            (&["url = 'https://a'\njwks_url = '/keys'"], "not a URL"),
+            (&["url = 'a'"], "invalid URL"),
+            (&["url = 'https://a'\njwks_url = '/keys'"], "invalid URL"),
             (
                 &["url = 'https://a'\nca_file = '/nowhere/ca'"],
                 "/nowhere/ca",
