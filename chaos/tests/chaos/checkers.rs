@@ -99,7 +99,7 @@ fn assert_caught(history: &[Record], message: &str) {
 fn a_stale_read_is_caught() {
     assert_caught(
         &[put(1, (0, 10)), put(2, (20, 30)), get(Some(1), (40, 50))],
-        "explains GET",
+        "not linearizable at GET",
     );
     assert_accepted(&[put(1, (0, 10)), put(2, (20, 45)), get(Some(1), (40, 50))]);
 }
@@ -112,7 +112,7 @@ fn non_monotonic_read_is_caught() {
         get(Some(2), (30, 40)),
         get(Some(1), (50, 60)),
     ];
-    assert_caught(&both, "explains GET");
+    assert_caught(&both, "not linearizable at GET");
     assert_accepted(&[
         put(1, (0, 10)),
         put(2, (20, 100)),
@@ -123,14 +123,17 @@ fn non_monotonic_read_is_caught() {
 
 #[test]
 fn a_lost_acknowledged_write_is_caught() {
-    assert_caught(&[put(1, (0, 10)), get(None, (20, 30))], "explains GET");
+    assert_caught(
+        &[put(1, (0, 10)), get(None, (20, 30))],
+        "not linearizable at GET",
+    );
     assert_caught(
         &[
             put(1, (0, 10)),
             put_unknown(2, (20, 30)),
             get(None, (40, 50)),
         ],
-        "explains GET",
+        "not linearizable at GET",
     );
 }
 
@@ -143,7 +146,7 @@ fn a_lost_update_is_caught() {
         put_if_match(2, (20, 40), Outcome::Done),
         put_if_match(3, (25, 45), Outcome::Done),
     ];
-    assert_caught(&both, "explains PUT if-match");
+    assert_caught(&both, "not linearizable at PUT if-match");
     assert_accepted(&[
         put(1, (0, 10)),
         put_if_match(2, (20, 40), Outcome::Done),
@@ -152,18 +155,21 @@ fn a_lost_update_is_caught() {
     let created = |number, when| put_if(number, Condition::Absent, when, Outcome::Done);
     assert_caught(
         &[created(1, (0, 10)), created(2, (5, 15))],
-        "explains PUT if-none-match",
+        "not linearizable at PUT if-none-match",
     );
     assert_caught(
         &[put_if_match(2, (0, 10), Outcome::Done)],
-        "explains PUT if-match",
+        "not linearizable at PUT if-match",
     );
 }
 
 #[test]
 fn spurious_precondition_failure_is_caught() {
     let rejected = |when| put_if(2, Condition::Absent, when, Outcome::Refused);
-    assert_caught(&[rejected((0, 10))], "explains PUT if-none-match");
+    assert_caught(
+        &[rejected((0, 10))],
+        "not linearizable at PUT if-none-match",
+    );
     assert_accepted(&[put_unknown(1, (0, 5)), rejected((10, 20))]);
     assert_caught(
         &[
@@ -171,7 +177,7 @@ fn spurious_precondition_failure_is_caught() {
             delete((20, 30), Outcome::Done),
             rejected((40, 50)),
         ],
-        "explains PUT",
+        "not linearizable at PUT",
     );
 }
 
@@ -183,7 +189,7 @@ fn a_resurrected_object_is_caught() {
             delete((20, 30), Outcome::Done),
             get(Some(1), (40, 50)),
         ],
-        "explains GET",
+        "not linearizable at GET",
     );
     assert_accepted(&[
         put(1, (0, 10)),
@@ -197,7 +203,7 @@ fn a_resurrected_object_is_caught() {
         get(None, (40, 50)),
         get(Some(1), (60, 70)),
     ];
-    assert_caught(&resurrected, "explains GET");
+    assert_caught(&resurrected, "not linearizable at GET");
 }
 
 #[test]
@@ -214,10 +220,10 @@ fn unknown_write_applies_at_most_once() {
         put(2, (40, 50)),
         get(Some(1), (60, 70)),
     ];
-    assert_caught(&twice, "explains GET");
+    assert_caught(&twice, "not linearizable at GET");
     assert_caught(
         &[get(Some(1), (0, 10)), put_unknown(1, (20, 30))],
-        "explains GET",
+        "not linearizable at GET",
     );
 }
 
@@ -252,7 +258,7 @@ fn many_unknown_outcomes_hide_no_violation() {
         get(Some(9001), (end + 4, end + 5)),
     ];
     history.extend(stale);
-    assert_caught(&history, "explains GET");
+    assert_caught(&history, "not linearizable at GET");
 }
 
 #[test]
@@ -264,7 +270,7 @@ fn a_write_that_certainly_failed_must_not_be_seen() {
         Outcome::Failed("refused".to_owned()),
     );
     assert_accepted(&[failed.clone(), get(None, (20, 30))]);
-    assert_caught(&[failed, get(Some(1), (20, 30))], "explains GET");
+    assert_caught(&[failed, get(Some(1), (20, 30))], "not linearizable at GET");
 }
 
 #[test]
@@ -374,8 +380,8 @@ fn removing_latest_version_exposes_previous() {
     let then = |seen, when| [&both[..], &[read(seen, when)]].concat();
     assert_accepted(&then(Some(1), (60, 70)));
     assert_accepted(&then(Some(2), (45, 70)));
-    assert_caught(&then(Some(2), (60, 70)), "explains GET");
-    assert_caught(&then(None, (60, 70)), "explains GET");
+    assert_caught(&then(Some(2), (60, 70)), "not linearizable at GET");
+    assert_caught(&then(None, (60, 70)), "not linearizable at GET");
     // The order of two concurrent writes is unknown.
     let three = [
         add(1, (0, 10)),
@@ -392,7 +398,7 @@ fn removing_latest_version_exposes_previous() {
             &[read(Some(1), (60, 70)), read(Some(2), (80, 90))],
         ]
         .concat(),
-        "explains GET",
+        "not linearizable at GET",
     );
 }
 
@@ -407,7 +413,7 @@ fn a_lost_marker_is_caught() {
     assert_accepted(&[&hidden[..], &[read(None, (80, 90))]].concat());
     assert_caught(
         &[&hidden[..], &[read(Some(1), (80, 90))]].concat(),
-        "explains GET",
+        "not linearizable at GET",
     );
     let marker = Value::marker(1, 2);
     let head_version = |seen, when| {
@@ -421,7 +427,7 @@ fn a_lost_marker_is_caught() {
     assert_accepted(&[&hidden[..], &[head_version(Some(marker), (80, 90))]].concat());
     assert_caught(
         &[&hidden[..], &[head_version(None, (80, 90))]].concat(),
-        "explains HEAD",
+        "not linearizable at HEAD",
     );
     let uncovered = [
         &hidden[..],
@@ -447,13 +453,13 @@ fn version_persists_until_removed() {
     assert_accepted(&[&covered[..], &[get_version(Some(1), (60, 70))]].concat());
     assert_caught(
         &[&covered[..], &[get_version(None, (60, 70))]].concat(),
-        "explains GET",
+        "not linearizable at GET",
     );
     let removed = [&covered[..], &[remove(value(1), (60, 70), Outcome::Done)]].concat();
     assert_accepted(&[&removed[..], &[get_version(None, (80, 90))]].concat());
     assert_caught(
         &[&removed[..], &[get_version(Some(1), (80, 90))]].concat(),
-        "explains GET",
+        "not linearizable at GET",
     );
     let maybe_removed = [&covered[..], &[remove(value(1), (60, 70), unknown())]].concat();
     assert_accepted(
@@ -507,7 +513,7 @@ fn removal_of_locked_version_is_caught() {
         // A forbidden removal with an unknown outcome cannot have taken effect either.
         assert_caught(
             &[&removal(key, false, unknown())[..], &[deleted]].concat(),
-            "explains GET",
+            "not linearizable at GET",
         );
     }
     assert_caught(
@@ -604,7 +610,7 @@ fn only_eligible_objects_may_expire() {
     ];
     let then = |seen, when| [&replaced[..], &[get(seen, when)]].concat();
     assert_accepted(&then(Some(2), (110, 120)));
-    assert_caught(&then(None, (110, 120)), "explains GET");
+    assert_caught(&then(None, (110, 120)), "not linearizable at GET");
     assert_accepted(&then(None, (200, 210)));
     assert_caught(
         &[&replaced[..], &[list(&[], (110, 120))]].concat(),
@@ -631,7 +637,7 @@ fn guest_is_served_only_while_allowed() {
     assert_accepted(&then((20, 30), Outcome::Done));
     assert_caught(
         &then((20, 30), Outcome::Refused),
-        "I12 guest-1: GET of a guest through test was denied",
+        "I12 guest-1: GET by guest through test was denied",
     );
     assert_accepted(&then((120, 130), Outcome::Refused));
     assert_caught(
@@ -669,11 +675,11 @@ fn visitor_access_follows_bucket_policy() {
     assert_accepted(&then(write, (20, 30), Outcome::Refused));
     assert_caught(
         &then(write, (20, 30), Outcome::Done),
-        "PUT of a visitor through test succeeded",
+        "PUT by visitor through test succeeded",
     );
     assert_caught(
         &then(VisitorOperation::Read(1), (20, 30), Outcome::Done),
-        "GET of a visitor through test succeeded",
+        "GET by visitor through test succeeded",
     );
     assert_caught(
         &then(read, (20, 30), Outcome::Refused),
