@@ -45,7 +45,7 @@ pub(super) async fn set_rate(
     let bandwidth = match rate.bytes_per_second {
         None => "each node is limited by its `rebalance_bandwidth`".to_owned(),
         Some(0) => "no bandwidth limit".to_owned(),
-        Some(bytes) => format!("each node reads up to {}/s", ByteSize(bytes)),
+        Some(bytes) => format!("each node reads {}/s", ByteSize(bytes)),
     };
     println!(
         "{slots}; {bandwidth}\n{}",
