@@ -144,7 +144,7 @@ fn grow_drain_and_replace_nodes_under_load() {
         let started = Instant::now();
         let text = admin(&up, &["add", "--count", "12"]);
         assert!(
-            text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 added"),
+            text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 let in"),
             "{text}"
         );
         let grown = wait_until_settled(&up);
