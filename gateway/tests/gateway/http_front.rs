@@ -136,7 +136,7 @@ async fn invalid_range_is_ignored() {
         let rejected = wrong.send(server.address).await;
         assert_eq!(rejected.code(), "SignatureDoesNotMatch");
         assert!(
-            rejected.text().contains("<Message>The signature"),
+            rejected.text().contains("<Message>The request signature"),
             "{}",
             rejected.text()
         );
