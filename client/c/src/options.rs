@@ -172,7 +172,7 @@ impl CClientOptions {
         if let Some(text) = self.wire_encryption.optional("wire_encryption")? {
             config.encryption = text
                 .parse()
-                .map_err(|error| CallError::argument(format!("wire_{error}")))?;
+                .map_err(|error| CallError::argument(format!("wire_encryption: {error}")))?;
         }
         config.customer_key = self.customer_key.first().map(CustomerKey);
         Ok(config)

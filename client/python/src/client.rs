@@ -96,7 +96,7 @@ impl NativeClient {
         config.tunables.traffic_class = traffic_class;
         config.encryption = wire_encryption
             .parse()
-            .map_err(|error| PyValueError::new_err(format!("wire_{error}")))?;
+            .map_err(|error| PyValueError::new_err(format!("wire_encryption: {error}")))?;
         config.customer_key = customer_key.map(parse_customer_key).transpose()?;
         config.connect_deadline = seconds(connect_timeout_s)?;
         config.answer_deadline = seconds(answer_timeout_s)?;
