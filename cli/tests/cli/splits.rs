@@ -223,7 +223,7 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
     assert!(plan.contains("To start, add --yes"), "{plan}");
     let (is_done, rejected) = tenfour(&up, &["admin", "split-group", "9", "--yes"]);
     assert!(
-        !is_done && rejected.contains("metadata group 9 does not exist"),
+        !is_done && rejected.contains("there is no metadata group 9"),
         "{rejected}"
     );
 
