@@ -122,7 +122,7 @@ impl Driver {
             OperationKind::Write => {
                 connection
                     .write(self.source.clone(), self.write_remote, None)
-                    .await?
+                    .await?;
             }
             OperationKind::WriteWithImmediate => {
                 let posted = connection

@@ -198,7 +198,7 @@ async fn commit_override(
                 stripe = %row.id,
                 refusal = %error,
                 "failed to record the new location of a spread shard"
-            )
+            );
         })
         .is_ok())
 }

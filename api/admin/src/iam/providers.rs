@@ -79,7 +79,7 @@ fn update(ctx: &CallContext<'_>, change: impl FnOnce(&mut OidcProvider)) -> Chan
 
 pub(super) fn update_thumbprints(ctx: &CallContext<'_>) -> ChangeResult {
     update(ctx, |provider| {
-        provider.thumbprints = requested_thumbprints(ctx)
+        provider.thumbprints = requested_thumbprints(ctx);
     })
 }
 

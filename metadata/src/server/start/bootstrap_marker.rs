@@ -57,7 +57,7 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
                     place = %path.display(),
                     %error,
                     "failed to write a bootstrap marker"
-                )
+                );
             })
             .is_ok()
     };
