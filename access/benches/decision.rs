@@ -22,29 +22,29 @@ fn main() {
         name: Some("alice".to_owned()),
         canonical_id: None,
     };
-    let plain = policies(
+    let plain_policies = policies(
         r#""Resource": "arn:aws:s3:::bucket-N/*""#,
         r#""Resource": "arn:aws:s3:::data/*""#,
     );
-    let conditions = policies(
+    let conditional_policies = policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/N/*", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#,
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
     );
     // All statements match the user's home prefix, so only their conditions distinguish them.
-    let home_dirs = policies(
+    let home_dir_policies = policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,
     );
     let context = context();
     for (label, policies) in [
-        ("ten policies of ten statements", &plain),
-        ("with variables and conditions", &conditions),
-        ("differing only in conditions", &home_dirs),
+        ("ten policies of ten statements", &plain_policies),
+        ("with variables and conditions", &conditional_policies),
+        ("differing only in conditions", &home_dir_policies),
     ] {
-        let (bucket, identity_policies) = policies.split_last().expect("policies");
-        let rules = ApplicablePolicies {
+        let (bucket_policy, identity_policies) = policies.split_last().expect("policies");
+        let applicable_policies = ApplicablePolicies {
             identity: identity_policies,
-            resource: Some(bucket),
+            resource: Some(bucket_policy),
             ..ApplicablePolicies::default()
         };
         for (outcome, resource) in [
@@ -60,9 +60,12 @@ fn main() {
                 resource,
                 context: &context,
             };
-            assert_eq!(decide(&rules, &request).is_allowed, outcome == "allowed");
+            assert_eq!(
+                decide(&applicable_policies, &request).is_allowed,
+                outcome == "allowed"
+            );
             measure(&format!("{label}, {outcome}"), || {
-                decide(&rules, &request).is_allowed
+                decide(&applicable_policies, &request).is_allowed
             });
         }
     }
@@ -73,12 +76,12 @@ fn main() {
 
 /// Builds ten identity policies and a bucket policy, of ten statements each. Only the last
 /// statement of the last identity policy allows a benchmarked request.
-fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
+fn policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPolicy>> {
     let statement = |policy: usize, number: usize| {
         let resource = if (policy, number) == (9, 9) {
-            last.to_owned()
+            last_resource.to_owned()
         } else {
-            other.replace('N', &format!("{policy}{number}"))
+            other_resource.replace('N', &format!("{policy}{number}"))
         };
         let effect = if number.is_multiple_of(5) {
             "Deny"
@@ -136,13 +139,13 @@ fn context() -> Context {
 }
 
 fn measure(label: &str, mut run: impl FnMut() -> bool) {
-    let mut best = f64::MAX;
+    let mut best_ns = f64::MAX;
     for _ in 0..5 {
         let started = Instant::now();
         for _ in 0..ROUNDS {
             black_box(run());
         }
-        best = best.min(started.elapsed().as_secs_f64() * 1e9 / f64::from(ROUNDS));
+        best_ns = best_ns.min(started.elapsed().as_secs_f64() * 1e9 / f64::from(ROUNDS));
     }
-    println!("{best:>8.0} ns  {label}");
+    println!("{best_ns:>8.0} ns  {label}");
 }

@@ -107,29 +107,29 @@ impl Permission {
     /// Whether this permission covers `action`, according to Amazon's table "Mapping of ACL
     /// permissions and access policy permissions".
     pub fn permits(self, target: AclTarget, action: &str) -> bool {
-        let is_in = |actions: &[&str]| {
+        let is_one_of = |actions: &[&str]| {
             actions
                 .iter()
                 .any(|known| known.eq_ignore_ascii_case(action))
         };
         match (self, target) {
-            (Self::Read, AclTarget::Bucket) => is_in(&[
+            (Self::Read, AclTarget::Bucket) => is_one_of(&[
                 "s3:ListBucket",
                 "s3:ListBucketVersions",
                 "s3:ListBucketMultipartUploads",
             ]),
-            (Self::Read, AclTarget::Object) => is_in(&["s3:GetObject", "s3:GetObjectVersion"]),
+            (Self::Read, AclTarget::Object) => is_one_of(&["s3:GetObject", "s3:GetObjectVersion"]),
             // Amazon limits overwrites and deletes to the owners of the bucket and the object. Here
             // neither depends on the object's owner.
-            (Self::Write, AclTarget::Bucket) => is_in(&["s3:PutObject", "s3:DeleteObject"]),
+            (Self::Write, AclTarget::Bucket) => is_one_of(&["s3:PutObject", "s3:DeleteObject"]),
             (Self::Write, AclTarget::Object) => false,
-            (Self::ReadAcp, AclTarget::Bucket) => is_in(&["s3:GetBucketAcl"]),
+            (Self::ReadAcp, AclTarget::Bucket) => is_one_of(&["s3:GetBucketAcl"]),
             (Self::ReadAcp, AclTarget::Object) => {
-                is_in(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"])
+                is_one_of(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"])
             }
-            (Self::WriteAcp, AclTarget::Bucket) => is_in(&["s3:PutBucketAcl"]),
+            (Self::WriteAcp, AclTarget::Bucket) => is_one_of(&["s3:PutBucketAcl"]),
             (Self::WriteAcp, AclTarget::Object) => {
-                is_in(&["s3:PutObjectAcl", "s3:PutObjectVersionAcl"])
+                is_one_of(&["s3:PutObjectAcl", "s3:PutObjectVersionAcl"])
             }
             (Self::FullControl, _) => [Self::Read, Self::Write, Self::ReadAcp, Self::WriteAcp]
                 .iter()
@@ -318,7 +318,7 @@ mod tests {
         ];
         let permitted = |permission: Permission, target| -> Vec<usize> {
             (0..actions.len())
-                .filter(|at| permission.permits(target, actions[*at]))
+                .filter(|index| permission.permits(target, actions[*index]))
                 .collect()
         };
         for (permission, bucket, object) in [
@@ -350,7 +350,7 @@ mod tests {
     fn grants_apply_to_their_grantees() {
         let (anonymous, bob, carol) = (Principal::anonymous(), user("bob"), user("carol"));
         let principals = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
-        let reads = |grantee: Grantee, ignores_public| {
+        let can_read = |grantee: Grantee, ignores_public| {
             let acl = acl_with(&[(grantee, Permission::Read)]);
             principals.map(|principals| {
                 acl.allows(
@@ -363,12 +363,12 @@ mod tests {
             })
         };
         assert_eq!(
-            reads(Grantee::User("bob".into()), true),
+            can_read(Grantee::User("bob".into()), true),
             [false, true, false]
         );
-        assert_eq!(reads(Grantee::Group(Group::AllUsers), false), [true; 3]);
+        assert_eq!(can_read(Grantee::Group(Group::AllUsers), false), [true; 3]);
         assert_eq!(
-            reads(Grantee::Group(Group::AuthenticatedUsers), false),
+            can_read(Grantee::Group(Group::AuthenticatedUsers), false),
             [false, true, true]
         );
         for group in [
@@ -376,7 +376,11 @@ mod tests {
             Group::AuthenticatedUsers,
             Group::LogDelivery,
         ] {
-            assert_eq!(reads(Grantee::Group(group), true), [false; 3], "{group:?}");
+            assert_eq!(
+                can_read(Grantee::Group(group), true),
+                [false; 3],
+                "{group:?}"
+            );
             assert_eq!(
                 acl_with(&[(Grantee::Group(group), Permission::Write)]).is_public(),
                 group.is_public()

@@ -30,23 +30,23 @@ pub enum AclError {
     NotSupported,
     /// The bucket has an ACL, but is being created with or switched to `BucketOwnerEnforced`.
     #[error("Bucket cannot have ACLs set with ObjectOwnership's BucketOwnerEnforced setting")]
-    Enforced,
+    BucketOwnerEnforced,
     /// The bucket blocks public ACLs.
     #[error(
         "Access Denied: public access control lists (ACLs) are prevented by the BlockPublicAcls \
          setting in S3 Block Public Access."
     )]
-    Public,
+    PublicAclBlocked,
     #[error("The canned ACL '{0}' is not supported.")]
     UnknownCannedAcl(String),
     #[error("Specifying both Canned ACLs and Header Grants is not allowed")]
     CannedAndGrants,
     /// A malformed ACL header.
     #[error("Argument format not recognized")]
-    Format,
+    InvalidHeader,
     /// The grantee is an email address, but users have no email addresses.
     #[error("The email address you provided does not match any account on record.")]
-    Email,
+    UnresolvableEmail,
     #[error("Invalid id")]
     NoSuchUser,
     #[error("Invalid group uri")]
@@ -64,14 +64,15 @@ impl AclError {
     pub fn code(&self) -> &'static str {
         match self {
             Self::NotSupported => "AccessControlListNotSupported",
-            Self::Enforced => "InvalidBucketAclWithObjectOwnership",
-            Self::Public => "AccessDenied",
+            Self::BucketOwnerEnforced => "InvalidBucketAclWithObjectOwnership",
+            Self::PublicAclBlocked => "AccessDenied",
             Self::CannedAndGrants => "InvalidRequest",
-            Self::Email => "UnresolvableGrantByEmailAddress",
+            Self::UnresolvableEmail => "UnresolvableGrantByEmailAddress",
             Self::Malformed => "MalformedACLError",
-            Self::UnknownCannedAcl(_) | Self::Format | Self::NoSuchUser | Self::NoSuchGroup => {
-                "InvalidArgument"
-            }
+            Self::UnknownCannedAcl(_)
+            | Self::InvalidHeader
+            | Self::NoSuchUser
+            | Self::NoSuchGroup => "InvalidArgument",
         }
     }
 }
@@ -94,7 +95,7 @@ impl RequestedAcl {
         for (name, value) in headers {
             if name == CANNED_ACL_HEADER {
                 if canned.replace(value.to_owned()).is_some() {
-                    return Err(AclError::Format);
+                    return Err(AclError::InvalidHeader);
                 }
             } else if let Some((_, permission)) =
                 GRANT_HEADERS.iter().find(|(known, _)| *known == name)
@@ -208,28 +209,28 @@ impl RequestedAcl {
 fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
     let (mut grantees, mut rest) = (Vec::new(), header.trim());
     while !rest.is_empty() {
-        let (kind, value) = rest.split_once('=').ok_or(AclError::Format)?;
+        let (kind, value) = rest.split_once('=').ok_or(AclError::InvalidHeader)?;
         let value = value.trim_start();
-        let (value, after) = match value.strip_prefix('"') {
+        let (value, remainder) = match value.strip_prefix('"') {
             Some(quoted) => {
-                let (value, after) = quoted.split_once('"').ok_or(AclError::Format)?;
-                let after = after.trim_start();
+                let (value, remainder) = quoted.split_once('"').ok_or(AclError::InvalidHeader)?;
+                let remainder = remainder.trim_start();
                 (
                     value,
-                    if after.is_empty() {
-                        after
+                    if remainder.is_empty() {
+                        remainder
                     } else {
-                        after.strip_prefix(',').ok_or(AclError::Format)?
+                        remainder.strip_prefix(',').ok_or(AclError::InvalidHeader)?
                     },
                 )
             }
             None => value.split_once(',').unwrap_or((value, "")),
         };
         grantees.push(parse_grantee(kind.trim(), value.trim())?);
-        rest = after.trim_start();
+        rest = remainder.trim_start();
     }
     if grantees.is_empty() {
-        Err(AclError::Format)
+        Err(AclError::InvalidHeader)
     } else {
         Ok(grantees)
     }
@@ -242,8 +243,8 @@ pub fn parse_grantee(kind: &str, value: &str) -> Result<Grantee, AclError> {
         "uri" => Group::from_uri(value)
             .map(Grantee::Group)
             .ok_or(AclError::NoSuchGroup),
-        "emailaddress" => Err(AclError::Email),
-        _ => Err(AclError::Format),
+        "emailaddress" => Err(AclError::UnresolvableEmail),
+        _ => Err(AclError::InvalidHeader),
     }
 }
 
@@ -359,7 +360,7 @@ impl AclControls {
             };
         }
         if self.blocks_public && acl.is_public() {
-            Err(AclError::Public)
+            Err(AclError::PublicAclBlocked)
         } else {
             Ok(acl)
         }
@@ -370,7 +371,7 @@ impl AclControls {
 mod tests {
     use super::*;
 
-    const OPEN: AclControls = AclControls {
+    const PERMISSIVE_CONTROLS: AclControls = AclControls {
         ownership: Ownership::ObjectWriter,
         blocks_public: false,
         ignores_public: false,
@@ -412,7 +413,7 @@ mod tests {
             ("bucket-owner-read", ", alice READ", ""),
             ("bucket-owner-full-control", ", alice FULL_CONTROL", ""),
         ] {
-            let acl = OPEN
+            let acl = PERMISSIVE_CONTROLS
                 .new_object_acl(&canned(name), Some("bob"), "alice")
                 .unwrap();
             assert_eq!(
@@ -420,40 +421,42 @@ mod tests {
                 ("bob", format!("bob FULL_CONTROL{object}")),
                 "{name}"
             );
-            let acl = OPEN.bucket_acl(&canned(name), "alice").unwrap();
+            let acl = PERMISSIVE_CONTROLS
+                .bucket_acl(&canned(name), "alice")
+                .unwrap();
             assert_eq!(
                 describe(&acl),
                 format!("alice FULL_CONTROL{bucket}"),
                 "{name}"
             );
         }
-        let logs = OPEN
+        let log_delivery_acl = PERMISSIVE_CONTROLS
             .bucket_acl(&canned("log-delivery-write"), "alice")
             .unwrap();
         assert_eq!(
-            describe(&logs),
+            describe(&log_delivery_acl),
             "alice FULL_CONTROL, LogDelivery WRITE, LogDelivery READ_ACP"
         );
         for name in ["log-delivery-write", "Private", ""] {
-            let rejected = OPEN
+            let error = PERMISSIVE_CONTROLS
                 .new_object_acl(&canned(name), Some("bob"), "alice")
                 .unwrap_err();
-            assert_eq!(rejected, AclError::UnknownCannedAcl(name.to_owned()));
+            assert_eq!(error, AclError::UnknownCannedAcl(name.to_owned()));
         }
     }
 
     #[test]
     fn grant_headers_are_parsed() {
-        let all = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
+        let all_users = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
         let requested = parse(&[
             (
                 "x-amz-grant-read",
-                &format!("id=\"b,o=b\" , {all},id=carol"),
+                &format!("id=\"b,o=b\" , {all_users},id=carol"),
             ),
             ("x-amz-grant-full-control", "ID=alice"),
             ("x-amz-meta-grant", "id=x"),
         ]);
-        let acl = OPEN
+        let acl = PERMISSIVE_CONTROLS
             .new_object_acl(&requested.clone().unwrap(), Some("dave"), "alice")
             .unwrap();
         assert_eq!(
@@ -495,9 +498,9 @@ mod tests {
 
     #[test]
     fn bucket_owner_enforced_disables_acls() {
-        let off = AclControls {
+        let acls_disabled = AclControls {
             ownership: Ownership::BucketOwnerEnforced,
-            ..OPEN
+            ..PERMISSIVE_CONTROLS
         };
         let owner_grant = parse(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
         for requested in [
@@ -507,12 +510,12 @@ mod tests {
             owner_grant,
         ] {
             assert_eq!(
-                off.new_object_acl(&requested, Some("bob"), "alice"),
+                acls_disabled.new_object_acl(&requested, Some("bob"), "alice"),
                 Ok(Acl::private("alice")),
                 "{requested:?}"
             );
             assert_eq!(
-                off.bucket_acl(&requested, "alice"),
+                acls_disabled.bucket_acl(&requested, "alice"),
                 Ok(Acl::private("alice")),
                 "{requested:?}"
             );
@@ -520,7 +523,7 @@ mod tests {
         let grants = parse(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
         for requested in [canned("public-read"), canned("bucket-owner-read"), grants] {
             assert_eq!(
-                off.new_object_acl(&requested, Some("bob"), "alice"),
+                acls_disabled.new_object_acl(&requested, Some("bob"), "alice"),
                 Err(AclError::NotSupported),
                 "{requested:?}"
             );
@@ -543,7 +546,7 @@ mod tests {
             canned("bucket-owner-read"),
         ] {
             assert_eq!(
-                OPEN.new_object_acl(&requested, Some("alice"), "alice"),
+                PERMISSIVE_CONTROLS.new_object_acl(&requested, Some("alice"), "alice"),
                 Ok(Acl::private("alice"))
             );
         }
@@ -553,7 +556,7 @@ mod tests {
     fn ownership_setting_determines_object_owner() {
         let preferred = AclControls {
             ownership: Ownership::BucketOwnerPreferred,
-            ..OPEN
+            ..PERMISSIVE_CONTROLS
         };
         let owner = |controls: AclControls, requested: &RequestedAcl, writer| {
             controls
@@ -567,8 +570,14 @@ mod tests {
             owner(preferred, &RequestedAcl::Unspecified, Some("bob")),
             "bob"
         );
-        assert_eq!(owner(OPEN, &full_control_acl, Some("bob")), "bob");
-        assert_eq!(owner(OPEN, &RequestedAcl::Unspecified, None), "alice");
+        assert_eq!(
+            owner(PERMISSIVE_CONTROLS, &full_control_acl, Some("bob")),
+            "bob"
+        );
+        assert_eq!(
+            owner(PERMISSIVE_CONTROLS, &RequestedAcl::Unspecified, None),
+            "alice"
+        );
         for name in [
             "BucketOwnerEnforced",
             "BucketOwnerPreferred",
@@ -583,7 +592,7 @@ mod tests {
     fn public_acls_can_be_blocked() {
         let blocked = AclControls {
             blocks_public: true,
-            ..OPEN
+            ..PERMISSIVE_CONTROLS
         };
         for (name, is_public) in [
             ("public-read", true),

@@ -4,7 +4,7 @@
 //! Names are case-insensitive. A name that ends in `/` is followed by a tag key.
 
 /// Keys that any request may have.
-const GENERAL: &[&str] = &[
+const GENERAL_KEYS: &[&str] = &[
     "aws:CurrentTime",
     "aws:EpochTime",
     "aws:FederatedProvider",
@@ -93,7 +93,7 @@ const VERSION: &[&str] = &[
 
 /// Keys that are supplied only for the listed actions. Other operations ignore the header or
 /// parameter, so a client could choose its value freely.
-const BY_ACTION: &[(&str, &[&str])] = &[
+const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT),
     ("s3:ObjectCreationOperation", PUT),
     ("s3:RequestObjectTag/", TAGGING),
@@ -172,7 +172,7 @@ const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
 /// Keys of features that a cluster does not have: organizations, VPCs, MFA, other services, access
 /// points, batch jobs, annotations. They are absent from every request, as on Amazon when the
 /// feature is not involved.
-const ABSENT: &[&str] = &[
+const ABSENT_KEYS: &[&str] = &[
     "aws:AssumedRoot",
     "aws:CalledVia",
     "aws:CalledViaAWSMCP",
@@ -259,14 +259,14 @@ fn key_matches(name: &str, key: &str) -> bool {
         key.len() > name.len()
             && key
                 .get(..name.len())
-                .is_some_and(|head| head.eq_ignore_ascii_case(name))
+                .is_some_and(|prefix| prefix.eq_ignore_ascii_case(name))
     } else {
         key.eq_ignore_ascii_case(name)
     }
 }
 
 fn actions_for_key(key: &str) -> Option<&'static [&'static str]> {
-    BY_ACTION
+    ACTION_SPECIFIC_KEYS
         .iter()
         .find(|(name, _)| key_matches(name, key))
         .map(|(_, actions)| *actions)
@@ -290,9 +290,9 @@ pub fn availability(key: &str) -> Option<Availability> {
                 .iter()
                 .any(|name| name.eq_ignore_ascii_case(claim))
     });
-    if is_claim || is_in(GENERAL) {
+    if is_claim || is_in(GENERAL_KEYS) {
         Some(Availability::General)
-    } else if is_in(ABSENT) {
+    } else if is_in(ABSENT_KEYS) {
         Some(Availability::Absent)
     } else if is_in(BUCKET_TAGS) {
         Some(Availability::BucketTag)

@@ -89,10 +89,10 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     };
     // The issuer chooses the session's name, which changes `aws:username`, `aws:userid` and
     // `aws:PrincipalArn`.
-    let is_named = request.context.get(UNAUTHORIZED_NAME).is_none()
+    let is_named_directly = request.context.get(UNAUTHORIZED_NAME).is_none()
         && with_prepared_request(request, |query| {
             matches!(
-                policies.resource_allow(query),
+                policies.find_resource_allow(query),
                 Some((PrincipalMatch::Direct, _))
             )
         });
@@ -106,8 +106,8 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
             ..*request
         },
         |query| {
-            if is_named {
-                policies.explicit_deny(query)
+            if is_named_directly {
+                policies.find_explicit_deny(query)
             } else {
                 Some(evaluate(&policies, false, query))
             }
@@ -137,10 +137,10 @@ pub fn matching_statements<'a>(
     policies: impl IntoIterator<Item = &'a NamedPolicy>,
     request: &Request<'_>,
 ) -> Vec<MatchedStatement<'a>> {
-    let matches_in = |named: &'a NamedPolicy, query: &PreparedRequest<'_>| {
-        let matching = named.policy.matching(query);
+    let matches_in = |named_policy: &'a NamedPolicy, query: &PreparedRequest<'_>| {
+        let matching = named_policy.policy.matching_statements(query);
         let matched = matching.map(|(statement, allows)| MatchedStatement {
-            policy: &named.name,
+            policy: &named_policy.name,
             statement,
             allows,
         });
@@ -149,7 +149,7 @@ pub fn matching_statements<'a>(
     with_prepared_request(request, |query| {
         policies
             .into_iter()
-            .flat_map(|named| matches_in(named, query))
+            .flat_map(|named_policy| matches_in(named_policy, query))
             .collect()
     })
 }
@@ -178,7 +178,7 @@ fn evaluate(
     is_root: bool,
     query: &PreparedRequest<'_>,
 ) -> Decision {
-    if !is_root && let Some(denial) = policies.explicit_deny(query) {
+    if !is_root && let Some(denial) = policies.find_explicit_deny(query) {
         return denial;
     }
     if is_root
@@ -189,12 +189,12 @@ fn evaluate(
     {
         return denial;
     }
-    let base = if is_root {
+    let allow_reason = if is_root {
         Ok("root has full access".into())
     } else {
         policies.find_allow(query)
     };
-    match base {
+    match allow_reason {
         Err(decision) => decision,
         Ok(reason) => policies.check_limits(query).unwrap_or(Decision {
             is_allowed: true,
@@ -241,7 +241,7 @@ fn find_allowing<'a>(
 
 impl ApplicablePolicies<'_> {
     /// Returns the first explicit deny in any of the policies.
-    fn explicit_deny(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
+    fn find_explicit_deny(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
         let identity = self
             .identity
             .iter()
@@ -259,12 +259,12 @@ impl ApplicablePolicies<'_> {
     fn find_allow(&self, query: &PreparedRequest<'_>) -> Result<String, Decision> {
         // Assuming a role requires its trust policy: the requester's own policies do not suffice.
         // `sts:TagSession` also applies to federated users, which have no trust policy.
-        let is_trust = TRUST_ACTIONS
+        let needs_trust_policy = TRUST_ACTIONS
             .iter()
             .any(|action| query.request.action.starts_with(action))
             && !query.request.resource.starts_with("arn:aws:sts::");
-        let by_resource = self.resource_allow(query);
-        match by_resource {
+        let resource_match = self.find_resource_allow(query);
+        match resource_match {
             Some((PrincipalMatch::Direct | PrincipalMatch::Wildcard, source))
                 if self.names_session(query) =>
             {
@@ -276,7 +276,7 @@ impl ApplicablePolicies<'_> {
             )) => {
                 return Ok(source.to_string());
             }
-            None if is_trust => {
+            None if needs_trust_policy => {
                 return Err(Decision::denied(
                     "the role's trust policy does not allow it",
                 ));
@@ -292,7 +292,7 @@ impl ApplicablePolicies<'_> {
         {
             return Ok("root issued the session".to_owned());
         }
-        if self.is_owner && !is_trust {
+        if self.is_owner && !needs_trust_policy {
             return Ok("the bucket owner has full access".to_owned());
         }
         if let Some(source) = self
@@ -302,8 +302,8 @@ impl ApplicablePolicies<'_> {
         {
             return Ok(source.1.to_string());
         }
-        match (self.acl_grant, by_resource) {
-            (Some(grant), _) if !is_trust => Ok(grant.to_owned()),
+        match (self.acl_grant, resource_match) {
+            (Some(grant), _) if !needs_trust_policy => Ok(grant.to_owned()),
             (_, Some((_, source))) => Err(Decision::denied(format!(
                 "no policy allows it: {source} delegates to the requester's identity policies"
             ))),
@@ -313,7 +313,7 @@ impl ApplicablePolicies<'_> {
 
     /// Returns the resource policy's allowing statement, unless `restricts_public` disables it for
     /// this requester.
-    fn resource_allow(
+    fn find_resource_allow(
         &self,
         query: &PreparedRequest<'_>,
     ) -> Option<(PrincipalMatch, StatementRef<'_>)> {

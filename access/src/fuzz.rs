@@ -70,15 +70,15 @@ fn check_invariants(
     for (key, value) in keys {
         context.add(key, value);
     }
-    let named = |policy: &Policy| {
+    let to_named_policy = |policy: &Policy| {
         Arc::new(NamedPolicy {
             name: "the policy".to_owned(),
             policy: policy.clone(),
         })
     };
-    let (identity, resource) = (identity.map(named), resource.map(named));
+    let (identity, resource) = (identity.map(to_named_policy), resource.map(to_named_policy));
     let policies: Vec<Arc<NamedPolicy>> = identity.into_iter().collect();
-    let rules = ApplicablePolicies {
+    let applicable_policies = ApplicablePolicies {
         identity: &policies,
         resource: resource.as_deref(),
         ..ApplicablePolicies::default()
@@ -89,12 +89,12 @@ fn check_invariants(
         resource: "arn:aws:s3:::data/home/alice/a",
         context: &context,
     };
-    let decision = decide(&rules, &request);
-    assert_eq!(decide(&rules, &request), decision);
+    let decision = decide(&applicable_policies, &request);
+    assert_eq!(decide(&applicable_policies, &request), decision);
     let uppercase = action.to_uppercase();
     assert_eq!(
         decide(
-            &rules,
+            &applicable_policies,
             &Request {
                 action: &uppercase,
                 ..request
@@ -103,26 +103,29 @@ fn check_invariants(
         decision,
         "actions must be case-insensitive"
     );
-    let denies = decision.reason.starts_with("statement ") && !decision.is_allowed;
-    let as_owner = decide(
+    let is_explicit_deny = decision.reason.starts_with("statement ") && !decision.is_allowed;
+    let owner_decision = decide(
         &ApplicablePolicies {
             is_owner: true,
             acl_grant: Some("a grant"),
-            ..rules
+            ..applicable_policies
         },
         &request,
     );
-    assert!(!denies || !as_owner.is_allowed, "an explicit deny must win");
     assert!(
-        !decision.is_allowed || as_owner.is_allowed,
+        !is_explicit_deny || !owner_decision.is_allowed,
+        "an explicit deny must win"
+    );
+    assert!(
+        !decision.is_allowed || owner_decision.is_allowed,
         "ownership must not remove access"
     );
-    let limited = ApplicablePolicies {
+    let policies_with_boundary = ApplicablePolicies {
         boundary: policies.first().map(|policy| &**policy),
-        ..rules
+        ..applicable_policies
     };
     assert_eq!(
-        decide(&limited, &request).is_allowed,
+        decide(&policies_with_boundary, &request).is_allowed,
         decision.is_allowed,
         "a policy as its own boundary must not change the decision"
     );

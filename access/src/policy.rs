@@ -69,13 +69,14 @@ impl Policy {
     pub fn parse_bucket(text: &str, name: &str) -> Result<Self, PolicyError> {
         let policy = Self::parse(text, PolicyKind::Resource)?;
         for statement in &policy.statements {
-            bucket::check(statement, name).map_err(|error| error.at(&statement.label))?;
+            bucket::check(statement, name)
+                .map_err(|error| error.with_location(&statement.label))?;
         }
         Ok(policy)
     }
 
     fn parse(text: &str, kind: PolicyKind) -> Result<Self, PolicyError> {
-        limits::check(text)?;
+        limits::check_document_size(text)?;
         let json = Json::parse(text)?;
         let Json::Object(elements) = &json else {
             let text = match kind {
@@ -104,7 +105,7 @@ impl Policy {
         }
         let statements = match statements {
             Some(Json::List(list)) => &list[..],
-            Some(one) => std::slice::from_ref(one),
+            Some(statement) => std::slice::from_ref(statement),
             None => return Err(PolicyError("Missing required field Statement".to_owned())),
         };
         Ok(Self::from_statements(statements, kind, has_variables)?)
@@ -120,17 +121,22 @@ impl Policy {
         }
         let mut parsed: Vec<Statement> = Vec::with_capacity(statements.len());
         for (position, json) in (1..).zip(statements) {
-            let at = |error: ParseError| error.at(format_args!("Statement[{position}]"));
-            let statement = Statement::parse(json, position, kind, has_variables).map_err(at)?;
+            let add_location =
+                |error: ParseError| error.with_location(format_args!("Statement[{position}]"));
+            let statement =
+                Statement::parse(json, position, kind, has_variables).map_err(add_location)?;
             if statement.sid.is_some() && parsed.iter().any(|other| other.sid == statement.sid) {
-                return Err(at(ParseError::new(
+                return Err(add_location(ParseError::new(
                     "Statement IDs (SID) in a single policy must be unique.",
                 )));
             }
             parsed.push(statement);
         }
-        parsed.sort_by_key(|statement| statement.allows);
-        let deny_count = parsed.iter().filter(|statement| !statement.allows).count();
+        parsed.sort_by_key(|statement| statement.is_allow);
+        let deny_count = parsed
+            .iter()
+            .filter(|statement| !statement.is_allow)
+            .count();
         let is_public = parsed.iter().any(public::is_public);
         Ok(Self {
             statements: parsed.into(),
@@ -169,7 +175,7 @@ impl Policy {
             .filter(|element| !element.is_negated)
             .flat_map(|element| &element.list);
         principals
-            .any(|principal| matches!(principal, PolicyPrincipal::Arn(named) if **named == *arn))
+            .any(|principal| matches!(principal, PolicyPrincipal::Arn(principal_arn) if **principal_arn == *arn))
     }
 
     /// The entries of all `Principal` and `NotPrincipal` elements.
@@ -188,7 +194,7 @@ impl Policy {
 
     /// Returns the label of each statement that matches the request and its principal, and whether
     /// it is an `Allow`.
-    pub(crate) fn matching<'a>(
+    pub(crate) fn matching_statements<'a>(
         &'a self,
         query: &PreparedRequest<'_>,
     ) -> impl Iterator<Item = (&'a str, bool)> {
@@ -198,7 +204,7 @@ impl Policy {
         self.statements
             .iter()
             .filter(applies)
-            .map(|statement| (&*statement.label, statement.allows))
+            .map(|statement| (&*statement.label, statement.is_allow))
     }
 
     /// Returns the label of the first statement that denies the request.

@@ -32,11 +32,13 @@ impl<'a> Values<'a> {
     }
 
     pub fn iter(self) -> impl Iterator<Item = &'a str> {
-        let (one, many) = match self {
+        let (single_value, value_list) = match self {
             Self::One(value) => (Some(value), &[][..]),
             Self::Many(values) => (None, values),
         };
-        one.into_iter().chain(many.iter().map(String::as_str))
+        single_value
+            .into_iter()
+            .chain(value_list.iter().map(String::as_str))
     }
 }
 
@@ -50,7 +52,7 @@ impl<'a> Request<'a> {
         let principal = self.principal;
         let is_service = principal.kind == PrincipalKind::Service;
         let is_anonymous = principal.kind == PrincipalKind::Anonymous;
-        let known = match name {
+        let value = match name {
             "username" => principal.name.as_deref(),
             "userid" => Some(principal.id.as_str()),
             "principalarn" => principal
@@ -84,6 +86,6 @@ impl<'a> Request<'a> {
             }),
             _ => return self.context.get_lowercase(key).map(Values::Many),
         };
-        known.map(Values::One)
+        value.map(Values::One)
     }
 }

@@ -6,11 +6,11 @@ use anyhow::Result;
 use std::time::Instant;
 
 pub(super) struct Cost {
-    pub(super) seconds: f64,
+    pub(super) elapsed_seconds: f64,
     /// CPU time of the servers, by role.
-    pub(super) servers: CpuSeconds,
+    pub(super) cpu_seconds_by_role: CpuSeconds,
     /// CPU time of this process.
-    pub(super) client_seconds: f64,
+    pub(super) client_cpu_seconds: f64,
 }
 
 impl Cost {
@@ -24,23 +24,23 @@ impl Cost {
         let result = work.await?;
         let seconds = started.elapsed().as_secs_f64();
         let client_seconds = cpu_seconds(std::process::id())? - before.1;
-        let used = |(role, after): (String, f64)| {
+        let cpu_delta = |(role, after): (String, f64)| {
             let before = before.0.get(&role).copied().unwrap_or(0.0);
             (role, after - before)
         };
-        let servers = processes.cpu()?.into_iter().map(used).collect();
+        let servers = processes.cpu()?.into_iter().map(cpu_delta).collect();
         Ok((
             result,
             Self {
-                seconds,
-                servers,
-                client_seconds,
+                elapsed_seconds: seconds,
+                cpu_seconds_by_role: servers,
+                client_cpu_seconds: client_seconds,
             },
         ))
     }
 
     /// Returns the total CPU time of all servers.
-    pub(super) fn servers_seconds(&self) -> f64 {
-        self.servers.values().sum()
+    pub(super) fn total_server_cpu_seconds(&self) -> f64 {
+        self.cpu_seconds_by_role.values().sum()
     }
 }

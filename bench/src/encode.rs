@@ -64,10 +64,10 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TIME_FACTOR) {
             // Not fatal: the CPU results are still valid.
             Err(error) => println!("failed to measure {}: {error}", gpu.device_name()),
-            Ok(measured) => {
-                print_gpu(gpu.device_name(), &measured);
+            Ok(gpu_rows) => {
+                print_gpu(gpu.device_name(), &gpu_rows);
                 machine += &format!(", {}", gpu.device_name());
-                rows.extend(measured.iter().map(gpu_row));
+                rows.extend(gpu_rows.iter().map(gpu_row_json));
             }
         },
     }
@@ -93,9 +93,10 @@ fn print_gpu(device: &str, rows: &[GpuRow]) {
         of_copy_bandwidth,
     } in rows
     {
-        let share = of_copy_bandwidth.map_or("-".to_owned(), |share| format!("{share:.2}"));
+        let fraction =
+            of_copy_bandwidth.map_or("-".to_owned(), |fraction| format!("{fraction:.2}"));
         println!(
-            "  {op:<14}{shard_bytes:>10}  {residency:<12}{callers:>8}{gb_per_s:>9.1}{share:>16}"
+            "  {op:<14}{shard_bytes:>10}  {residency:<12}{callers:>8}{gb_per_s:>9.1}{fraction:>16}"
         );
     }
     println!(
@@ -105,7 +106,7 @@ fn print_gpu(device: &str, rows: &[GpuRow]) {
     );
 }
 
-fn gpu_row(row: &GpuRow) -> Value {
+fn gpu_row_json(row: &GpuRow) -> Value {
     json!({
         "kernel": "tenfour-cuda",
         "op": row.op,
@@ -146,9 +147,9 @@ mod tests {
             json: Some(path.clone()),
         };
         run(&arguments).unwrap();
-        let found: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
-        assert!(!found["machine"].as_str().unwrap().is_empty());
-        let rows = found["rows"].as_array().unwrap();
+        let document: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
+        assert!(!document["machine"].as_str().unwrap().is_empty());
+        let rows = document["rows"].as_array().unwrap();
         for codec in tenfour_erasure::all() {
             let name = codec.name().to_owned();
             let name = if name == "reed-solomon-erasure" {

@@ -72,16 +72,16 @@ impl GatewayArguments {
 /// The gateway under test, and the credentials to use with it.
 #[derive(Clone)]
 pub(super) struct TargetGateway {
-    pub(super) http: String,
+    pub(super) http_endpoint: String,
     /// Endpoints for S3 over RDMA; empty if it is not served.
-    pub(super) rdma: Vec<Endpoint>,
+    pub(super) rdma_endpoints: Vec<Endpoint>,
     pub(super) region: String,
     pub(super) keys: Credentials,
     pub(super) processes: Processes,
     /// The cluster's directory, if it is a local cluster.
     dir: Option<PathBuf>,
     ca_bundle: Option<PathBuf>,
-    bucket: String,
+    ensure_bucket_client: String,
 }
 
 impl TargetGateway {
@@ -96,7 +96,7 @@ impl TargetGateway {
                     .available()
                     .with_context(|| format!("--fabric {provider}"))?;
                 if !gateway
-                    .rdma
+                    .rdma_endpoints
                     .iter()
                     .any(|endpoint| endpoint.provider() == *provider)
                 {
@@ -107,7 +107,7 @@ impl TargetGateway {
                 }
             }
             gateway
-                .rdma
+                .rdma_endpoints
                 .retain(|endpoint| arguments.fabric.contains(&endpoint.provider()));
         }
         Ok(gateway)
@@ -117,7 +117,7 @@ impl TargetGateway {
     fn from_local_cluster(dir: &Path, arguments: &GatewayArguments) -> Result<Self> {
         cluster_section_of(dir)?.timeout_scale.set_for_process();
         let file: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
-        let served = match file.rdma_listen.is_empty() {
+        let rdma_listeners = match file.rdma_listen.is_empty() {
             true => Vec::new(),
             false => Fabric::Auto.endpoints(&file.rdma_listen)?,
         };
@@ -125,14 +125,20 @@ impl TargetGateway {
         let scheme = if file.tls.is_some() { "https" } else { "http" };
         let certificate = file.tls.map(|tls| tls.certificate);
         Ok(Self {
-            http: format!("{scheme}://{}", reachable(listen_address(&file.listen)?)),
-            rdma: served.into_iter().map(|at| at.endpoint).collect(),
+            http_endpoint: format!(
+                "{scheme}://{}",
+                connectable_address(listen_address(&file.listen)?)
+            ),
+            rdma_endpoints: rdma_listeners
+                .into_iter()
+                .map(|listener| listener.endpoint)
+                .collect(),
             region: file.region,
             keys,
             processes: Processes::from_cluster(dir)?,
             dir: Some(dir.to_owned()),
             ca_bundle: certificate.or_else(|| arguments.ca_bundle.clone()),
-            bucket: arguments.bucket.clone(),
+            ensure_bucket_client: arguments.bucket.clone(),
         })
     }
 
@@ -148,8 +154,8 @@ impl TargetGateway {
             );
         };
         Ok(Self {
-            http,
-            rdma: arguments.at.clone(),
+            http_endpoint: http,
+            rdma_endpoints: arguments.at.clone(),
             region: arguments.region.clone(),
             keys: Credentials {
                 access_key,
@@ -158,13 +164,13 @@ impl TargetGateway {
             processes: Processes::from_pids(&arguments.pids)?,
             dir: None,
             ca_bundle: arguments.ca_bundle.clone(),
-            bucket: arguments.bucket.clone(),
+            ensure_bucket_client: arguments.bucket.clone(),
         })
     }
 
     /// Fails unless the gateway serves S3 over RDMA.
     pub(super) fn check_rdma(&self) -> Result<()> {
-        match self.rdma.is_empty() {
+        match self.rdma_endpoints.is_empty() {
             true => bail!("no endpoint for S3 over RDMA{}", self.rdma_hint()),
             false => Ok(()),
         }
@@ -174,7 +180,7 @@ impl TargetGateway {
     /// endpoints already.
     fn rdma_hint(&self) -> String {
         match &self.dir {
-            _ if !self.rdma.is_empty() => String::new(),
+            _ if !self.rdma_endpoints.is_empty() => String::new(),
             Some(dir) => {
                 format!(
                     ": start the cluster in {} with `tenfour up --rdma`",
@@ -187,33 +193,35 @@ impl TargetGateway {
     }
 
     /// Creates the bucket if needed, and returns an HTTP client for it.
-    pub(super) async fn bucket(&self) -> Result<S3> {
-        let (keys, trusted) = (&self.keys, self.ca_bundle.as_deref());
-        let (http, region) = (&self.http, &self.region);
+    pub(super) async fn ensure_bucket_client(&self) -> Result<S3> {
+        let (keys, ca_bundle) = (&self.keys, self.ca_bundle.as_deref());
+        let (http, region) = (&self.http_endpoint, &self.region);
         let client = S3::with_ca_bundle(
             http,
             region,
-            &self.bucket,
+            &self.ensure_bucket_client,
             &keys.access_key,
             &keys.secret_key,
-            trusted,
+            ca_bundle,
         )?;
-        client
-            .create_bucket()
-            .await
-            .with_context(|| format!("failed to create bucket {} at {}", self.bucket, self.http))?;
+        client.create_bucket().await.with_context(|| {
+            format!(
+                "failed to create bucket {} at {}",
+                self.ensure_bucket_client, self.http_endpoint
+            )
+        })?;
         Ok(client)
     }
 
     pub(super) fn with_bucket(&self, bucket: String) -> Self {
         Self {
-            bucket,
+            ensure_bucket_client: bucket,
             ..self.clone()
         }
     }
 
     pub(super) fn bucket_name(&self) -> &str {
-        &self.bucket
+        &self.ensure_bucket_client
     }
 
     /// Returns the summed counters of a local cluster's gateways; empty for any other target.
@@ -228,7 +236,7 @@ impl TargetGateway {
 }
 
 /// Converts a listen address into one that a client can connect to.
-fn reachable(mut address: SocketAddr) -> SocketAddr {
+fn connectable_address(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }

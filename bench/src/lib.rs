@@ -134,14 +134,14 @@ pub struct Endpoint {
 impl Endpoint {
     async fn client(&self) -> Result<S3> {
         let (endpoint, keys) = (&self.endpoint, (&self.access_key, &self.secret_key));
-        let trusted = self.ca_bundle.as_deref();
+        let ca_bundle = self.ca_bundle.as_deref();
         let client = S3::with_ca_bundle(
             endpoint,
             &self.region,
             &self.bucket,
             keys.0,
             keys.1,
-            trusted,
+            ca_bundle,
         )?;
         client.create_bucket().await.with_context(|| {
             format!(

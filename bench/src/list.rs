@@ -32,16 +32,16 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
     let prefixes = arguments.prefixes.max(1);
     let mut stored = 0;
     let mut rows = Vec::new();
-    for step in [arguments.keys / 100, arguments.keys / 10, arguments.keys] {
+    for key_count in [arguments.keys / 100, arguments.keys / 10, arguments.keys] {
         store(
             &client,
             stored,
-            step,
+            key_count,
             prefixes,
             arguments.concurrency.max(1),
         )
         .await?;
-        stored = step.max(stored);
+        stored = key_count.max(stored);
         rows.push(measure(&client, stored, prefixes.min(stored)).await?);
     }
     table::print(
@@ -61,17 +61,17 @@ fn key(number: u64, prefixes: u64) -> String {
 /// Stores the keys numbered `from..to` as empty objects.
 pub(super) async fn store(
     client: &S3,
-    from: u64,
-    to: u64,
+    start: u64,
+    end: u64,
     prefixes: u64,
     concurrency: u64,
 ) -> Result<()> {
-    let bar = ProgressBar::new(to.saturating_sub(from));
+    let bar = ProgressBar::new(end.saturating_sub(start));
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..concurrency {
         let (client, bar) = (client.clone(), bar.clone());
         workers.spawn(async move {
-            for number in (from + worker..to).step_by(concurrency as usize) {
+            for number in (start + worker..end).step_by(concurrency as usize) {
                 client
                     .put(&key(number, prefixes), tenfour_client::Body::empty())
                     .await?;
@@ -80,20 +80,20 @@ pub(super) async fn store(
             anyhow::Ok(())
         });
     }
-    while let Some(done) = workers.join_next().await {
-        done??;
+    while let Some(result) = workers.join_next().await {
+        result??;
     }
     bar.finish_and_clear();
     Ok(())
 }
 
 async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>> {
-    let mut rolled_up = Vec::new();
-    let mut page = Vec::new();
+    let mut delimiter_times = Vec::new();
+    let mut page_times = Vec::new();
     for _ in 0..REPEATS {
         let started = Instant::now();
         let listing = client.list(PREFIX, Some("/"), None).await?;
-        rolled_up.push(started.elapsed());
+        delimiter_times.push(started.elapsed());
         if listing.prefixes.len() as u64 != prefixes || !listing.objects.is_empty() {
             bail!(
                 "the listing returned {} common prefixes and {} keys; expected {prefixes} \
@@ -104,7 +104,7 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
         }
         let started = Instant::now();
         let listing = client.list(PREFIX, None, None).await?;
-        page.push(started.elapsed());
+        page_times.push(started.elapsed());
         if listing.objects.len() as u64 != stored.min(1000) {
             bail!(
                 "the page has {} keys; expected {}",
@@ -115,8 +115,8 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
     }
     Ok(vec![
         stored.to_string(),
-        median_ms(&mut rolled_up),
-        median_ms(&mut page),
+        median_ms(&mut delimiter_times),
+        median_ms(&mut page_times),
     ])
 }
 

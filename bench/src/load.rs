@@ -71,7 +71,7 @@ impl LoadClient for S3 {
 pub(super) struct ObjectSet {
     prefix: String,
     size: u64,
-    keys: u64,
+    key_count: u64,
     /// Counted separately from GETs, so that PUTs skip no key when the two are interleaved.
     puts: Arc<AtomicU64>,
     gets: Arc<AtomicU64>,
@@ -85,7 +85,7 @@ impl ObjectSet {
         Self {
             prefix,
             size: size.0,
-            keys,
+            key_count: keys,
             puts: Arc::default(),
             gets: Arc::default(),
             stored: Arc::default(),
@@ -95,7 +95,7 @@ impl ObjectSet {
     /// Limits the objects' total size to `bytes`, keeping at least one object.
     pub(super) fn limited_to(self, bytes: ByteSize) -> Self {
         Self {
-            keys: (bytes.0 / self.size.max(1)).clamp(1, self.keys),
+            key_count: (bytes.0 / self.size.max(1)).clamp(1, self.key_count),
             ..self
         }
     }
@@ -108,7 +108,7 @@ impl ObjectSet {
     ) -> Result<Duration> {
         match operation {
             Operation::Put => {
-                let key = self.puts.fetch_add(1, Ordering::Relaxed) % self.keys;
+                let key = self.puts.fetch_add(1, Ordering::Relaxed) % self.key_count;
                 let content = Pattern::new(key, self.size);
                 client.prepare(content).await?;
                 let started = Instant::now();
@@ -200,36 +200,36 @@ pub(super) async fn run<W: LoadClient>(
     duration: Duration,
     processes: &Processes,
 ) -> Result<(Measurement, Vec<W>)> {
-    let working = async {
-        let mut measured = Measurement::empty()?;
-        let mut returned = Vec::with_capacity(clients.len());
-        let end = Instant::now() + duration;
+    let run_workers = async {
+        let mut measurement = Measurement::empty()?;
+        let mut idle_clients = Vec::with_capacity(clients.len());
+        let deadline = Instant::now() + duration;
         let mut workers = tokio::task::JoinSet::new();
         for client in clients {
-            workers.spawn(work(client, operation, objects.clone(), end));
+            workers.spawn(run_worker(client, operation, objects.clone(), deadline));
         }
-        while let Some(done) = workers.join_next().await {
-            let (client, stats) = done??;
-            returned.push(client);
-            measured.merge(stats)?;
+        while let Some(result) = workers.join_next().await {
+            let (client, stats) = result??;
+            idle_clients.push(client);
+            measurement.merge(stats)?;
         }
-        anyhow::Ok((measured, returned))
+        anyhow::Ok((measurement, idle_clients))
     };
-    let ((mut measured, returned), cost) = Cost::measure(processes, working).await?;
-    measured.seconds = cost.seconds;
-    measured.client_cpu_seconds = cost.client_seconds;
-    measured.cpu = cost.servers;
-    Ok((measured, returned))
+    let ((mut measurement, idle_clients), cost) = Cost::measure(processes, run_workers).await?;
+    measurement.seconds = cost.elapsed_seconds;
+    measurement.client_cpu_seconds = cost.client_cpu_seconds;
+    measurement.cpu = cost.cpu_seconds_by_role;
+    Ok((measurement, idle_clients))
 }
 
-async fn work<W: LoadClient>(
+async fn run_worker<W: LoadClient>(
     mut client: W,
     operation: Operation,
     objects: ObjectSet,
-    end: Instant,
+    deadline: Instant,
 ) -> Result<(W, Measurement)> {
     let mut stats = Measurement::empty()?;
-    while Instant::now() < end && stats.failures < FAILURES_MAX {
+    while Instant::now() < deadline && stats.failures < FAILURES_MAX {
         match objects.timed_request(&mut client, operation).await {
             Ok(elapsed) => stats.latency_ns.record(elapsed.as_nanos() as u64)?,
             Err(error) => {

@@ -37,7 +37,7 @@ impl Processes {
         let dir = dir
             .canonicalize()
             .with_context(|| format!("no cluster in {}", dir.display()))?;
-        let mut found = Vec::new();
+        let mut processes = Vec::new();
         for entry in std::fs::read_dir("/proc")? {
             let Some(pid) = entry?
                 .file_name()
@@ -47,21 +47,21 @@ impl Processes {
                 continue;
             };
             let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let words: Vec<String> = command
+            let args: Vec<String> = command
                 .split(|byte| *byte == 0)
                 .map(|word| String::from_utf8_lossy(word).into_owned())
                 .collect();
-            if let [_, role, flag, config, ..] = words.as_slice()
+            if let [_, role, flag, config, ..] = args.as_slice()
                 && flag == "--config"
                 && Path::new(config).starts_with(&dir)
             {
-                found.push((role.clone(), pid));
+                processes.push((role.clone(), pid));
             }
         }
-        if found.is_empty() {
+        if processes.is_empty() {
             bail!("no process of the cluster in {} is running", dir.display());
         }
-        Ok(Self(found))
+        Ok(Self(processes))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -81,13 +81,13 @@ impl Processes {
     /// Returns the CPU time used so far. Fails if a process has exited, since its time would be
     /// missing from the difference between two readings.
     pub fn cpu(&self) -> Result<CpuSeconds> {
-        let mut sums = CpuSeconds::new();
+        let mut totals = CpuSeconds::new();
         for (role, pid) in &self.0 {
             let seconds = cpu_seconds(*pid)
                 .with_context(|| format!("a {role} process exited during the measurement"))?;
-            *sums.entry(role.clone()).or_default() += seconds;
+            *totals.entry(role.clone()).or_default() += seconds;
         }
-        Ok(sums)
+        Ok(totals)
     }
 
     /// Returns the highest peak resident memory of any process of each role, in MiB.

@@ -125,9 +125,9 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
         kms: Vec::new(),
     };
     let cluster = LocalCluster::start(dir.path(), options, true).await?;
-    let measured = measure(&arguments, &cluster).await;
+    let measurement = measure(&arguments, &cluster).await;
     cluster.stop().await;
-    report(&arguments, &measured?)
+    report(&arguments, &measurement?)
 }
 
 async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measurement> {
@@ -135,35 +135,35 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     // Start the measurement from a fully redundant cluster.
     wait_for_repair(cluster, 0).await?;
     let file = cluster.layout.config_file(VICTIM.1);
-    let mut node: NodeFile = config::read(&file)?;
-    node.repair_bandwidth = arguments.repair_bandwidth;
-    config::write_private(&file, &node)?;
-    let target = node
+    let mut node_config: NodeFile = config::read(&file)?;
+    node_config.repair_bandwidth = arguments.repair_bandwidth;
+    config::write_private(&file, &node_config)?;
+    let disk_dir = node_config
         .targets
         .first()
         .context("the node has no disk")?
         .folder
         .clone();
 
-    let (before, read_before) = (cpu(cluster)?, read_by_others(cluster).await?);
+    let (cpu_before, read_before) = (cpu(cluster)?, helper_bytes_read(cluster).await?);
     let epoch = cluster.metadata().refresh_map().await?.epoch.0;
-    eprintln!("simulating the loss of a disk: {}", target.display());
+    eprintln!("simulating the loss of a disk: {}", disk_dir.display());
     let lost_at = Instant::now();
-    std::fs::remove_dir_all(&target)
-        .with_context(|| format!("failed to remove {}", target.display()))?;
+    std::fs::remove_dir_all(&disk_dir)
+        .with_context(|| format!("failed to remove {}", disk_dir.display()))?;
     let repair_time = wait_for_repair(cluster, epoch).await?;
     let time_to_full_width = lost_at.elapsed();
-    let after = cpu(cluster)?;
+    let cpu_after = cpu(cluster)?;
     // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards
     // the repair.
-    let used = after.iter().map(|(pid, seconds)| {
-        let earlier = before
+    let cpu_deltas = cpu_after.iter().map(|(pid, seconds)| {
+        let previous_seconds = cpu_before
             .iter()
             .find(|(other_pid, _)| other_pid == pid)
             .map_or(0.0, |(_, seconds)| *seconds);
-        seconds - earlier
+        seconds - previous_seconds
     });
-    let cpu_seconds = used.sum();
+    let cpu_seconds = cpu_deltas.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = cluster_status(cluster.metadata()).await?;
     let mut repair = status
@@ -172,7 +172,9 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .copied()
         .context("the node has not reported any repair progress")?;
     // Include the reads of the helper nodes that reconstruct shards for it.
-    repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
+    repair.bytes_read += helper_bytes_read(cluster)
+        .await?
+        .saturating_sub(read_before);
     verify_shards(arguments, cluster).await?;
     Ok(Measurement {
         time_to_full_width,
@@ -208,8 +210,8 @@ async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
             anyhow::Ok(())
         });
     }
-    while let Some(done) = workers.join_next().await {
-        done??;
+    while let Some(result) = workers.join_next().await {
+        result??;
     }
     Ok(())
 }
@@ -229,7 +231,7 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
             && !is_degraded
             && misplaced_on(cluster.metadata(), &targets).await? == 0
         {
-            return Ok(missing_since.map_or(Duration::ZERO, |since: Instant| since.elapsed()));
+            return Ok(missing_since.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
         }
         if map.epoch.0 > epoch {
             missing_since.get_or_insert_with(Instant::now);
@@ -245,7 +247,7 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
 }
 
 /// Returns the bytes read for repair by all nodes except the victim.
-async fn read_by_others(cluster: &LocalCluster) -> Result<u64> {
+async fn helper_bytes_read(cluster: &LocalCluster) -> Result<u64> {
     let status = cluster_status(cluster.metadata()).await?;
     let victim_bytes = status
         .repair
@@ -270,29 +272,29 @@ async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     let gateway =
         internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
     let rows = all_stripes(cluster.metadata()).await?;
-    let found = widths(&gateway, &rows).await?;
+    let width_counts = widths(&gateway, &rows).await?;
     gateway.shutdown().await;
-    if found.full < found.stripes || found.stripes == 0 {
+    if width_counts.full < width_counts.stripes || width_counts.stripes == 0 {
         bail!(
             "only {} of {} stripes have 14 intact shards after the repair",
-            found.full,
-            found.stripes
+            width_counts.full,
+            width_counts.stripes
         );
     }
     Ok(())
 }
 
-fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
+fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> {
     let Measurement {
         time_to_full_width,
         repair_time,
         repair,
         cpu_seconds,
-    } = measured;
-    let rebuilt = repair.bytes_rebuilt.max(1) as f64;
-    let rate = rebuilt / 1e6 / repair_time.as_secs_f64().max(0.001);
-    let read = repair.bytes_read as f64 / rebuilt;
-    let cpu = cpu_seconds / (rebuilt / f64::from(1 << 30));
+    } = measurement;
+    let bytes_rebuilt = repair.bytes_rebuilt.max(1) as f64;
+    let rate = bytes_rebuilt / 1e6 / repair_time.as_secs_f64().max(0.001);
+    let read_amplification = repair.bytes_read as f64 / bytes_rebuilt;
+    let cpu_seconds_per_gib = cpu_seconds / (bytes_rebuilt / f64::from(1 << 30));
     table::print(
         &[
             "stored",
@@ -308,20 +310,20 @@ fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
             ByteSize(repair.bytes_rebuilt).to_string(),
             repair.shards_rebuilt.to_string(),
             format!("{rate:.1}"),
-            format!("{read:.2}"),
-            format!("{cpu:.2}"),
+            format!("{read_amplification:.2}"),
+            format!("{cpu_seconds_per_gib:.2}"),
             format!("{:.1} s", time_to_full_width.as_secs_f64()),
         ]],
     );
     println!();
-    let mut size = arguments.size.clone();
-    size.cpu = cpu;
-    size.print();
+    let mut model = arguments.size.clone();
+    model.cpu = cpu_seconds_per_gib;
+    model.print();
     if let Some(path) = &arguments.json {
         let document = json!({
             "stored_bytes": arguments.data.0, "object_bytes": arguments.object.0, "repair_bandwidth": arguments.repair_bandwidth.0,
             "shards_rebuilt": repair.shards_rebuilt, "bytes_rebuilt": repair.bytes_rebuilt, "bytes_read": repair.bytes_read,
-            "mb_per_s": rate, "bytes_read_per_byte": read, "cpu_seconds_per_gib": cpu, "cpu_seconds": cpu_seconds,
+            "mb_per_s": rate, "bytes_read_per_byte": read_amplification, "cpu_seconds_per_gib": cpu_seconds_per_gib, "cpu_seconds": cpu_seconds,
             "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_width.as_secs_f64(),
         });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)

@@ -63,7 +63,7 @@ struct Round {
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
-    measured: Measurement,
+    measurement: Measurement,
     stages: Vec<StageUsage>,
     /// Number of GETs served from the gateways' cache.
     cache_hits: u64,
@@ -87,7 +87,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             for operation in [Operation::Put, Operation::Get] {
                 let before = counters(&arguments).await?;
                 let clients = vec![client.clone(); concurrency];
-                let (measured, _) =
+                let (measurement, _) =
                     run_load(operation, &objects, clients, duration, &processes).await?;
                 let after = counters(&arguments).await?;
                 let stages = counters::stages(&before, &after);
@@ -96,14 +96,14 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 eprintln!(
                     "{} {size} ×{concurrency}: {} in {:.1} s",
                     operation.name(),
-                    measured.operations(),
-                    measured.seconds
+                    measurement.operations(),
+                    measurement.seconds
                 );
                 rounds.push(Round {
                     operation,
                     size: *size,
                     concurrency,
-                    measured,
+                    measurement,
                     stages,
                     cache_hits,
                 });
@@ -112,15 +112,15 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     }
     print(&rounds, &processes);
     if let Some(path) = &arguments.json {
-        let rows: Vec<Value> = rounds.iter().map(as_json).collect();
+        let rows: Vec<Value> = rounds.iter().map(to_json).collect();
         let document = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_mib() });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let failures: u64 = rounds.iter().map(|round| round.measured.failures).sum();
+    let failures: u64 = rounds.iter().map(|round| round.measurement.failures).sum();
     match rounds
         .iter()
-        .find_map(|round| round.measured.first_failure.as_deref())
+        .find_map(|round| round.measurement.first_failure.as_deref())
     {
         Some(failure) => bail!("{failures} requests failed; the first: {failure}"),
         None => Ok(()),
@@ -144,15 +144,15 @@ async fn counters(arguments: &S3Arguments) -> Result<Counters> {
 
 impl Round {
     fn bytes(&self) -> f64 {
-        self.measured.operations() as f64 * self.size.0 as f64
+        self.measurement.operations() as f64 * self.size.0 as f64
     }
     fn quantile_ms(&self, quantile: f64) -> f64 {
-        self.measured.quantile_us(quantile) / 1e3
+        self.measurement.quantile_us(quantile) / 1e3
     }
 }
 
 fn print(rounds: &[Round], processes: &Processes) {
-    let measured = !processes.is_empty();
+    let has_processes = !processes.is_empty();
     let mut header = vec![
         "operation",
         "size",
@@ -164,7 +164,7 @@ fn print(rounds: &[Round], processes: &Processes) {
         "p99.9 ms",
         "failed",
     ];
-    if measured {
+    if has_processes {
         header.extend(["CPU s/GiB", "CPU ms/op", "by role (ms/op)"]);
     }
     let row = |round: &Round| {
@@ -173,30 +173,30 @@ fn print(rounds: &[Round], processes: &Processes) {
             failures,
             cpu,
             ..
-        } = &round.measured;
-        let operations = round.measured.operations().max(1) as f64;
+        } = &round.measurement;
+        let operations = round.measurement.operations().max(1) as f64;
         let mut row = vec![
             round.operation.name().to_owned(),
             round.size.to_string(),
             round.concurrency.to_string(),
-            format!("{:.0}", round.measured.operations_per_second()),
+            format!("{:.0}", round.measurement.operations_per_second()),
             format!("{:.1}", round.bytes() / 1e6 / seconds),
             format!("{:.2}", round.quantile_ms(0.5)),
             format!("{:.2}", round.quantile_ms(0.99)),
             format!("{:.2}", round.quantile_ms(0.999)),
             failures.to_string(),
         ];
-        if measured {
+        if has_processes {
             let by_role = cpu
                 .iter()
                 .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operations));
             row.push(format!(
                 "{:.2}",
-                round.measured.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30))
+                round.measurement.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30))
             ));
             row.push(format!(
                 "{:.3}",
-                round.measured.cpu_seconds() * 1e3 / operations
+                round.measurement.cpu_seconds() * 1e3 / operations
             ));
             row.push(by_role.collect::<Vec<_>>().join(", "));
         }
@@ -204,7 +204,7 @@ fn print(rounds: &[Round], processes: &Processes) {
     };
     table::print(&header, &rounds.iter().map(row).collect::<Vec<_>>());
     print_stages(rounds);
-    if measured {
+    if has_processes {
         let peaks = processes.peak_mib();
         println!(
             "\n  peak memory per process, MiB: {}",
@@ -238,8 +238,8 @@ fn print_stages(rounds: &[Round]) {
         let cell = |name: &&str| {
             let stage = round.stages.iter().find(|stage| stage.name == *name);
             stage.map_or("-".to_owned(), |stage| {
-                let each_ms = stage.wall_seconds * 1e3 / stage.times as f64;
-                format!("{:.3} ({each_ms:.2})", stage.busy_seconds / gib)
+                let mean_wall_ms = stage.wall_seconds * 1e3 / stage.count as f64;
+                format!("{:.3} ({mean_wall_ms:.2})", stage.busy_seconds / gib)
             })
         };
         let mut row = vec![
@@ -250,7 +250,7 @@ fn print_stages(rounds: &[Round]) {
         row.extend(columns.iter().map(cell));
         row.push(format!(
             "{:.0}",
-            round.cache_hits as f64 * 100.0 / round.measured.operations().max(1) as f64
+            round.cache_hits as f64 * 100.0 / round.measurement.operations().max(1) as f64
         ));
         row
     };
@@ -266,14 +266,14 @@ fn print_stages(rounds: &[Round]) {
     );
 }
 
-fn as_json(round: &Round) -> Value {
+fn to_json(round: &Round) -> Value {
     let Measurement {
         seconds,
         failures,
         cpu,
         ..
-    } = &round.measured;
-    let operations = round.measured.operations();
+    } = &round.measurement;
+    let operations = round.measurement.operations();
     json!({
         "operation": round.operation.name(),
         "object_bytes": round.size.0,
@@ -281,17 +281,17 @@ fn as_json(round: &Round) -> Value {
         "seconds": seconds,
         "operations": operations,
         "failures": failures,
-        "operations_per_second": round.measured.operations_per_second(),
+        "operations_per_second": round.measurement.operations_per_second(),
         "mb_per_s": round.bytes() / 1e6 / seconds,
         "p50_ms": round.quantile_ms(0.5),
         "p99_ms": round.quantile_ms(0.99),
         "p999_ms": round.quantile_ms(0.999),
-        "cpu_seconds_per_gib": round.measured.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30)),
-        "cpu_ms_per_operation": round.measured.cpu_seconds() * 1e3 / operations.max(1) as f64,
+        "cpu_seconds_per_gib": round.measurement.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30)),
+        "cpu_ms_per_operation": round.measurement.cpu_seconds() * 1e3 / operations.max(1) as f64,
         "cpu_seconds_by_role": cpu,
         "cache_hits": round.cache_hits,
         "stages": round.stages.iter().map(|stage| json!({
-            "name": stage.name, "times": stage.times, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,
+            "name": stage.name, "times": stage.count, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,
         })).collect::<Vec<_>>(),
     })
 }

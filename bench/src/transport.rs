@@ -70,7 +70,7 @@ impl Transport {
         let worker = || match self.client.clone() {
             TransportClient::Http(bucket) => Worker::Http(HttpWorker {
                 bucket,
-                memory: BytesMut::new(),
+                buffer: BytesMut::new(),
             }),
             TransportClient::Native(client, bucket) => Worker::Native(NativeWorker {
                 client,
@@ -97,7 +97,7 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    fn next_part(&self) -> u32 {
+    fn next_part_number(&self) -> u32 {
         u32::try_from(self.etags.len())
             .unwrap_or(u32::MAX)
             .saturating_add(1)
@@ -106,15 +106,20 @@ impl Upload {
 
 impl Worker {
     /// Reads a whole object of `bytes` bytes or, if `from` is set, a range of that length.
-    pub(super) async fn read(&mut self, key: &str, from: Option<u64>, bytes: u64) -> Result<&[u8]> {
-        let read = match self {
-            Self::Http(http) => http.get(key, from, bytes).await?,
-            Self::Native(native) => native.get(key, from, bytes).await?,
+    pub(super) async fn read(
+        &mut self,
+        key: &str,
+        offset: Option<u64>,
+        bytes: u64,
+    ) -> Result<&[u8]> {
+        let data = match self {
+            Self::Http(http) => http.get(key, offset, bytes).await?,
+            Self::Native(native) => native.get(key, offset, bytes).await?,
         };
-        if read.len() as u64 != bytes {
-            bail!("{key}: received {} bytes; expected {bytes}", read.len());
+        if data.len() as u64 != bytes {
+            bail!("{key}: received {} bytes; expected {bytes}", data.len());
         }
-        Ok(read)
+        Ok(data)
     }
 
     pub(super) async fn begin_upload(&mut self, key: &str) -> Result<Upload> {
@@ -136,7 +141,7 @@ impl Worker {
 
     /// Uploads the buffer as the next part.
     pub(super) async fn put_part(&mut self, upload: &mut Upload) -> Result<()> {
-        let part = Some((upload.id.as_str(), upload.next_part()));
+        let part = Some((upload.id.as_str(), upload.next_part_number()));
         let etag = match self {
             Self::Http(http) => http.put(&upload.key, part).await?,
             Self::Native(native) => native.put(&upload.key, part).await?,
@@ -173,7 +178,7 @@ impl Worker {
 impl LoadClient for Worker {
     async fn prepare(&mut self, content: Pattern) -> Result<()> {
         match self {
-            Self::Http(http) => content.copy_to(http.memory(content.len())?),
+            Self::Http(http) => content.copy_to(http.buffer(content.len())?),
             Self::Native(native) => content.copy_to(native.buffer(content.len()).await?),
         }
         Ok(())
@@ -188,8 +193,8 @@ impl LoadClient for Worker {
     }
 
     async fn get(&mut self, key: &str, content: Pattern) -> Result<()> {
-        let read = self.read(key, None, content.len()).await?;
-        if !content.matches(0, read) {
+        let data = self.read(key, None, content.len()).await?;
+        if !content.matches(0, data) {
             bail!("{key}: the data received does not match the data stored");
         }
         Ok(())
@@ -198,20 +203,20 @@ impl LoadClient for Worker {
 
 pub(super) struct HttpWorker {
     bucket: Box<S3>,
-    memory: BytesMut,
+    buffer: BytesMut,
 }
 
 impl HttpWorker {
     /// Resizes the buffer to exactly `bytes`, and returns it.
-    fn memory(&mut self, bytes: u64) -> Result<&mut [u8]> {
-        self.memory.resize(usize::try_from(bytes)?, 0);
-        Ok(&mut self.memory)
+    fn buffer(&mut self, bytes: u64) -> Result<&mut [u8]> {
+        self.buffer.resize(usize::try_from(bytes)?, 0);
+        Ok(&mut self.buffer)
     }
 
     /// Uploads the buffer as an object or a part, and returns the ETag.
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
-        let body = std::mem::take(&mut self.memory).freeze();
-        let stored = match part {
+        let body = std::mem::take(&mut self.buffer).freeze();
+        let result = match part {
             Some((upload, number)) => {
                 self.bucket
                     .upload_part(key, upload, number, body.clone())
@@ -219,14 +224,14 @@ impl HttpWorker {
             }
             None => self.bucket.put(key, body.clone()).await,
         };
-        self.memory = body.try_into_mut().unwrap_or_default();
-        Ok(stored?)
+        self.buffer = body.try_into_mut().unwrap_or_default();
+        Ok(result?)
     }
 
-    async fn get(&mut self, key: &str, from: Option<u64>, bytes: u64) -> Result<&[u8]> {
-        let range = from.map(|first| (first, first + bytes.saturating_sub(1)));
+    async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
+        let range = offset.map(|first| (first, first + bytes.saturating_sub(1)));
         let mut body = self.bucket.get(key, range).await?.into_body();
-        let memory = self.memory(bytes)?;
+        let memory = self.buffer(bytes)?;
         let mut filled = 0;
         while let Some(frame) = next_frame(&mut body).await? {
             let data = frame.into_data().unwrap_or_else(|_| Bytes::new());
@@ -275,7 +280,7 @@ impl NativeWorker {
             .context("no data was prepared for the PUT")?
             .freeze();
         let options = PutOptions::default();
-        let stored = match part {
+        let result = match part {
             Some((upload, number)) => {
                 self.client
                     .upload_part(&self.bucket, key, upload, number, &body, &options)
@@ -288,13 +293,13 @@ impl NativeWorker {
             }
         };
         self.buffer = body.try_unfreeze().ok();
-        Ok(stored?.etag.to_string())
+        Ok(result?.etag.to_string())
     }
 
-    async fn get(&mut self, key: &str, from: Option<u64>, bytes: u64) -> Result<&[u8]> {
+    async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let destination = usize::try_from(bytes)?;
         let into = self.lease(destination, usize::MAX).await?;
-        let range = from.map_or(Range::All, |first| Range::From(first, Some(first + bytes)));
+        let range = offset.map_or(Range::All, |first| Range::From(first, Some(first + bytes)));
         let options = GetOptions {
             range,
             ..GetOptions::default()

@@ -10,7 +10,7 @@ use tenfour_daemon::table;
 /// Number of timed requests of each kind; the median is reported.
 const REPEATS: usize = 101;
 /// Keys per listing page.
-const PAGE: usize = 1000;
+const PAGE_KEYS: usize = 1000;
 
 /// Options of `tenfour bench versions`.
 #[derive(clap::Args, Clone, Debug)]
@@ -34,39 +34,39 @@ pub struct VersionsArguments {
 pub async fn run(arguments: VersionsArguments) -> Result<()> {
     let client = arguments.endpoint.client().await?;
     client.enable_versioning().await?;
-    let (few, many) = (
+    let (single_version_key, multi_version_key) = (
         format!("versions/one/{}", rand::random::<u32>()),
         "versions/many",
     );
-    let mut rows = vec![measure_key(&client, &few, 1).await?];
-    rows.push(measure_key(&client, many, arguments.versions).await?);
+    let mut rows = vec![measure_key(&client, &single_version_key, 1).await?];
+    rows.push(measure_key(&client, multi_version_key, arguments.versions).await?);
     table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
 
     for _ in 0..arguments.versions_each {
         list::store(&client, 0, arguments.keys, 1, arguments.concurrency.max(1)).await?;
     }
-    let (mut current, mut all) = (Vec::new(), Vec::new());
+    let (mut key_page_latencies, mut version_page_latencies) = (Vec::new(), Vec::new());
     for _ in 0..REPEATS {
         let started = Instant::now();
-        let listed = client.list(list::PREFIX, None, None).await?.objects.len();
-        current.push(started.elapsed());
+        let count = client.list(list::PREFIX, None, None).await?.objects.len();
+        key_page_latencies.push(started.elapsed());
         ensure!(
-            listed == PAGE.min(arguments.keys as usize),
-            "unexpected page size: {listed} keys"
+            count == PAGE_KEYS.min(arguments.keys as usize),
+            "unexpected page size: {count} keys"
         );
         let started = Instant::now();
-        let listed = client.list_versions(list::PREFIX).await?;
-        all.push(started.elapsed());
+        let count = client.list_versions(list::PREFIX).await?;
+        version_page_latencies.push(started.elapsed());
         ensure!(
-            listed >= PAGE.min(arguments.keys as usize),
-            "unexpected page size: {listed} versions"
+            count >= PAGE_KEYS.min(arguments.keys as usize),
+            "unexpected page size: {count} versions"
         );
     }
     let keys = format!("{} × {}", arguments.keys, arguments.versions_each);
     let row = vec![
         keys,
-        list::median_ms(&mut current),
-        list::median_ms(&mut all),
+        list::median_ms(&mut key_page_latencies),
+        list::median_ms(&mut version_page_latencies),
     ];
     table::print(
         &[

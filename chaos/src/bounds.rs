@@ -6,10 +6,10 @@
 //! measured as clients see them.
 
 use crate::checks::convergence;
-use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, METAS};
+use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICAS};
 use crate::faults;
 use crate::load::endpoint::BUCKET;
-use crate::run::program;
+use crate::run::resolve_binary;
 use anyhow::{Context, Result, bail};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Number of nodes and number of gateways.
-const SIZE: (u32, u16) = (14, 2);
+const CLUSTER_SIZE: (u32, u16) = (14, 2);
 /// Maximum object size. Sizes are spread evenly up to it.
 const BYTES_MAX: u64 = 8 << 20;
 /// Number of concurrent writers.
@@ -31,7 +31,7 @@ const WRITERS: u64 = 4;
 /// A probe that takes longer than this counts as failed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of probe keys: enough to cover every metadata group.
-const PROBES: u32 = 12;
+const PROBE_KEY_COUNT: u32 = 12;
 /// Duration of each read latency measurement.
 const READ_DURATION: Duration = Duration::from_secs(12);
 /// Time for the failure detector to mark a silent node as down.
@@ -62,9 +62,9 @@ struct Measurement {
 pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     let options = ClusterOptions {
-        program: program(arguments.tenfour.as_deref())?,
-        nodes: SIZE.0,
-        gateways: SIZE.1,
+        program: resolve_binary(arguments.tenfour.as_deref())?,
+        nodes: CLUSTER_SIZE.0,
+        gateways: CLUSTER_SIZE.1,
         isolated: false,
         // Cached reads would hide the effect of a dead node.
         cache: false,
@@ -89,7 +89,7 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     }
     Ok(measurements
         .iter()
-        .filter(|line| line.measured > line.limit)
+        .filter(|measurement| measurement.measured > measurement.limit)
         .count())
 }
 
@@ -111,36 +111,36 @@ async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
         bytes >> 20,
         started.elapsed().as_secs_f64()
     );
-    let baseline = read_p99_ms(&clients, objects).await?;
-    let dead = read_p99_with_dead_node(cluster, &clients, objects).await?;
-    println!("GET p99: {baseline:.1} ms, and {dead:.1} ms with a dead node");
-    let (leader, all) = (
+    let baseline_p99 = read_p99_ms(&clients, objects).await?;
+    let dead_node_p99 = read_p99_with_dead_node(cluster, &clients, objects).await?;
+    println!("GET p99: {baseline_p99:.1} ms, and {dead_node_p99:.1} ms with a dead node");
+    let (failover_seconds, restart_seconds) = (
         leader_failover_time(cluster, &clients).await?,
         full_restart_time(cluster, &clients).await?,
     );
-    let wiped = wiped_node_repair_time(cluster).await?;
+    let repair_seconds = wiped_node_repair_time(cluster).await?;
     Ok(vec![
         Measurement {
             label: "recovery after the metadata leader is killed",
-            measured: leader,
+            measured: failover_seconds,
             limit: 3.0,
             unit: "s",
         },
         Measurement {
             label: "recovery after every process is killed",
-            measured: all,
+            measured: restart_seconds,
             limit: 30.0,
             unit: "s",
         },
         Measurement {
             label: "repair of one wiped node of 14",
-            measured: wiped,
+            measured: repair_seconds,
             limit: 90.0,
             unit: "s",
         },
         Measurement {
             label: "GET p99 with a dead node, relative to baseline",
-            measured: dead / baseline,
+            measured: dead_node_p99 / baseline_p99,
             limit: 2.0,
             unit: "x",
         },
@@ -154,11 +154,11 @@ fn key(number: u64) -> String {
 /// Stores objects with evenly spread sizes, and returns their total size in bytes.
 async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
     let mut writers = JoinSet::new();
-    for first in 0..WRITERS {
+    for first_object in 0..WRITERS {
         let clients = clients.to_vec();
         writers.spawn(async move {
             let mut bytes = 0;
-            for (number, client) in (first..objects)
+            for (number, client) in (first_object..objects)
                 .step_by(WRITERS as usize)
                 .zip(clients.iter().cycle())
             {
@@ -177,13 +177,13 @@ async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
 
 /// Measures the p99 latency of GETs of the smaller objects.
 async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
-    let end = Instant::now() + READ_DURATION;
+    let deadline = Instant::now() + READ_DURATION;
     let mut readers = JoinSet::new();
     for (seed, client) in (0..).zip(clients.iter().cycle().take(4).cloned()) {
         readers.spawn(async move {
             let mut random = StdRng::seed_from_u64(seed);
             let mut latencies = Vec::new();
-            while Instant::now() < end {
+            while Instant::now() < deadline {
                 let number = random.random_range(0..objects.div_ceil(8));
                 let started = Instant::now();
                 client
@@ -205,11 +205,11 @@ async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
 }
 
 async fn read_p99_with_dead_node(cluster: &Cluster, clients: &[S3], objects: u64) -> Result<f64> {
-    cluster.hold("node-03")?;
+    cluster.block_restart("node-03")?;
     kill(cluster, |name| name == "node-03")?;
     sleep(DETECTION_TIME).await;
     let p99 = read_p99_ms(clients, objects).await;
-    cluster.release("node-03")?;
+    cluster.allow_restart("node-03")?;
     faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
     p99
 }
@@ -229,23 +229,23 @@ async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> 
         .and_then(|group| group.leader)
         .context("the metadata group has no leader")?;
     kill(cluster, |name| name == format!("meta-{leader}"))?;
-    let served = time_until_serving(clients).await;
+    let recovery_seconds = time_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
-    served
+    recovery_seconds
 }
 
 async fn full_restart_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     kill(cluster, |_| true)?;
-    let served = time_until_serving(clients).await;
+    let recovery_seconds = time_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
-    served
+    recovery_seconds
 }
 
 async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     let (_, started) = (
         convergence::wait(cluster, WAIT_TIMEOUT, false)
             .await?
-            .repaired?,
+            .repair_result?,
         Instant::now(),
     );
     faults::wipe(&cluster.dir.join("node-07").join("target"))?;
@@ -259,7 +259,7 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     }
     convergence::wait(cluster, WAIT_TIMEOUT, false)
         .await?
-        .repaired?;
+        .repair_result?;
     Ok(started.elapsed().as_secs_f64())
 }
 
@@ -282,7 +282,7 @@ async fn time_until_serving(clients: &[S3]) -> Result<f64> {
     let started = Instant::now();
     let probes = clients
         .iter()
-        .flat_map(|client| (0..PROBES).map(move |number| (client, number)));
+        .flat_map(|client| (0..PROBE_KEY_COUNT).map(move |number| (client, number)));
     for (client, number) in probes {
         let key = format!("probe/{number}");
         loop {
@@ -295,7 +295,7 @@ async fn time_until_serving(clients: &[S3]) -> Result<f64> {
             }
             if started.elapsed() > WAIT_TIMEOUT {
                 bail!(
-                    "no request was served for {} s ({METAS} metadata replicas)",
+                    "no request was served for {} s ({META_REPLICAS} metadata replicas)",
                     WAIT_TIMEOUT.as_secs()
                 );
             }

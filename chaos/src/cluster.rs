@@ -31,7 +31,7 @@ pub const SMALL_DISK_BYTES: u64 = 4 << 30;
 /// garbage for at most this long.
 pub const BACKUP_INTERVAL: &str = "20s";
 /// Number of metadata replicas that `tenfour up` starts.
-pub const METAS: u32 = 3;
+pub const META_REPLICAS: u32 = 3;
 
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
@@ -55,7 +55,7 @@ pub struct ClusterOptions {
 impl ClusterOptions {
     /// Returns the names of all processes.
     pub fn names(&self) -> Vec<String> {
-        let metas = (1..=METAS).map(|number| format!("meta-{number}"));
+        let metas = (1..=META_REPLICAS).map(|number| format!("meta-{number}"));
         let nodes = (1..=self.nodes).map(|number| format!("node-{number:02}"));
         metas
             .chain(nodes)
@@ -91,7 +91,7 @@ impl Cluster {
         std::fs::create_dir_all(dir)
             .with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
-        let (data, log, next_start_dir) =
+        let (data_dir, log, next_start_dir) =
             (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
         std::fs::create_dir_all(&next_start_dir)?;
         let names = options.names();
@@ -99,13 +99,13 @@ impl Cluster {
             .isolated
             .then(|| Network::create(&names))
             .transpose()?;
-        let s3 = free_ports(2 * options.gateways)?;
-        let rdma = s3 + options.gateways;
+        let s3_port = free_ports(2 * options.gateways)?;
+        let rdma = s3_port + options.gateways;
         let mut command = Command::new(&options.program);
         command.args(["up", "--end-with-stdin", "--segment", "8MiB"]);
         command
             .args(["--metadata-backup-every", options.backup_interval, "--data"])
-            .arg(&data)
+            .arg(&data_dir)
             .args([
                 "--nodes",
                 &options.nodes.to_string(),
@@ -128,7 +128,7 @@ impl Cluster {
         };
         command.args([
             "--s3",
-            &format!("{bind_address}:{s3}"),
+            &format!("{bind_address}:{s3_port}"),
             "--rdma",
             &format!("{bind_address}:{rdma}"),
         ]);
@@ -163,10 +163,10 @@ impl Cluster {
             let log_text = std::fs::read_to_string(&log).unwrap_or_default();
             bail!("the cluster did not start: {}", log_text.trim());
         };
-        let with_scheme = |kind: &str| {
+        let with_scheme = |scheme: &str| {
             endpoints
                 .iter()
-                .filter(|endpoint| endpoint.starts_with(kind))
+                .filter(|endpoint| endpoint.starts_with(scheme))
                 .cloned()
                 .collect::<Vec<_>>()
         };
@@ -191,7 +191,7 @@ impl Cluster {
             .map(|(index, (tcp, shm))| if index % 2 == 0 { tcp } else { shm }.clone())
             .collect();
         Ok(Self {
-            dir: data,
+            dir: data_dir,
             http,
             rdma,
             names,
@@ -211,8 +211,8 @@ impl Cluster {
                 let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
                 let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
                 let command = String::from_utf8_lossy(&command).into_owned();
-                let words: Vec<&str> = command.split('\0').collect();
-                let (role, config) = (words.get(1)?, Path::new(words.get(3)?));
+                let args: Vec<&str> = command.split('\0').collect();
+                let (role, config) = (args.get(1)?, Path::new(args.get(3)?));
                 let name = config.parent()?.strip_prefix(&self.dir).ok()?;
                 ROLES
                     .contains(role)
@@ -230,7 +230,7 @@ impl Cluster {
     }
 
     /// Prevents a process from restarting after it exits, until it is released.
-    pub fn hold(&self, process: &str) -> Result<()> {
+    pub fn block_restart(&self, process: &str) -> Result<()> {
         Ok(std::fs::write(
             self.next_start_dir.join(format!("{process}.hold")),
             "",
@@ -238,7 +238,7 @@ impl Cluster {
     }
 
     /// Allows a held process to restart.
-    pub fn release(&self, process: &str) -> Result<()> {
+    pub fn allow_restart(&self, process: &str) -> Result<()> {
         Ok(std::fs::remove_file(
             self.next_start_dir.join(format!("{process}.hold")),
         )?)
@@ -283,31 +283,31 @@ impl Cluster {
 }
 
 /// Writes the launcher script, which is invoked with a process's name and command line.
-fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<PathBuf> {
+fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -> Result<PathBuf> {
     let path = dir.join("launcher");
-    let next = next.display();
+    let next_start_dir = next_start_dir.display();
     let enter_netns = if options.isolated {
         "nsenter --net=/run/netns/$name -- "
     } else {
         ""
     };
-    let first = options.nodes + 1 - SMALL_DISKS.min(options.nodes);
-    let small_disk_nodes: Vec<String> = (first..=options.nodes)
+    let first_small_disk_node = options.nodes + 1 - SMALL_DISKS.min(options.nodes);
+    let small_disk_nodes: Vec<String> = (first_small_disk_node..=options.nodes)
         .map(|number| format!("node-{number:02}"))
         .collect();
-    let disk = if options.isolated {
-        let target = format!("'{}'/cluster/$name/target", dir.display());
+    let mount_script = if options.isolated {
+        let disk_dir_arg = format!("'{}'/cluster/$name/target", dir.display());
         format!(
-            "case $name in {})\n    mkdir -p {target}\n    mountpoint -q {target} || mount -t \
-             tmpfs -o size={SMALL_DISK_BYTES} none {target} ;;\nesac\n",
+            "case $name in {})\n    mkdir -p {disk_dir_arg}\n    mountpoint -q {disk_dir_arg} || mount -t \
+             tmpfs -o size={SMALL_DISK_BYTES} none {disk_dir_arg} ;;\nesac\n",
             small_disk_nodes.join("|")
         )
     } else {
         String::new()
     };
     let script = format!(
-        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next}'/$name.hold ]; do sleep 0.2; done\nif [ -f \
-         '{next}'/$name ]; then\n    . '{next}'/$name\n    rm '{next}'/$name\nfi\n{disk}exec \
+        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next_start_dir}'/$name.hold ]; do sleep 0.2; done\nif [ -f \
+         '{next_start_dir}'/$name ]; then\n    . '{next_start_dir}'/$name\n    rm '{next_start_dir}'/$name\nfi\n{mount_script}exec \
          {enter_netns}\"$@\"\n"
     );
     std::fs::write(&path, script)?;
@@ -336,9 +336,9 @@ async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<Strin
 
 /// Returns the first of `count` consecutive free ports.
 fn free_ports(count: u16) -> Result<u16> {
-    let is_free = |first: &u16| {
-        (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok())
+    let is_free = |first_port: &u16| {
+        (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
     };
-    let mut tries = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
-    tries.find(is_free).context("no free ports found")
+    let mut candidates = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
+    candidates.find(is_free).context("no free ports found")
 }

@@ -6,7 +6,7 @@ use crate::report::RunReport;
 use std::fmt::Write;
 
 const WIDTH: f64 = 1160.0;
-const LEFT: f64 = 110.0;
+const LEFT_MARGIN: f64 = 110.0;
 const PLOT_TOP: f64 = 20.0;
 const PLOT_HEIGHT: f64 = 260.0;
 const LANE_HEIGHT: f64 = 14.0;
@@ -15,7 +15,7 @@ const LATENCIES_MS: (f64, f64) = (1.0, 30_000.0);
 const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em;color:#222;background:#fff}svg text{font:11px system-ui,sans-serif;fill:#444}\
 pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}.good{color:#17692f}.bad{color:#b00020}";
 
-pub fn page(run: &RunReport) -> String {
+pub fn render_page(run: &RunReport) -> String {
     let verdict = match run.violations.len() {
         0 => "<p class=\"good\">No invariant was violated.</p>".to_owned(),
         count => {
@@ -37,8 +37,8 @@ pub fn page(run: &RunReport) -> String {
         colour("failed"),
         colour("unknown"),
         colour("wrong"),
-        timeline(run),
-        escaped(&run.text()),
+        render_timeline(run),
+        escape_html(&run.render_text()),
         seed = run.seed,
     )
 }
@@ -53,15 +53,15 @@ fn colour(kind: &str) -> &'static str {
     }
 }
 
-fn timeline(run: &RunReport) -> String {
-    let last = run
+fn render_timeline(run: &RunReport) -> String {
+    let end_us = run
         .history
         .iter()
         .map(|record| record.ended)
         .chain(run.faults.iter().map(|fault| fault.until))
         .max();
-    let scale = (WIDTH - LEFT - 10.0) / last.unwrap_or(1).max(1) as f64;
-    let x = |micros: u64| LEFT + micros as f64 * scale;
+    let scale = (WIDTH - LEFT_MARGIN - 10.0) / end_us.unwrap_or(1).max(1) as f64;
+    let x = |micros: u64| LEFT_MARGIN + micros as f64 * scale;
     let mut victims: Vec<&str> = run
         .faults
         .iter()
@@ -69,25 +69,25 @@ fn timeline(run: &RunReport) -> String {
         .collect();
     victims.sort_unstable();
     victims.dedup();
-    let lanes = PLOT_TOP + PLOT_HEIGHT + 30.0;
-    let height = lanes + victims.len() as f64 * LANE_HEIGHT + 20.0;
+    let lanes_top = PLOT_TOP + PLOT_HEIGHT + 30.0;
+    let height = lanes_top + victims.len() as f64 * LANE_HEIGHT + 20.0;
     let mut svg =
         format!("<svg width=\"{WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">");
-    axes(&mut svg, last.unwrap_or(0), &x);
+    draw_axes(&mut svg, end_us.unwrap_or(0), &x);
     for record in &run.history {
         draw_marker(&mut svg, record, x(record.began));
     }
     for (lane, victim) in victims.iter().enumerate() {
-        let y = lanes + lane as f64 * LANE_HEIGHT;
+        let y = lanes_top + lane as f64 * LANE_HEIGHT;
         let _ = write!(
             svg,
             "<text x=\"4\" y=\"{:.1}\">{}</text>",
             y + 10.0,
-            escaped(victim)
+            escape_html(victim)
         );
         let _ = write!(
             svg,
-            "<path d=\"M{LEFT} {0:.1}H{WIDTH}\" stroke=\"#eee\"/>",
+            "<path d=\"M{LEFT_MARGIN} {0:.1}H{WIDTH}\" stroke=\"#eee\"/>",
             y + LANE_HEIGHT / 2.0
         );
         for fault in run
@@ -119,12 +119,16 @@ fn timeline(run: &RunReport) -> String {
                     }
                 ),
             };
-            let close = if shape.starts_with("<circle") {
+            let closing_tag = if shape.starts_with("<circle") {
                 "</circle>"
             } else {
                 "</rect>"
             };
-            let _ = write!(svg, "{shape}<title>{}</title>{close}", escaped(&title));
+            let _ = write!(
+                svg,
+                "{shape}<title>{}</title>{closing_tag}",
+                escape_html(&title)
+            );
         }
     }
     svg.push_str("</svg>");
@@ -138,7 +142,7 @@ fn y(micros: u64) -> f64 {
     PLOT_TOP + PLOT_HEIGHT * (1.0 - (ms / min).ln() / (max / min).ln())
 }
 
-fn axes(svg: &mut String, last: u64, x: &impl Fn(u64) -> f64) {
+fn draw_axes(svg: &mut String, end_us: u64, x: &impl Fn(u64) -> f64) {
     for (micros, text) in [
         (1000, "1 ms"),
         (10_000, "10 ms"),
@@ -149,16 +153,16 @@ fn axes(svg: &mut String, last: u64, x: &impl Fn(u64) -> f64) {
         let at = y(micros);
         let _ = write!(
             svg,
-            "<path d=\"M{LEFT} {at:.1}H{WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" \
+            "<path d=\"M{LEFT_MARGIN} {at:.1}H{WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" \
              y=\"{:.1}\">{text}</text>",
             at + 4.0
         );
     }
     let step = [1, 2, 5, 10, 30, 60, 300]
         .into_iter()
-        .find(|step| last / 1_000_000 / step <= 20)
+        .find(|step| end_us / 1_000_000 / step <= 20)
         .unwrap_or(600);
-    for second in (0..=last / 1_000_000).step_by(usize::try_from(step).unwrap_or(600)) {
+    for second in (0..=end_us / 1_000_000).step_by(usize::try_from(step).unwrap_or(600)) {
         let at = x(second * 1_000_000);
         let _ = write!(
             svg,
@@ -173,7 +177,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
     let kind = match record.outcome.kind() {
         "ok" | "refused" if record.action.is_write() => "write",
         "ok" | "refused" => "read",
-        bad => bad,
+        failure_kind => failure_kind,
     };
     let colour = colour(kind);
     if matches!(kind, "read" | "write") {
@@ -196,11 +200,11 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
          stroke-width=\"1.5\"><title>{}</title></path>",
         x - 3.0,
         at - 3.0,
-        escaped(&title)
+        escape_html(&title)
     );
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")

@@ -17,24 +17,24 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 /// Set in the environment once the harness runs in its own namespaces.
-const INSIDE_ENV: &str = "TENFOUR_CHAOS_INSIDE";
+const IN_NAMESPACE_ENV: &str = "TENFOUR_CHAOS_INSIDE";
 /// Arguments to `unshare`.
-const UNSHARE: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
+const UNSHARE_ARGS: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
 /// Address of the router, as seen by the cluster's processes.
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 
 /// Re-executes this program in new namespaces. Returns only if it is already inside them, or on
 /// failure.
 pub fn enter_namespaces() -> Result<()> {
-    if std::env::var_os(INSIDE_ENV).is_some() {
+    if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
         // A cluster without network isolation communicates over loopback.
-        return run("ip", &["link", "set", "lo", "up"], "");
+        return run_command("ip", &["link", "set", "lo", "up"], "");
     }
     if !rustix::process::geteuid().is_root() {
         bail!("creating network namespaces requires root");
     }
     let probe = Command::new("unshare")
-        .args(UNSHARE)
+        .args(UNSHARE_ARGS)
         .args(["ip", "link", "set", "lo", "up"])
         .output();
     let probe = probe.context("failed to run unshare (util-linux)")?;
@@ -46,10 +46,10 @@ pub fn enter_namespaces() -> Result<()> {
     }
     let current_exe = std::env::current_exe()?;
     let error = Command::new("unshare")
-        .args(UNSHARE)
+        .args(UNSHARE_ARGS)
         .arg(current_exe)
         .args(std::env::args_os().skip(1))
-        .env(INSIDE_ENV, "1")
+        .env(IN_NAMESPACE_ENV, "1")
         .exec();
     Err(error).context("failed to run unshare")
 }
@@ -69,7 +69,7 @@ impl Network {
     /// Creates a network for the named processes. The harness must be running in its own
     /// namespaces.
     pub fn create(names: &[String]) -> Result<Self> {
-        if std::env::var_os(INSIDE_ENV).is_none() {
+        if std::env::var_os(IN_NAMESPACE_ENV).is_none() {
             bail!("the harness is not running in its own network namespace");
         }
         let address = |number: usize| Ipv4Addr::from_bits(ROUTER.to_bits() + 9 + number as u32);
@@ -94,7 +94,7 @@ impl Network {
                  {ROUTER} dev eth0\nEND\n"
             );
         }
-        run("sh", &[], &script).context("failed to set up the network")?;
+        run_command("sh", &[], &script).context("failed to set up the network")?;
         Ok(Self { hosts })
     }
 
@@ -118,7 +118,7 @@ impl Network {
     /// Starts dropping traffic from the first process of each pair to the second. `number`
     /// distinguishes concurrent partitions.
     pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
-        let cut = Partition {
+        let partition = Partition {
             preference: 1000 + u32::from(number),
             rule_count: pairs.len(),
         };
@@ -130,25 +130,25 @@ impl Network {
             let _ = writeln!(
                 rules,
                 "rule add pref {} iif {from} to {to} blackhole",
-                cut.preference
+                partition.preference
             );
         }
-        run("ip", &["-batch", "-"], &rules)?;
-        Ok(cut)
+        run_command("ip", &["-batch", "-"], &rules)?;
+        Ok(partition)
     }
 
     /// Ends a partition.
-    pub fn heal(&self, cut: Partition) -> Result<()> {
-        run(
+    pub fn heal(&self, partition: Partition) -> Result<()> {
+        run_command(
             "ip",
             &["-batch", "-"],
-            &format!("rule del pref {}\n", cut.preference).repeat(cut.rule_count),
+            &format!("rule del pref {}\n", partition.preference).repeat(partition.rule_count),
         )
     }
 }
 
 /// Runs a program with `input` on its standard input.
-fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
+fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<()> {
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())

@@ -14,7 +14,7 @@ use std::time::Duration;
 pub struct RunReport {
     pub seed: u64,
     /// Duration of the load.
-    pub load: Duration,
+    pub load_duration: Duration,
     pub history: Vec<Record>,
     pub faults: Vec<InjectedFault>,
     /// Time from the last fault until all processes were running and every key was readable.
@@ -22,7 +22,7 @@ pub struct RunReport {
     /// Time from the last fault until every stripe was known to have 14 intact shards.
     pub repair_time: Option<Duration>,
     /// Number of keys read at the end, through every endpoint.
-    pub verified: usize,
+    pub keys_verified: usize,
     /// Samples of the health model during the load.
     pub samples: Vec<Sample>,
     /// Processes stopped in the final drill, because the health model claimed that their loss was
@@ -31,9 +31,9 @@ pub struct RunReport {
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,
     /// Number of intruder requests that were rejected.
-    pub rejected: usize,
+    pub rejected_requests: usize,
     /// Number of uploads aborted in mid-body.
-    pub aborted: usize,
+    pub aborted_uploads: usize,
     /// Number of Raft terms with a leader, over all metadata groups.
     pub terms: usize,
     /// Result of the disk check after shutdown.
@@ -54,9 +54,9 @@ impl OperationStats {
     /// Returns the latency at the given quantile.
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         let last = self.latencies.len().saturating_sub(1);
-        let at = (last as f64 * quantile).round() as usize;
+        let index = (last as f64 * quantile).round() as usize;
         self.latencies
-            .get(at)
+            .get(index)
             .map_or(0.0, |micros| *micros as f64 / 1000.0)
     }
 }
@@ -84,22 +84,22 @@ impl RunReport {
     pub fn faults_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
         let mut kinds: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
         for fault in &self.faults {
-            let (happened, skipped) = kinds.entry(fault.kind.name()).or_default();
-            *(if fault.happened { happened } else { skipped }) += 1;
+            let (injected, skipped) = kinds.entry(fault.kind.name()).or_default();
+            *(if fault.happened { injected } else { skipped }) += 1;
         }
         kinds
     }
 
     /// Returns the longest gap between two successful operations.
     pub fn longest_outage_ms(&self) -> f64 {
-        let mut ends: Vec<u64> = self
+        let mut success_times: Vec<u64> = self
             .history
             .iter()
             .filter(|record| matches!(record.outcome.kind(), "ok" | "refused"))
             .map(|record| record.ended)
             .collect();
-        ends.sort_unstable();
-        let longest = ends
+        success_times.sort_unstable();
+        let longest = success_times
             .windows(2)
             .filter_map(|pair| Some(pair.last()? - pair.first()?))
             .max();
@@ -107,7 +107,7 @@ impl RunReport {
     }
 
     /// Renders the report as text.
-    pub fn text(&self) -> String {
+    pub fn render_text(&self) -> String {
         let mut out = String::new();
         let _ = writeln!(
             out,
@@ -140,15 +140,15 @@ impl RunReport {
             "{:<18}{:>8} in {:.0} s\n",
             "all",
             self.history.len(),
-            self.load.as_secs_f64()
+            self.load_duration.as_secs_f64()
         );
-        for (kind, (happened, skipped)) in self.faults_by_kind() {
+        for (kind, (injected, skipped)) in self.faults_by_kind() {
             let skipped = if skipped == 0 {
                 String::new()
             } else {
                 format!(", {skipped} skipped")
             };
-            let _ = writeln!(out, "fault {kind:<12}{happened:>8}{skipped}");
+            let _ = writeln!(out, "fault {kind:<12}{injected:>8}{skipped}");
         }
         let ok = self.samples.iter().filter(|sample| sample.is_ok).count();
         let _ = writeln!(
@@ -182,11 +182,11 @@ impl RunReport {
              {max_memory} MiB; peak file descriptors: {descriptors}\n\nviolations: {}",
             self.longest_outage_ms(),
             format_duration(self.recovery_time),
-            self.verified,
+            self.keys_verified,
             format_duration(self.repair_time),
             self.disks,
-            self.rejected,
-            self.aborted,
+            self.rejected_requests,
+            self.aborted_uploads,
             self.terms,
             self.violations.len()
         );

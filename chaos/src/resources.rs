@@ -3,7 +3,7 @@
 use crate::checks::Violation;
 use crate::cluster::Cluster;
 use crate::faults::InjectedFault;
-use crate::schedule::Kind;
+use crate::schedule::FaultKind;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fs::DirEntry;
@@ -33,18 +33,18 @@ pub fn usage(cluster: &Cluster) -> BTreeMap<String, Usage> {
     cluster
         .pids()
         .into_iter()
-        .filter_map(|(name, pid)| Some((name, usage_of(pid)?)))
+        .filter_map(|(name, pid)| Some((name, process_usage(pid)?)))
         .collect()
 }
 
-fn usage_of(pid: i32) -> Option<Usage> {
-    let memory_kib = memory(pid, "VmRSS:")?;
+fn process_usage(pid: i32) -> Option<Usage> {
+    let memory_kib = read_status_kib(pid, "VmRSS:")?;
     let is_table = |entry: &DirEntry| {
         std::fs::read_link(entry.path())
             .is_ok_and(|file| file.parent().is_some_and(|dir| dir.ends_with("tables")))
     };
-    let open = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    let descriptors = open.filter(|entry| !is_table(entry)).count() as u64;
+    let open_fds = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    let descriptors = open_fds.filter(|entry| !is_table(entry)).count() as u64;
     Some(Usage {
         pid,
         memory_kib,
@@ -53,11 +53,11 @@ fn usage_of(pid: i32) -> Option<Usage> {
 }
 
 /// Returns the peak resident memory of a process.
-pub fn peak_kib(pid: i32) -> Option<u64> {
-    memory(pid, "VmHWM:")
+pub fn peak_memory_kib(pid: i32) -> Option<u64> {
+    read_status_kib(pid, "VmHWM:")
 }
 
-fn memory(pid: i32, field: &str) -> Option<u64> {
+fn read_status_kib(pid: i32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     line.split_whitespace().next()?.parse().ok()
@@ -110,18 +110,18 @@ pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -
 
 /// Returns the process exits that no fault explains.
 fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) -> Vec<String> {
-    let faults_of_kind = |kinds: &'static [Kind]| {
+    let faults_of_kind = |kinds: &'static [FaultKind]| {
         faults.iter().filter(|faults_of_kind| {
             faults_of_kind.happened && kinds.contains(&faults_of_kind.kind)
         })
     };
-    let killed = faults_of_kind(&[
-        Kind::KillNode,
-        Kind::KillMeta,
-        Kind::KillGateway,
-        Kind::StopGateway,
-        Kind::KillMany,
-        Kind::KillAll,
+    let injected_kills = faults_of_kind(&[
+        FaultKind::KillNode,
+        FaultKind::KillMeta,
+        FaultKind::KillGateway,
+        FaultKind::StopGateway,
+        FaultKind::KillMany,
+        FaultKind::KillAll,
     ])
     .count();
     let mentions_victim = |line: &str, faults_of_kind: &InjectedFault| {
@@ -129,38 +129,39 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
     };
     let is_explained = |line: &String| {
         let at_crash_point = line.contains("TENFOUR_STOP_AT")
-            && faults_of_kind(&[Kind::StopGateway])
+            && faults_of_kind(&[FaultKind::StopGateway])
                 .any(|faults_of_kind| mentions_victim(line, faults_of_kind));
         // A server exits when its directory is removed, and restarts as a new one.
         let is_soon_after = |faults_of_kind: &InjectedFault| {
-            let after = logged_at(line).and_then(|at| at.checked_sub(start_us + faults_of_kind.at));
-            after.is_some_and(|after| after < WIPE_EXIT_TIMEOUT_US)
+            let elapsed_us = parse_log_timestamp(line)
+                .and_then(|logged_us| logged_us.checked_sub(start_us + faults_of_kind.at));
+            elapsed_us.is_some_and(|elapsed_us| elapsed_us < WIPE_EXIT_TIMEOUT_US)
         };
-        let mut wiped = faults_of_kind(&[Kind::WipeNode, Kind::WipeMeta]);
+        let mut wipe_faults = faults_of_kind(&[FaultKind::WipeNode, FaultKind::WipeMeta]);
         at_crash_point
-            || wiped.any(|faults_of_kind| {
+            || wipe_faults.any(|faults_of_kind| {
                 mentions_victim(line, faults_of_kind) && is_soon_after(faults_of_kind)
             })
     };
-    let (by_kill, spontaneous): (Vec<&String>, Vec<&String>) =
+    let (killed_exits, spontaneous): (Vec<&String>, Vec<&String>) =
         lines.iter().partition(|line| line.contains("SIGKILL"));
-    let mut found: Vec<String> = spontaneous
+    let mut unexplained: Vec<String> = spontaneous
         .into_iter()
         .filter(|line| !is_explained(line))
         .cloned()
         .collect();
-    if by_kill.len() > killed {
-        found.push(format!(
-            "{} processes were killed, but only {killed} by an injected fault",
-            by_kill.len()
+    if killed_exits.len() > injected_kills {
+        unexplained.push(format!(
+            "{} processes were killed, but only {injected_kills} by an injected fault",
+            killed_exits.len()
         ));
     }
-    found
+    unexplained
 }
 
 /// Parses a log line's leading timestamp (`2026-12-20T08:15:30.123456Z`) into µs since the Unix
 /// epoch.
-fn logged_at(line: &str) -> Option<u64> {
+fn parse_log_timestamp(line: &str) -> Option<u64> {
     let (date, time) = line.split_once('Z')?.0.split_once('T')?;
     let (time, micros) = time.split_once('.')?;
     let days = u64::try_from(day_number(&date.replace('-', ""))?).ok()?;
@@ -177,7 +178,7 @@ mod tests {
     #[test]
     fn detects_unexplained_exit() {
         let kill = InjectedFault {
-            kind: Kind::KillNode,
+            kind: FaultKind::KillNode,
             victim: "node-01".to_owned(),
             at: 0,
             until: 0,
@@ -185,48 +186,63 @@ mod tests {
             happened: true,
         };
         let pause = InjectedFault {
-            kind: Kind::PauseNode,
+            kind: FaultKind::PauseNode,
             ..kill.clone()
         };
-        let start_us = logged_at("2026-12-20T23:59:00.000000Z").unwrap();
-        let at = |time: &str, status: &str| {
+        let start_us = parse_log_timestamp("2026-12-20T23:59:00.000000Z").unwrap();
+        let exit_line_at = |time: &str, status: &str| {
             format!(
                 "2026-12-{time}.500000Z  WARN a process exited unexpectedly process=\"node-01\" \
                  reason=\"{status}\""
             )
         };
-        let line = |status: &str| at("20T23:59:30", status);
-        let found = |line: String, faults: &[InjectedFault]| {
+        let line = |status: &str| exit_line_at("20T23:59:30", status);
+        let count_unexplained = |line: String, faults: &[InjectedFault]| {
             unexplained_exits(&[line], faults, start_us).len()
         };
         assert_eq!(
-            found(line("signal: 9 (SIGKILL)"), &[kill.clone(), pause.clone()]),
+            count_unexplained(line("signal: 9 (SIGKILL)"), &[kill.clone(), pause.clone()]),
             0
         );
-        assert_eq!(found(line("signal: 9 (SIGKILL)"), &[pause]), 1);
+        assert_eq!(count_unexplained(line("signal: 9 (SIGKILL)"), &[pause]), 1);
         assert_eq!(
-            found(line("exit status: 101"), std::slice::from_ref(&kill)),
+            count_unexplained(line("exit status: 101"), std::slice::from_ref(&kill)),
             1
         );
         let wipe = |victim: &str| InjectedFault {
-            kind: Kind::WipeNode,
+            kind: FaultKind::WipeNode,
             victim: victim.to_owned(),
             at: 20_000_000,
             ..kill.clone()
         };
-        assert_eq!(found(line("exit status: 1"), &[wipe("node-01")]), 0);
-        assert_eq!(found(line("exit status: 1"), &[wipe("node-02")]), 1);
         assert_eq!(
-            found(at("21T00:00:19", "exit status: 1"), &[wipe("node-01")]),
+            count_unexplained(line("exit status: 1"), &[wipe("node-01")]),
             0
         );
         assert_eq!(
-            found(at("21T00:00:20", "exit status: 1"), &[wipe("node-01")]),
+            count_unexplained(line("exit status: 1"), &[wipe("node-02")]),
+            1
+        );
+        assert_eq!(
+            count_unexplained(
+                exit_line_at("21T00:00:19", "exit status: 1"),
+                &[wipe("node-01")]
+            ),
+            0
+        );
+        assert_eq!(
+            count_unexplained(
+                exit_line_at("21T00:00:20", "exit status: 1"),
+                &[wipe("node-01")]
+            ),
             1,
             "a minute later"
         );
         assert_eq!(
-            found(at("20T23:59:19", "exit status: 1"), &[wipe("node-01")]),
+            count_unexplained(
+                exit_line_at("20T23:59:19", "exit status: 1"),
+                &[wipe("node-01")]
+            ),
             1,
             "before"
         );

@@ -10,7 +10,7 @@ use crate::checks::disks::{self, DiskReport};
 use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::Elections;
-use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, METAS};
+use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICAS};
 use crate::faults::proxy::Proxy;
 use crate::faults::{inject, is_mounted, wait_for_processes};
 use crate::load::endpoint::{BUCKET, Endpoint};
@@ -21,7 +21,7 @@ use crate::load::sharing;
 use crate::load::versioned::VersionedBucket;
 use crate::load::workload::{Journal, Worker};
 use crate::report::RunReport;
-use crate::schedule::{Kind, ProcessCounts, plan};
+use crate::schedule::{FaultKind, ProcessCounts, plan};
 use crate::{html, resources};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
@@ -94,14 +94,14 @@ impl Default for RunArguments {
 
 impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
-    pub fn kinds(&self) -> Result<Vec<Kind>> {
-        let all = || Kind::value_variants().to_vec();
+    pub fn kinds(&self) -> Result<Vec<FaultKind>> {
+        let all = || FaultKind::value_variants().to_vec();
         let Some(list) = &self.faults else {
             return Ok(all());
         };
         let kind = |name: &str| {
-            Kind::from_str(name, false).map_err(|_| {
-                let known: Vec<&str> = Kind::value_variants()
+            FaultKind::from_str(name, false).map_err(|_| {
+                let known: Vec<&str> = FaultKind::value_variants()
                     .iter()
                     .map(|kind| kind.name())
                     .collect();
@@ -120,7 +120,7 @@ impl RunArguments {
 
 /// Returns the binary under test: `explicit`, or else the one next to this program. Under
 /// `cargo run` the latter is rebuilt first, since it could be stale.
-pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
+pub fn resolve_binary(explicit: Option<&Path>) -> Result<PathBuf> {
     let program = match explicit {
         Some(explicit) => explicit.to_path_buf(),
         None => std::env::current_exe()?.with_file_name("tenfour"),
@@ -141,8 +141,8 @@ pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
 }
 
 /// Builds `program` with the same cargo profile as the running harness.
-fn build(cargo: &OsStr, program: &Path) -> Result<()> {
-    let profile = match program
+fn build(cargo: &OsStr, resolve_binary: &Path) -> Result<()> {
+    let profile = match resolve_binary
         .parent()
         .and_then(Path::file_name)
         .and_then(OsStr::to_str)
@@ -151,13 +151,13 @@ fn build(cargo: &OsStr, program: &Path) -> Result<()> {
         Some(dir) => dir,
     };
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml");
-    let built = Command::new(cargo)
+    let status = Command::new(cargo)
         .args(["build", "--manifest-path", manifest, "--profile", profile])
         .status()?;
     ensure!(
-        built.success(),
-        "failed to build {}: {built}",
-        program.display()
+        status.success(),
+        "failed to build {}: {status}",
+        resolve_binary.display()
     );
     Ok(())
 }
@@ -181,39 +181,39 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
     if !(0.2..=24.0 * 60.0).contains(&minutes) {
         bail!("invalid --minutes {minutes}: must be between 0.2 and 1440");
     }
-    let temporary = arguments
+    let temp_dir = arguments
         .keep
         .is_none()
         .then(tempfile::tempdir)
         .transpose()?;
     let keep_dir = arguments.keep.as_deref();
     let dir = keep_dir
-        .or(temporary.as_ref().map(TempDir::path))
+        .or(temp_dir.as_ref().map(TempDir::path))
         .context("no working directory")?
         .to_path_buf();
     let run = match run_cluster(&arguments, seed, &kinds, &dir).await {
         Ok(run) => run,
         Err(error) => {
-            keep(temporary);
+            keep(temp_dir);
             return Err(error);
         }
     };
     save_faults(&dir.join("faults.jsonl"), &run)?;
-    std::fs::write(dir.join("report.html"), html::page(&run))?;
-    println!("{}", run.text());
+    std::fs::write(dir.join("report.html"), html::render_page(&run))?;
+    println!("{}", run.render_text());
     if run.violations.is_empty() {
         remove_data(&dir.join("cluster"))?;
     }
     if !run.violations.is_empty() {
-        keep(temporary);
+        keep(temp_dir);
     }
     Ok(run.violations.len())
 }
 
 /// Keeps the temporary directory of a failed run for diagnosis.
-pub fn keep(temporary: Option<TempDir>) {
-    if let Some(temporary) = temporary {
-        println!("kept: {}", temporary.keep().display());
+pub fn keep(temp_dir: Option<TempDir>) {
+    if let Some(temp_dir) = temp_dir {
+        println!("kept: {}", temp_dir.keep().display());
     }
 }
 
@@ -222,11 +222,11 @@ pub fn keep(temporary: Option<TempDir>) {
 async fn run_cluster(
     arguments: &RunArguments,
     seed: u64,
-    kinds: &[Kind],
+    kinds: &[FaultKind],
     dir: &Path,
 ) -> Result<RunReport> {
     let options = ClusterOptions {
-        program: program(arguments.tenfour.as_deref())?,
+        program: resolve_binary(arguments.tenfour.as_deref())?,
         nodes: arguments.nodes,
         gateways: arguments.gateways,
         isolated: kinds.iter().any(|kind| kind.needs_root()),
@@ -246,9 +246,9 @@ async fn run_cluster(
         .await;
     // Save the history even if the run failed, so that it can still be checked.
     save(&dir.join("history.jsonl"), &journal.records())?;
-    let stopped = cluster.stop().await;
+    let stop_result = cluster.stop().await;
     let (mut run, table) = result?;
-    if let Err(error) = stopped {
+    if let Err(error) = stop_result {
         run.violations
             .push(Violation::new("I9", format!("{error:#}")));
     }
@@ -259,8 +259,8 @@ async fn run_cluster(
         let (data, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
         let disk_check =
             tokio::task::spawn_blocking(move || disks::check(&data, &table, no_orphans));
-        let (disks, found) = disk_check.await?;
-        run.violations.extend(found);
+        let (disks, disk_violations) = disk_check.await?;
+        run.violations.extend(disk_violations);
         run.disks = disks;
     }
     Ok(run)
@@ -295,7 +295,7 @@ async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
     seed: u64,
-    kinds: &[Kind],
+    kinds: &[FaultKind],
     journal: &Journal,
 ) -> Result<(RunReport, Option<StripeTable>)> {
     let load = Duration::from_secs_f64(arguments.minutes * 60.0);
@@ -306,14 +306,16 @@ async fn run_workload(
     VersionedBucket::create(http).await?;
     let versions = VersionRegistry::default();
     let endpoints = endpoints(cluster, &versions).await?;
-    let (process_count, before) = (cluster.pids().len(), resources::usage(cluster));
-    let end = Instant::now() + load;
+    let (process_count, initial_usage) = (cluster.pids().len(), resources::usage(cluster));
+    let deadline = Instant::now() + load;
     let mut workers = JoinSet::new();
     let per_endpoint = endpoints
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
     for (client, endpoint) in (0..).zip(per_endpoint) {
-        workers.spawn_local(Worker::new(client, endpoint.clone(), journal.clone(), seed).run(end));
+        workers.spawn_local(
+            Worker::new(client, endpoint.clone(), journal.clone(), seed).run(deadline),
+        );
     }
     let mut proxies = Vec::new();
     for (number, address) in (1..).zip(&cluster.http) {
@@ -326,21 +328,21 @@ async fn run_workload(
         .await?;
         let endpoint = endpoint.with_versions(&proxy.address);
         workers.spawn_local(
-            Worker::new(PROXY_CLIENT_BASE + number, endpoint, journal.clone(), seed).run(end),
+            Worker::new(PROXY_CLIENT_BASE + number, endpoint, journal.clone(), seed).run(deadline),
         );
         proxies.push(proxy);
     }
     let mut intruders = JoinSet::new();
     for (number, address) in (0..).zip(&cluster.http) {
         let intruder = Intruder::new(number, address, journal.clone(), versions.clone(), seed)?;
-        intruders.spawn_local(intruder.run(end));
+        intruders.spawn_local(intruder.run(deadline));
     }
     let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.dir)?).await?;
     let elections = tokio::spawn(Elections::watch(
         metadata.clone(),
-        METAS as usize,
+        META_REPLICAS as usize,
         journal.clone(),
-        end,
+        deadline,
     ));
     let mut guests = JoinSet::new();
     guests.spawn(permissions::run(
@@ -348,44 +350,46 @@ async fn run_workload(
         cluster.http.clone(),
         journal.clone(),
         seed,
-        end,
+        deadline,
     ));
     guests.spawn(sharing::run(
         metadata.clone(),
         cluster.http.clone(),
         journal.clone(),
         seed,
-        end,
+        deadline,
     ));
     let processes = ProcessCounts {
         nodes: arguments.nodes,
-        metas: METAS,
+        metas: META_REPLICAS,
         gateways: arguments.gateways.into(),
     };
-    let planned = plan(
+    let planned_faults = plan(
         seed,
         load.saturating_sub(2 * FAULT_FREE_TIME),
         kinds,
         processes,
     );
-    let injected = async {
+    let injection = async {
         sleep(FAULT_FREE_TIME.min(load / 4)).await;
-        let faults = inject(cluster, &metadata, planned, journal, seed).await;
+        let faults = inject(cluster, &metadata, planned_faults, journal, seed).await;
         (
             faults,
             Instant::now(),
             wait_for_processes(cluster, process_count, RECOVERY_TIMEOUT).await,
         )
     };
-    let ((faults, faults_ended, restarted), samples) =
-        tokio::join!(injected, health::watch(cluster, &metadata, journal, end));
+    let ((faults, faults_ended, restarted), samples) = tokio::join!(
+        injection,
+        health::watch(cluster, &metadata, journal, deadline)
+    );
     workers.join_all().await;
     let mut intruder_report = IntruderReport::default();
     intruders
         .join_all()
         .await
         .into_iter()
-        .for_each(|one| intruder_report.merge(one));
+        .for_each(|report| intruder_report.merge(report));
     let elections = elections.await?;
     let mut violations = elections.violations.clone();
     violations.append(&mut intruder_report.violations);
@@ -406,18 +410,21 @@ async fn run_workload(
     let timeout = REPAIR_TIMEOUT
         .saturating_sub(since_faults)
         .max(MIN_CHECK_TIME);
-    let restored = convergence::wait_until_intact(cluster, timeout).await;
-    let repair_time = restored.as_ref().ok().map(|took| since_faults + *took);
-    let mut drilled = Vec::new();
-    if restored.is_ok() {
+    let repair_result = convergence::wait_until_intact(cluster, timeout).await;
+    let repair_time = repair_result
+        .as_ref()
+        .ok()
+        .map(|elapsed| since_faults + *elapsed);
+    let mut stopped_in_drill = Vec::new();
+    if repair_result.is_ok() {
         match health::drill(cluster, &metadata, seed).await {
-            Ok(stopped) => drilled = stopped,
+            Ok(stopped) => stopped_in_drill = stopped,
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
     // The drill is itself a fault, and gets a fresh timeout. If it was skipped, the timeout has
     // already expired.
-    let timeout = if restored.is_ok() {
+    let timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {
         Duration::ZERO
@@ -428,7 +435,7 @@ async fn run_workload(
     let mut table = None;
     match convergence::wait(cluster, timeout, true).await {
         Ok(mut converged) => {
-            converged.repaired = restored.and(converged.repaired);
+            converged.repair_result = repair_result.and(converged.repair_result);
             violations.extend(converged.violations());
             table = converged.table.ok();
         }
@@ -444,27 +451,27 @@ async fn run_workload(
         );
     }
     let usage = resources::usage(cluster);
-    violations.extend(resources::check_usage(&before, &usage));
+    violations.extend(resources::check_usage(&initial_usage, &usage));
     let history = journal.records();
-    let checked = tokio::task::spawn_blocking(move || (checks::check(&history), history));
-    let (found, history) = checked.await?;
+    let history_check = tokio::task::spawn_blocking(move || (checks::check(&history), history));
+    let (found, history) = history_check.await?;
     violations.extend(found);
     violations.extend(availability::check(&history, &faults));
     violations.extend(health::check(&samples, &history, &faults));
     let run = RunReport {
         seed,
-        load,
+        load_duration: load,
         history,
         faults,
         recovery_time: time_to_recover,
         repair_time,
-        verified,
+        keys_verified: verified,
         samples,
-        stopped_in_drill: drilled,
+        stopped_in_drill,
         usage,
-        rejected: intruder_report.rejected,
-        aborted: intruder_report.aborted,
-        terms: elections.terms(),
+        rejected_requests: intruder_report.rejected,
+        aborted_uploads: intruder_report.aborted,
+        terms: elections.term_count(),
         disks: DiskReport::default(),
         violations,
     };
@@ -493,12 +500,12 @@ fn recovery_time(journal: &Journal, faults_ended: Instant) -> Duration {
     let faults_ended = journal
         .now()
         .saturating_sub(u64::try_from(faults_ended.elapsed().as_micros()).unwrap_or(0));
-    let bad = |record: &Record| matches!(record.outcome.kind(), "failed" | "unknown");
-    let last = journal
+    let is_failure = |record: &Record| matches!(record.outcome.kind(), "failed" | "unknown");
+    let last_failure = journal
         .records()
         .iter()
-        .filter(|record| bad(record))
+        .filter(|record| is_failure(record))
         .map(|record| record.ended)
         .max();
-    Duration::from_micros(last.unwrap_or(0).saturating_sub(faults_ended))
+    Duration::from_micros(last_failure.unwrap_or(0).saturating_sub(faults_ended))
 }

@@ -49,7 +49,7 @@ const GAP_MS: std::ops::Range<u64> = 400..3000;
 /// Kinds of faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum FaultKind {
     /// Kill a node with SIGKILL.
     KillNode,
     /// Kill a metadata replica (leader or follower) with SIGKILL.
@@ -86,7 +86,7 @@ pub enum Kind {
     KillAll,
 }
 
-impl Kind {
+impl FaultKind {
     /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
@@ -150,7 +150,7 @@ impl Kind {
 pub struct PlannedFault {
     /// Time since the start of the load.
     pub at: Duration,
-    pub kind: Kind,
+    pub kind: FaultKind,
     /// Name of the affected process.
     pub victim: String,
     /// Duration of a lasting fault, such as a pause or partition; otherwise zero.
@@ -169,11 +169,11 @@ pub struct ProcessCounts {
 pub fn plan(
     seed: u64,
     length: Duration,
-    kinds: &[Kind],
+    kinds: &[FaultKind],
     processes: ProcessCounts,
 ) -> Vec<PlannedFault> {
     let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
-    let (outages, tolerable): (Vec<Kind>, Vec<Kind>) =
+    let (outages, tolerable): (Vec<FaultKind>, Vec<FaultKind>) =
         kinds.iter().partition(|kind| kind.causes_outage());
     let outage_starts = if outages.is_empty() {
         Vec::new()
@@ -181,15 +181,15 @@ pub fn plan(
         outage_times(length)
     };
     let mut planned = plan_tolerable(&mut random, length, &tolerable, processes, &outage_starts);
-    let first = random.random_range(0..2);
+    let first_outage_index = random.random_range(0..2);
     for (number, at) in outage_starts.into_iter().enumerate() {
-        let Some(&kind) = outages.get((number + first) % outages.len().max(1)) else {
+        let Some(&kind) = outages.get((number + first_outage_index) % outages.len().max(1)) else {
             break;
         };
         let mut victims: Vec<String> = (1..=processes.nodes)
             .map(|number| format!("node-{number:02}"))
             .collect();
-        if kind == Kind::KillMany {
+        if kind == FaultKind::KillMany {
             victims.shuffle(&mut random);
             victims.truncate(random.random_range(MASS_KILL_NODES));
         } else {
@@ -223,7 +223,7 @@ fn outage_times(length: Duration) -> Vec<Duration> {
 fn plan_tolerable(
     random: &mut StdRng,
     length: Duration,
-    kinds: &[Kind],
+    kinds: &[FaultKind],
     processes: ProcessCounts,
     outage_times: &[Duration],
 ) -> Vec<PlannedFault> {
@@ -234,19 +234,22 @@ fn plan_tolerable(
         let Some(&kind) = kinds.choose(random).filter(|_| at < length) else {
             return planned;
         };
-        let count = if kind == Kind::KillNode {
+        let count = if kind == FaultKind::KillNode {
             random.random_range(1..=KILLED_AT_ONCE_MAX)
         } else {
             1
         };
         for _ in 0..count {
-            let first = if kind == Kind::FillDisk {
+            let first_node = if kind == FaultKind::FillDisk {
                 processes.nodes + 1 - SMALL_DISKS
             } else {
                 1
             };
             let victim = match kind.role() {
-                "node" => format!("node-{:02}", random.random_range(first..=processes.nodes)),
+                "node" => format!(
+                    "node-{:02}",
+                    random.random_range(first_node..=processes.nodes)
+                ),
                 "meta" => format!("meta-{}", random.random_range(1..=processes.metas)),
                 role => format!("{role}-{}", random.random_range(1..=processes.gateways)),
             };
@@ -262,8 +265,8 @@ fn plan_tolerable(
                 victim,
                 duration,
             };
-            let is_near_outage = outage_times.iter().any(|moment| {
-                at + OUTAGE_QUIET_TIME.0 > *moment && at < *moment + OUTAGE_QUIET_TIME.1
+            let is_near_outage = outage_times.iter().any(|outage_time| {
+                at + OUTAGE_QUIET_TIME.0 > *outage_time && at < *outage_time + OUTAGE_QUIET_TIME.1
             });
             if !is_near_outage && is_tolerable(&planned, &fault) {
                 planned.push(fault);
@@ -275,24 +278,24 @@ fn plan_tolerable(
 /// Returns the time at which the fault's victim is expected to have recovered.
 fn recovered_at(fault: &PlannedFault) -> Duration {
     match fault.kind {
-        Kind::FlipBits => Duration::MAX,
-        Kind::StopGateway | Kind::WipeMeta => fault.at + DOUBLE_RESTART_TIME,
-        Kind::WipeNode => fault.at + REBUILD_TIME,
+        FaultKind::FlipBits => Duration::MAX,
+        FaultKind::StopGateway | FaultKind::WipeMeta => fault.at + DOUBLE_RESTART_TIME,
+        FaultKind::WipeNode => fault.at + REBUILD_TIME,
         kind if kind.has_duration() => fault.at + fault.duration + PAUSE_RECOVERY_TIME,
         _ => fault.at + RESTART_TIME,
     }
 }
 
 /// Whether the cluster can tolerate `fault` in addition to the faults in `before`.
-fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
+fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
     let role = |name: &str| name.split('-').next().map(str::to_owned);
-    let same_role = before
+    let same_role = earlier_faults
         .iter()
         .filter(|other| role(&other.victim) == role(&fault.victim));
     let active: Vec<&PlannedFault> = same_role
         .filter(|other| recovered_at(other) > fault.at)
         .collect();
-    let distinct = |filter: &dyn Fn(&PlannedFault) -> bool| {
+    let count_victims = |filter: &dyn Fn(&PlannedFault) -> bool| {
         let mut names: Vec<&str> = active
             .iter()
             .filter(|other| filter(other))
@@ -308,16 +311,16 @@ fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     } else {
         1
     };
-    let is_flip = |other: &PlannedFault| other.kind == Kind::FlipBits;
+    let is_flip = |other: &PlannedFault| other.kind == FaultKind::FlipBits;
     let is_damage = |other: &PlannedFault| other.kind.damages_data();
     // Bit flips need a running node, and a process must not have two other faults at once.
     let is_down = active
         .iter()
         .any(|other| !is_flip(other) && other.victim == fault.victim);
     !is_down
-        && distinct(&|_| true) <= limit
-        && (!is_damage(fault) || distinct(&is_damage) <= NODES_DAMAGED_MAX)
-        && (fault.kind != Kind::FlipBits || distinct(&is_flip) <= NODES_FLIPPED_MAX)
+        && count_victims(&|_| true) <= limit
+        && (!is_damage(fault) || count_victims(&is_damage) <= NODES_DAMAGED_MAX)
+        && (fault.kind != FaultKind::FlipBits || count_victims(&is_flip) <= NODES_FLIPPED_MAX)
 }
 
 #[cfg(test)]
@@ -333,12 +336,12 @@ mod tests {
 
     #[test]
     fn plan_stays_within_fault_tolerance() {
-        let mut seeds: BTreeMap<Kind, u32> = BTreeMap::new();
+        let mut plan_counts: BTreeMap<FaultKind, u32> = BTreeMap::new();
         for seed in 0..200 {
             let planned = plan(
                 seed,
                 Duration::from_secs(600),
-                Kind::value_variants(),
+                FaultKind::value_variants(),
                 PROCESSES,
             );
             assert!(
@@ -351,12 +354,13 @@ mod tests {
                     continue;
                 }
                 let affected = |role: &str| -> BTreeSet<&str> {
-                    let now = planned.iter().filter(|other| {
+                    let active = planned.iter().filter(|other| {
                         !other.kind.causes_outage()
                             && other.at <= fault.at
                             && recovered_at(other) > fault.at
                     });
-                    now.map(|other| other.victim.as_str())
+                    active
+                        .map(|other| other.victim.as_str())
                         .filter(|name| name.starts_with(role))
                         .collect()
                 };
@@ -371,15 +375,15 @@ mod tests {
                     "seed {seed}"
                 );
             }
-            let kinds: BTreeSet<Kind> = planned.iter().map(|fault| fault.kind).collect();
+            let kinds: BTreeSet<FaultKind> = planned.iter().map(|fault| fault.kind).collect();
             kinds
                 .into_iter()
-                .for_each(|kind| *seeds.entry(kind).or_insert(0) += 1);
+                .for_each(|kind| *plan_counts.entry(kind).or_insert(0) += 1);
         }
-        assert_eq!(seeds.len(), Kind::value_variants().len());
+        assert_eq!(plan_counts.len(), FaultKind::value_variants().len());
         assert!(
-            seeds.values().all(|seeds| *seeds > 150),
-            "number of plans (out of 200) that contain each kind: {seeds:?}"
+            plan_counts.values().all(|plan_counts| *plan_counts > 150),
+            "number of plans (out of 200) that contain each kind: {plan_counts:?}"
         );
     }
 
@@ -389,7 +393,7 @@ mod tests {
             let planned = plan(
                 seed,
                 Duration::from_secs(600),
-                Kind::value_variants(),
+                FaultKind::value_variants(),
                 PROCESSES,
             );
             for outage in planned.iter().filter(|fault| fault.kind.causes_outage()) {
@@ -406,8 +410,8 @@ mod tests {
                 );
             }
         }
-        assert!(plan(1, Duration::from_secs(28), &[Kind::KillAll], PROCESSES).len() == 19);
-        assert!(plan(1, Duration::from_secs(15), &[Kind::KillAll], PROCESSES).is_empty());
+        assert!(plan(1, Duration::from_secs(28), &[FaultKind::KillAll], PROCESSES).len() == 19);
+        assert!(plan(1, Duration::from_secs(15), &[FaultKind::KillAll], PROCESSES).is_empty());
     }
 
     #[test]
@@ -416,7 +420,7 @@ mod tests {
             plan(
                 seed,
                 Duration::from_secs(60),
-                &[Kind::KillNode, Kind::PauseMeta],
+                &[FaultKind::KillNode, FaultKind::PauseMeta],
                 PROCESSES,
             )
         };

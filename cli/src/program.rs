@@ -82,7 +82,7 @@ impl Command {
     /// Whether the command writes files that only their owner may read: keys, objects, or the
     /// metadata, which holds all users' secret keys.
     fn writes_secrets(&self) -> bool {
-        let writes = matches!(
+        let is_writing_command = matches!(
             self,
             Self::Up(_)
                 | Self::Demo(_)
@@ -91,7 +91,7 @@ impl Command {
                 | Self::Support(_)
                 | Self::Join(_)
         );
-        self.is_server() || writes
+        self.is_server() || is_writing_command
     }
 }
 
@@ -99,7 +99,7 @@ impl Command {
 pub fn main() -> ExitCode {
     disable_huge_pages();
     let arguments = Arguments::parse();
-    let level = if arguments.command.is_server() {
+    let log_level = if arguments.command.is_server() {
         log::SERVER_DEFAULT_LEVEL
     } else {
         "warn"
@@ -107,11 +107,11 @@ pub fn main() -> ExitCode {
     if arguments.command.writes_secrets() {
         umask(Mode::RWXG | Mode::RWXO);
     }
-    let started = log::init(level);
+    let log_result = log::init(log_level);
     if !arguments.command.is_server() {
         exit_on_broken_pipe();
     }
-    match started.and_then(|()| dispatch(arguments.command)) {
+    match log_result.and_then(|()| dispatch(arguments.command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
         Err(error) if error.is::<RoleNotOnHost>() || error.is::<NodeRemoved>() => {

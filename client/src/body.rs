@@ -63,17 +63,17 @@ impl Pattern {
     }
 
     /// Copies as much of the pattern as fits into `into`.
-    pub fn copy_to(&self, mut into: &mut [u8]) {
+    pub fn copy_to(&self, mut destination: &mut [u8]) {
         let mut position = 0;
-        while !into.is_empty() {
-            let chunk = self.chunk_at(position, into.len());
+        while !destination.is_empty() {
+            let chunk = self.chunk_at(position, destination.len());
             if chunk.is_empty() {
                 return;
             }
-            let (head, rest) = into.split_at_mut(chunk.len().min(into.len()));
+            let (head, rest) = destination.split_at_mut(chunk.len().min(destination.len()));
             head.copy_from_slice(chunk.get(..head.len()).unwrap_or_default());
             position += chunk.len() as u64;
-            into = rest;
+            destination = rest;
         }
     }
 
@@ -90,8 +90,9 @@ impl Pattern {
         {
             return Bytes::copy_from_slice(head.get(..remaining).unwrap_or(head));
         }
-        let at = ((self.seed % BLOCK_BYTES as u64 + position) % BLOCK_BYTES as u64) as usize;
-        block().slice(at..BLOCK_BYTES.min(at.saturating_add(remaining)))
+        let block_offset =
+            ((self.seed % BLOCK_BYTES as u64 + position) % BLOCK_BYTES as u64) as usize;
+        block().slice(block_offset..BLOCK_BYTES.min(block_offset.saturating_add(remaining)))
     }
 }
 
@@ -116,9 +117,9 @@ fn block() -> &'static Bytes {
 }
 
 /// A request body.
-pub struct Body(Kind);
+pub struct Body(BodyKind);
 
-enum Kind {
+enum BodyKind {
     Bytes(Full<Bytes>),
     Pattern { pattern: Pattern, position: u64 },
     File { file: std::fs::File, remaining: u64 },
@@ -127,19 +128,19 @@ enum Kind {
 impl Body {
     /// Creates an empty body.
     pub fn empty() -> Self {
-        Self(Kind::Bytes(Full::default()))
+        Self(BodyKind::Bytes(Full::default()))
     }
 
     /// Streams a file. Its length is fixed when it is opened.
     pub fn file(path: &std::path::Path) -> std::io::Result<Self> {
         let file = std::fs::File::open(path)?;
         let remaining = file.metadata()?.len();
-        Ok(Self(Kind::File { file, remaining }))
+        Ok(Self(BodyKind::File { file, remaining }))
     }
 }
 impl From<Bytes> for Body {
     fn from(bytes: Bytes) -> Self {
-        Self(Kind::Bytes(Full::new(bytes)))
+        Self(BodyKind::Bytes(Full::new(bytes)))
     }
 }
 impl From<String> for Body {
@@ -149,7 +150,7 @@ impl From<String> for Body {
 }
 impl From<Pattern> for Body {
     fn from(pattern: Pattern) -> Self {
-        Self(Kind::Pattern {
+        Self(BodyKind::Pattern {
             pattern,
             position: 0,
         })
@@ -165,10 +166,10 @@ impl HttpBody for Body {
         context: &mut Context<'_>,
     ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
         match &mut self.get_mut().0 {
-            Kind::Bytes(bytes) => Pin::new(bytes)
+            BodyKind::Bytes(bytes) => Pin::new(bytes)
                 .poll_frame(context)
                 .map_err(|never| match never {}),
-            Kind::File { file, remaining } => {
+            BodyKind::File { file, remaining } => {
                 let bytes = FRAME_BYTES.min(usize::try_from(*remaining).unwrap_or(FRAME_BYTES));
                 let mut frame = vec![0; bytes];
                 *remaining -= bytes as u64;
@@ -177,7 +178,7 @@ impl HttpBody for Body {
                         .map(|()| Frame::data(frame.into()))
                 }))
             }
-            Kind::Pattern { pattern, position } => {
+            BodyKind::Pattern { pattern, position } => {
                 let chunk = pattern.chunk_at(*position, FRAME_BYTES);
                 *position += chunk.len() as u64;
                 Poll::Ready((!chunk.is_empty()).then(|| Ok(Frame::data(chunk))))
@@ -187,17 +188,17 @@ impl HttpBody for Body {
 
     fn is_end_stream(&self) -> bool {
         match &self.0 {
-            Kind::Bytes(bytes) => bytes.is_end_stream(),
-            Kind::Pattern { pattern, position } => *position >= pattern.len,
-            Kind::File { remaining, .. } => *remaining == 0,
+            BodyKind::Bytes(bytes) => bytes.is_end_stream(),
+            BodyKind::Pattern { pattern, position } => *position >= pattern.len,
+            BodyKind::File { remaining, .. } => *remaining == 0,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Kind::Bytes(bytes) => bytes.size_hint(),
-            Kind::Pattern { pattern, position } => SizeHint::with_exact(pattern.len - position),
-            Kind::File { remaining, .. } => SizeHint::with_exact(*remaining),
+            BodyKind::Bytes(bytes) => bytes.size_hint(),
+            BodyKind::Pattern { pattern, position } => SizeHint::with_exact(pattern.len - position),
+            BodyKind::File { remaining, .. } => SizeHint::with_exact(*remaining),
         }
     }
 }

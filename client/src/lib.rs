@@ -76,8 +76,8 @@ const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the response timeout of a request that transfers `bytes` before the response.
-pub(crate) fn response_timeout(deadline: Duration, bytes: u64) -> Duration {
-    deadline + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
+pub(crate) fn response_timeout(base_timeout: Duration, bytes: u64) -> Duration {
+    base_timeout + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
 }
 
 /// The error of a failed request.
@@ -208,7 +208,7 @@ impl S3 {
     /// Enables versioning on the bucket.
     pub async fn enable_versioning(&self) -> Result<(), ClientError> {
         let mut call = Call::new(Method::PUT, bucket_path(&self.bucket)?);
-        call.query = vec![owned(("versioning", ""))];
+        call.query = vec![owned_parameter(("versioning", ""))];
         let configuration = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                       <Status>Enabled</Status></VersioningConfiguration>";
         call.body = Bytes::from_static(configuration.as_bytes()).into();
@@ -223,7 +223,7 @@ impl S3 {
             ("encoding-type", "url"),
             ("prefix", prefix),
         ]
-        .map(owned)
+        .map(owned_parameter)
         .into();
         let page = read_body(self.service.send(call).await?.into_body()).await?;
         Ok(xml::elements(&String::from_utf8_lossy(&page), "VersionId").count())
@@ -235,10 +235,10 @@ impl S3 {
             .service
             .send(Call {
                 body: body.into(),
-                ..self.call(Method::PUT, key)?
+                ..self.object_call(Method::PUT, key)?
             })
             .await?;
-        unquoted(response.headers().get(header::ETAG))
+        unquote_etag(response.headers().get(header::ETAG))
             .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
     }
 
@@ -254,7 +254,7 @@ impl S3 {
         self.service
             .send(Call {
                 headers,
-                ..self.call(Method::GET, key)?
+                ..self.object_call(Method::GET, key)?
             })
             .await
     }
@@ -290,14 +290,14 @@ impl S3 {
             body: body.into(),
             ..Call::new(method, path)
         };
-        let (head, body) = self.service.send(call).await?.into_parts();
+        let (parts, body) = self.service.send(call).await?.into_parts();
         Ok(Answer {
-            headers: head.headers,
+            headers: parts.headers,
             body: read_body(body).await?.into(),
         })
     }
 
-    fn call(&self, method: Method, key: &str) -> Result<Call<'static>, ClientError> {
+    fn object_call(&self, method: Method, key: &str) -> Result<Call<'static>, ClientError> {
         Ok(Call::new(method, object_path(&self.bucket, key)?))
     }
 
@@ -340,7 +340,7 @@ impl S3 {
     /// Deletes an object.
     pub async fn delete(&self, key: &str) -> Result<(), ClientError> {
         self.service
-            .send(self.call(Method::DELETE, key)?)
+            .send(self.object_call(Method::DELETE, key)?)
             .await
             .map(drop)
     }
@@ -359,18 +359,18 @@ impl S3 {
             ("encoding-type", "url"),
             ("prefix", prefix),
         ]
-        .map(owned)
+        .map(owned_parameter)
         .into();
         call.query.extend(
             optional
                 .into_iter()
-                .filter_map(|(name, value)| Some(owned((name, value?)))),
+                .filter_map(|(name, value)| Some(owned_parameter((name, value?)))),
         );
         let response = self.service.send(call).await?;
         let body = read_body(response.into_body()).await?;
         let text = std::str::from_utf8(&body)
             .map_err(|error| ClientError::Malformed(error.to_string()))?;
-        let page = xml::object_page(text)?;
+        let page = xml::parse_object_page(text)?;
         Ok(Listing {
             objects: page
                 .objects
@@ -383,7 +383,7 @@ impl S3 {
     }
 }
 
-fn owned((name, value): (&'static str, &str)) -> (&'static str, String) {
+fn owned_parameter((name, value): (&'static str, &str)) -> (&'static str, String) {
     (name, value.to_owned())
 }
 
@@ -404,7 +404,7 @@ pub(crate) async fn read_body(mut body: Incoming) -> Result<Vec<u8>, ClientError
     Ok(bytes)
 }
 
-fn unquoted(etag: Option<&http::HeaderValue>) -> Option<String> {
+fn unquote_etag(etag: Option<&http::HeaderValue>) -> Option<String> {
     Some(etag?.to_str().ok()?.trim_matches('"').to_owned())
 }
 

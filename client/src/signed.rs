@@ -7,7 +7,7 @@
 //! Invariant: what is sent is exactly what is signed, including every header except
 //! `Content-Length`, and paths consist of validated names.
 
-use crate::tls::{self, Http};
+use crate::tls::{self, HttpPool};
 use crate::{Body, ClientError, error_chain, next_frame, response_timeout};
 use http::{HeaderValue, Method, Request, Response, header};
 use hyper::body::{Body as _, Incoming};
@@ -22,7 +22,7 @@ use tenfour_types::{BucketName, NameError, ObjectKey, Scaled};
 use tokio::time::timeout;
 
 /// TCP keepalive idle time and probe interval.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this
 /// long. A gateway that is waiting for its nodes may stop reading for up to half of it.
 const USER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ pub(crate) struct Service {
     secret_key: String,
     session_token: Option<String>,
     response_deadline: Duration,
-    http: Http,
+    http: HttpPool,
 }
 
 /// An unsigned request.
@@ -121,21 +121,24 @@ impl Service {
         connect_deadline: Duration,
         response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        let unusable = || ClientError::Endpoint(service_config.endpoint.to_owned());
-        let uri: http::Uri = service_config.endpoint.parse().map_err(|_| unusable())?;
+        let invalid_endpoint = || ClientError::Endpoint(service_config.endpoint.to_owned());
+        let uri: http::Uri = service_config
+            .endpoint
+            .parse()
+            .map_err(|_| invalid_endpoint())?;
         let scheme = uri
             .scheme_str()
             .filter(|scheme| schemes.contains(scheme))
-            .ok_or_else(unusable)?;
-        let host = uri.authority().ok_or_else(unusable)?.as_str();
+            .ok_or_else(invalid_endpoint)?;
+        let host = uri.authority().ok_or_else(invalid_endpoint)?.as_str();
         if host.contains('@') || uri.query().is_some() {
-            return Err(unusable());
+            return Err(invalid_endpoint());
         }
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(connect_deadline.scaled()));
-        connector.set_keepalive(Some(KEEP_ALIVE.scaled()));
-        connector.set_keepalive_interval(Some(KEEP_ALIVE.scaled()));
+        connector.set_keepalive(Some(KEEPALIVE_INTERVAL.scaled()));
+        connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL.scaled()));
         connector.set_tcp_user_timeout(Some(USER_TIMEOUT.scaled()));
         Ok(Self {
             origin: format!("{scheme}://{host}"),
@@ -147,8 +150,8 @@ impl Service {
             session_token: service_config.session_token.map(str::to_owned),
             response_deadline,
             http: match scheme {
-                "https" => Http::tls(connector, tls::config(ca_bundle)?),
-                _ => Http::plain(connector),
+                "https" => HttpPool::tls(connector, tls::config(ca_bundle)?),
+                _ => HttpPool::plain(connector),
             },
         })
     }
@@ -188,7 +191,7 @@ impl Service {
             body,
             sha256,
         } = call;
-        let stamp = timestamp(now);
+        let amz_date = timestamp(now);
         let path = format!("{}{path}", self.prefix);
         let query = canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
         let mut headers = BTreeMap::from([
@@ -197,7 +200,7 @@ impl Service {
                 "x-amz-content-sha256".to_owned(),
                 sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), to_hex),
             ),
-            ("x-amz-date".to_owned(), stamp.clone()),
+            ("x-amz-date".to_owned(), amz_date.clone()),
         ]);
         headers.extend(
             self.session_token
@@ -208,7 +211,7 @@ impl Service {
             // S3 treats repeated headers as one, with comma-separated values.
             headers
                 .entry(name)
-                .and_modify(|first| *first += &format!(",{value}"))
+                .and_modify(|existing| *existing += &format!(",{value}"))
                 .or_insert(value);
         }
         let canonical_headers: Vec<(&str, String)> = headers
@@ -238,7 +241,7 @@ impl Service {
             region,
             service: "s3",
         };
-        let authorization = signer.authorization(&canonical, &stamp);
+        let authorization = signer.authorization(&canonical, &amz_date);
         let separator = if query.is_empty() { "" } else { "?" };
         let mut request = Request::builder()
             .uri(format!("{}{path}{separator}{query}", self.origin))

@@ -21,18 +21,18 @@ use tokio_rustls::rustls::{
 };
 
 /// Maximum number of idle connections in the pool.
-const IDLE_MAX: usize = 256;
+const IDLE_CONNECTIONS_MAX: usize = 256;
 /// Maximum number of response headers; more than a gateway stores for an object.
 const HEADERS_MAX: usize = 2048;
 
 /// A connection pool for one service, shared between clones.
 #[derive(Clone)]
-pub(crate) enum Http {
+pub(crate) enum HttpPool {
     Plain(Client<HttpConnector, Body>),
     Tls(Client<HttpsConnector<HttpConnector>, Body>),
 }
 
-impl Http {
+impl HttpPool {
     pub(crate) fn plain(connector: HttpConnector) -> Self {
         Self::Plain(client(connector))
     }
@@ -57,7 +57,7 @@ impl Http {
 fn client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
     let mut builder = Client::builder(TokioExecutor::new());
     builder
-        .pool_max_idle_per_host(IDLE_MAX)
+        .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
         .http1_max_headers(HEADERS_MAX)
         .build(connector)
 }
@@ -65,7 +65,7 @@ fn client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
 /// Builds a TLS configuration that trusts `ca_bundle`, or else the system's trust store.
 pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
     let trusted = match ca_bundle {
-        Some(file) => certificates(file)?,
+        Some(file) => read_certificates(file)?,
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
@@ -91,18 +91,21 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientErr
         .with_no_client_auth())
 }
 
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let unusable = |reason: &str| {
+fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
+    let result =
+        CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let no_certificates_error = |reason: &str| {
         ClientError::Unreachable(format!(
             "no trusted certificates found in {}: {reason}",
             file.display()
         ))
     };
-    match read {
-        Ok(found) if found.is_empty() => Err(unusable("no PEM block (-----BEGIN) found")),
-        Ok(found) => Ok(found),
-        Err(error) => Err(unusable(&error.to_string())),
+    match result {
+        Ok(certs) if certs.is_empty() => {
+            Err(no_certificates_error("no PEM block (-----BEGIN) found"))
+        }
+        Ok(certs) => Ok(certs),
+        Err(error) => Err(no_certificates_error(&error.to_string())),
     }
 }
 
@@ -123,14 +126,14 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = self.root_verifier.verify_server_cert(
+        let result = self.root_verifier.verify_server_cert(
             end_entity,
             intermediates,
             server_name,
             ocsp_response,
             now,
         );
-        match verified {
+        match result {
             // rustls has already checked the validity period, but not the server name.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.trusted.contains(end_entity) =>
@@ -138,7 +141,7 @@ impl ServerCertVerifier for Verifier {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
             }
-            verified => verified,
+            result => result,
         }
     }
 

@@ -50,13 +50,13 @@ pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
             Event::Start(tag) if tag.local_name().as_ref() == name.as_bytes() => {
                 return reader.read_to_end(tag.name()).map(drop).map_err(malformed);
             }
-            Event::Start(_) | Event::Eof => return Err(missing(name)),
+            Event::Start(_) | Event::Eof => return Err(missing_element(name)),
             _ => {}
         }
     }
 }
 
-fn missing(name: &str) -> ClientError {
+fn missing_element(name: &str) -> ClientError {
     ClientError::Malformed(format!("missing or invalid <{name}> element"))
 }
 
@@ -91,11 +91,11 @@ pub(crate) struct ListedObject {
     pub(crate) last_modified: Option<String>,
 }
 
-pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
+pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     check_root(xml, "ListBucketResult")?;
     let is_encoded = text_of(xml, "EncodingType").as_deref() == Some("url");
     let key = |entry: &str, name: &str| -> Result<String, ClientError> {
-        let text = text_of(entry, name).ok_or_else(|| missing(name))?;
+        let text = text_of(entry, name).ok_or_else(|| missing_element(name))?;
         Ok(if is_encoded {
             url_decode(&text).unwrap_or(text)
         } else {
@@ -106,7 +106,7 @@ pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
         let size = text_of(entry, "Size").map_or(Ok(0), |size| size.trim().parse());
         Ok(ListedObject {
             key: key(entry, "Key")?,
-            size: size.map_err(|_| missing("Size"))?,
+            size: size.map_err(|_| missing_element("Size"))?,
             etag: text_of(entry, "ETag"),
             last_modified: text_of(entry, "LastModified"),
         })
@@ -114,7 +114,7 @@ pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     let token = text_of(xml, "NextContinuationToken").filter(|token| !token.is_empty());
     let next_token = match text_of(xml, "IsTruncated").as_deref().map(str::trim) {
         Some("false" | "0") => None,
-        Some(_) => Some(token.ok_or_else(|| missing("NextContinuationToken"))?),
+        Some(_) => Some(token.ok_or_else(|| missing_element("NextContinuationToken"))?),
         None => token,
     };
     Ok(ObjectPage {
@@ -129,9 +129,9 @@ pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
 }
 
 /// The upload ID in a CreateMultipartUpload response.
-pub(crate) fn upload_id(xml: &str) -> Result<String, ClientError> {
+pub(crate) fn parse_upload_id(xml: &str) -> Result<String, ClientError> {
     check_root(xml, "InitiateMultipartUploadResult")?;
-    text_of(xml, "UploadId").ok_or_else(|| missing("UploadId"))
+    text_of(xml, "UploadId").ok_or_else(|| missing_element("UploadId"))
 }
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ mod tests {
                    <Contents><Key>a+b%2B</Key><Size>3</Size></Contents>\
                    <CommonPrefixes><Prefix>a%2F</Prefix></CommonPrefixes>\
                    <EncodingType>url</EncodingType></ListBucketResult>";
-        let page = object_page(xml).unwrap();
+        let page = parse_object_page(xml).unwrap();
         assert_eq!(
             (page.objects[0].key.as_str(), page.objects[0].size),
             ("a b+", 3)
@@ -165,22 +165,25 @@ mod tests {
         assert_eq!(page.prefixes, ["a/"]);
         assert_eq!(page.next_token.as_deref(), Some("t+"));
         assert_eq!(
-            object_page(&xml.replace(">url<", "><")).unwrap().objects[0].key,
+            parse_object_page(&xml.replace(">url<", "><"))
+                .unwrap()
+                .objects[0]
+                .key,
             "a+b%2B"
         );
         assert_eq!(
-            object_page(&xml.replace("true", "false"))
+            parse_object_page(&xml.replace("true", "false"))
                 .unwrap()
                 .next_token,
             None
         );
-        for broken in [
+        for malformed in [
             &xml.replace("t+", ""),
             &xml.replace("</ListBucketResult>", ""),
             "<Error/>",
             "",
         ] {
-            assert!(object_page(broken).is_err(), "{broken}");
+            assert!(parse_object_page(malformed).is_err(), "{malformed}");
         }
     }
 
@@ -188,7 +191,7 @@ mod tests {
     fn upload_id_requires_the_expected_root() {
         let xml =
             "<InitiateMultipartUploadResult><UploadId>7</UploadId></InitiateMultipartUploadResult>";
-        assert_eq!(upload_id(xml).unwrap(), "7");
-        assert!(upload_id("<Error><UploadId>7</UploadId></Error>").is_err());
+        assert_eq!(parse_upload_id(xml).unwrap(), "7");
+        assert!(parse_upload_id("<Error><UploadId>7</UploadId></Error>").is_err());
     }
 }

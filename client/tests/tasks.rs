@@ -15,7 +15,7 @@ fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 /// Makes every call as an application would, with the task owning its client.
 #[expect(dead_code, reason = "only checked at compile time")]
 fn every_call(client: &Client, device: &DeviceRegion) {
-    let cloned = || client.clone();
+    let clone_client = || client.clone();
     assert_spawnable(async {
         let client = Client::connect(ClientConfig::new("", "")).await.unwrap();
         client.buffer(1).await.unwrap();
@@ -25,7 +25,7 @@ fn every_call(client: &Client, device: &DeviceRegion) {
         client.delete_bucket("b").await.unwrap();
         client.disconnect().await;
     });
-    let client = cloned();
+    let client = clone_client();
     assert_spawnable(async move {
         let (get, put) = (GetOptions::default(), PutOptions::default());
         let body = client.buffer(1).await.unwrap().freeze();
@@ -33,10 +33,10 @@ fn every_call(client: &Client, device: &DeviceRegion) {
         client.put_version("b", "k", &body, &put).await.unwrap();
         client.head_object("b", "k", &get).await.unwrap();
         client.head_version("b", "k", "v", &get).await.unwrap();
-        let into = client.buffer(1).await.unwrap();
-        let (into, _) = client.get_object("b", "k", into, &get).await;
+        let buffer = client.buffer(1).await.unwrap();
+        let (buffer, _) = client.get_object("b", "k", buffer, &get).await;
         client
-            .get_version("b", "k", "v", into.unwrap(), &get)
+            .get_version("b", "k", "v", buffer.unwrap(), &get)
             .await
             .1
             .unwrap();
@@ -49,7 +49,7 @@ fn every_call(client: &Client, device: &DeviceRegion) {
             .await
             .unwrap();
     });
-    let (client, device) = (cloned(), device.clone());
+    let (client, device) = (clone_client(), device.clone());
     assert_spawnable(async move {
         let (get, put) = (GetOptions::default(), PutOptions::default());
         client
@@ -62,7 +62,7 @@ fn every_call(client: &Client, device: &DeviceRegion) {
             .unwrap();
         client.get_to_device("b", "k", &device, &get).await.unwrap();
     });
-    let client = cloned();
+    let client = clone_client();
     assert_spawnable(async move {
         let (options, mut count) = (ListOptions::default(), 0);
         client.list("b", &options).await.unwrap();
@@ -72,9 +72,9 @@ fn every_call(client: &Client, device: &DeviceRegion) {
             .unwrap();
         client.list_versions("b", &options).await.unwrap();
     });
-    let client = cloned();
+    let client = clone_client();
     assert_spawnable(async move {
-        let whole = CompleteOptions::default();
+        let complete_options = CompleteOptions::default();
         let body = client.buffer(1).await.unwrap().freeze();
         let upload = client
             .create_upload("b", "k", &Headers::default(), None)
@@ -85,11 +85,11 @@ fn every_call(client: &Client, device: &DeviceRegion) {
             .await
             .unwrap();
         client
-            .complete_upload("b", "k", &upload, &[], &whole)
+            .complete_upload("b", "k", &upload, &[], &complete_options)
             .await
             .unwrap();
         client
-            .complete_version("b", "k", &upload, &[], &whole)
+            .complete_version("b", "k", &upload, &[], &complete_options)
             .await
             .unwrap();
         client.abort_upload("b", "k", &upload).await.unwrap();

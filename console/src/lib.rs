@@ -74,7 +74,7 @@ mod tests {
         );
         for path in references {
             assert!(
-                asset(path).is_some_and(|found| !found.bytes.is_empty()),
+                asset(path).is_some_and(|asset_file| !asset_file.bytes.is_empty()),
                 "{path}"
             );
         }

@@ -1,6 +1,6 @@
 //! Selects the cluster for a command or process, and connects to its metadata service.
 
-use crate::config::{self, AnyFile, ClusterSection, Plan};
+use crate::config::{self, ClusterSection, CommonConfig, Plan};
 use crate::files::PathContext;
 use anyhow::{Result, bail};
 use std::fmt;
@@ -56,9 +56,13 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
         );
     }
     // Use the timeout scale of the last start.
-    let last_start = root.join("meta-1").join("config.toml");
-    let timeout_scale = match last_start.exists() {
-        true => config::read::<AnyFile>(&last_start)?.cluster.timeout_scale,
+    let last_config = root.join("meta-1").join("config.toml");
+    let timeout_scale = match last_config.exists() {
+        true => {
+            config::read::<CommonConfig>(&last_config)?
+                .cluster
+                .timeout_scale
+        }
         false => TimeScale::default(),
     };
     Ok(cluster_section(
@@ -135,18 +139,18 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
 ///
 /// Errors that an operator must fix (another cluster's key, a missing file) back off exponentially,
 /// and are logged once a minute.
-pub async fn connect_within(section: &ClusterSection, deadline: Duration) -> Result<Metadata> {
-    connect_scope_within(section, ConfigScope::Full, deadline).await
+pub async fn connect_within(section: &ClusterSection, max_wait: Duration) -> Result<Metadata> {
+    connect_scope_within(section, ConfigScope::Full, max_wait).await
 }
 
 /// Like [`connect_within`], for a process that needs only `scope` of the configuration.
 pub async fn connect_scope_within(
     section: &ClusterSection,
     scope: ConfigScope,
-    deadline: Duration,
+    max_wait: Duration,
 ) -> Result<Metadata> {
-    let (end, mut backoff, mut log_limiter) = (
-        Instant::now() + deadline,
+    let (give_up_at, mut backoff, mut log_limiter) = (
+        Instant::now() + max_wait,
         POLL_INTERVAL,
         LogLimiter::default(),
     );
@@ -162,7 +166,7 @@ pub async fn connect_scope_within(
             }
         };
         let now = Instant::now();
-        if now > end {
+        if now > give_up_at {
             return Err(error);
         }
         let line = format!("{error:#}");
@@ -209,27 +213,28 @@ mod tests {
         );
         let section: ClusterSection = toml::from_str(&text).unwrap();
         let reason = |error: anyhow::Error| format!("{error:#}");
-        let missing = reason(
+        let missing_key_error = reason(
             connect_within(&section, Duration::ZERO)
                 .await
                 .err()
                 .unwrap(),
         );
         assert!(
-            missing.contains("cluster.key") && missing.contains("No such file"),
-            "{missing}"
+            missing_key_error.contains("cluster.key") && missing_key_error.contains("No such file"),
+            "{missing_key_error}"
         );
 
         std::fs::write(&key, "5e".repeat(32)).unwrap();
-        let other = reason(
+        let wrong_key_error = reason(
             connect_within(&section, Duration::from_secs(2))
                 .await
                 .err()
                 .unwrap(),
         );
         assert!(
-            other.contains("rejected this process") && other.contains("cluster.key"),
-            "{other}"
+            wrong_key_error.contains("rejected this process")
+                && wrong_key_error.contains("cluster.key"),
+            "{wrong_key_error}"
         );
         // Attempts are made no earlier than at 0, 100, 300, 700, 1,500 and 3,100 ms.
         assert!(

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_report::lifecycle::Lifecycle;
-use tenfour_report::model::{Budget, Health};
+use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::{backups, usage};
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
@@ -75,14 +75,14 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
     );
     tokio::select! {
         result = shutdown_signal(false) => result,
-        () = metrics::serve(&listener, async || exporter.page().await) => Ok(()),
+        () = metrics::serve(&listener, async || exporter.scrape().await) => Ok(()),
     }
 }
 
 impl Exporter {
     /// Collects all metrics. If the metadata service does not respond, the page reports it as down,
     /// and still has the gateways' metrics.
-    async fn page(&self) -> MetricsPage {
+    async fn scrape(&self) -> MetricsPage {
         let mut page = MetricsPage::default();
         let result = timeout(SCRAPE_TIMEOUT, self.add_cluster_metrics(&mut page)).await;
         let result = result
@@ -95,8 +95,8 @@ impl Exporter {
         page.metadata_up(result.is_ok());
         match gateway_sockets(&self.cluster) {
             Ok(sockets) => {
-                page.gateways(&counters::by_socket(&sockets).await);
-                page.requests(&counters::request_metrics(&sockets).await);
+                page.add_gateway_counters(&counters::read_per_gateway(&sockets).await);
+                page.add_requests(&counters::request_metrics(&sockets).await);
             }
             Err(error) => tracing::warn!("failed to collect metrics from the gateways: {error:#}"),
         }
@@ -109,13 +109,13 @@ impl Exporter {
             .get_or_try_init(|| connect(&self.section))
             .await?;
         // Run concurrently, since an unreachable replica delays each query by the same timeout.
-        let budget = Budget {
+        let budget = TimeBudget {
             responses: STEP_TIMEOUT,
             misplaced_stripes: STEP_TIMEOUT,
             all_stripes: Duration::ZERO,
-            ..Budget::polling()
+            ..TimeBudget::polling()
         };
-        let (health, waits, metrics, backups, lifecycle) = tokio::join!(
+        let (health, flush_waits, metrics, backups, lifecycle) = tokio::join!(
             Health::collect(metadata, budget),
             metadata.flush_waits(),
             metadata.metrics(),
@@ -126,11 +126,11 @@ impl Exporter {
         // This must be the last await: a timeout after `page.health` would add a second health
         // state.
         self.add_bucket_metrics(metadata, page).await;
-        page.health(&health);
-        page.backups(&backups);
-        page.lifecycle(&lifecycle);
-        page.flushes(&waits);
-        page.replicas(&metrics);
+        page.add_health(&health);
+        page.add_backups(&backups);
+        page.add_lifecycle(&lifecycle);
+        page.add_flush_waits(&flush_waits);
+        page.add_replicas(&metrics);
         Ok(())
     }
 
@@ -141,7 +141,7 @@ impl Exporter {
             && let Ok(Ok(Some(buckets))) =
                 timeout(BUCKETS_TIMEOUT, usage::fetch(metadata, &config, None)).await
         {
-            page.buckets(&buckets);
+            page.add_buckets(&buckets);
         }
     }
 }
@@ -169,5 +169,5 @@ pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
         metadata: OnceCell::new(),
         buckets_max: 0,
     };
-    Ok(exporter.page().await.into_text())
+    Ok(exporter.scrape().await.into_text())
 }

@@ -22,7 +22,7 @@ impl<T, E: Error + Send + Sync + 'static> PathContext<T> for Result<T, E> {
 }
 
 /// Size of the file system that holds `path`.
-pub fn size_bytes(path: &Path) -> Result<u64> {
+pub fn filesystem_size_bytes(path: &Path) -> Result<u64> {
     let status = rustix::fs::statvfs(path).with_path(path)?;
     Ok(status.f_blocks.saturating_mul(status.f_frsize))
 }
@@ -83,11 +83,11 @@ pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
 }
 
 /// When run as root, gives `path` the same owner as `other`.
-pub fn chown_like(path: &Path, other: &Path) -> Result<()> {
+pub fn chown_like(path: &Path, reference: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());
     }
-    let owner = other.metadata().with_path(other)?;
+    let owner = reference.metadata().with_path(reference)?;
     chown(path, Some(owner.uid()), Some(owner.gid())).with_path(path)
 }
 
@@ -100,10 +100,10 @@ pub fn parent_dir(path: &Path) -> &Path {
 
 /// When root replaces a file, keeps its owner, so that the cluster's service user can still read
 /// it.
-fn keep_owner(file: &File, other: &Path) -> io::Result<()> {
-    match other.metadata() {
-        Ok(other) if geteuid().is_root() && other.uid() != 0 => {
-            fchown(file, Some(other.uid()), Some(other.gid()))
+fn keep_owner(file: &File, replaced: &Path) -> io::Result<()> {
+    match replaced.metadata() {
+        Ok(replaced) if geteuid().is_root() && replaced.uid() != 0 => {
+            fchown(file, Some(replaced.uid()), Some(replaced.gid()))
         }
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -10,8 +10,8 @@ use tenfour_rdma::{listen_addresses_for_name, reachable_addresses};
 use tenfour_types::{HostPort, is_host_name};
 
 /// Resolves a listen address.
-pub fn listen_address(at: &HostPort) -> Result<SocketAddr> {
-    match at {
+pub fn listen_address(host_port: &HostPort) -> Result<SocketAddr> {
+    match host_port {
         HostPort::Ip(address) => Ok(*address),
         HostPort::Name(name) => Ok(SocketAddr::new(resolve_local(name.name())?, name.port())),
     }
@@ -19,13 +19,13 @@ pub fn listen_address(at: &HostPort) -> Result<SocketAddr> {
 
 /// Like `listen_address`, for a service that peers reach by the machine's name and that
 /// authenticates them.
-pub fn cluster_listen_address(at: &HostPort) -> Result<SocketAddr> {
-    match at {
+pub fn cluster_listen_address(host_port: &HostPort) -> Result<SocketAddr> {
+    match host_port {
         HostPort::Ip(address) => Ok(*address),
         HostPort::Name(name) => {
-            let found = listen_addresses_for_name(name.name(), resolve(name.name())?)?;
+            let addresses = listen_addresses_for_name(name.name(), resolve(name.name())?)?;
             Ok(SocketAddr::new(
-                first_local(name.name(), found)?,
+                first_bindable_address(name.name(), addresses)?,
                 name.port(),
             ))
         }
@@ -48,7 +48,7 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
 }
 
 fn resolve_local(name: &str) -> Result<IpAddr> {
-    first_local(name, reachable_addresses(name, resolve(name)?)?)
+    first_bindable_address(name, reachable_addresses(name, resolve(name)?)?)
 }
 
 fn resolve(name: &str) -> Result<Vec<IpAddr>> {
@@ -59,7 +59,7 @@ fn resolve(name: &str) -> Result<Vec<IpAddr>> {
 }
 
 /// Returns the first address that can be bound. Prefers IPv4, since not every client supports IPv6.
-fn first_local(name: &str, mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
+fn first_bindable_address(name: &str, mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
     addresses.sort_by_key(IpAddr::is_ipv6);
     let local = addresses
         .iter()

@@ -26,13 +26,13 @@ pub(crate) async fn serve(
     listener: &TcpListener,
     path: &str,
     not_found: &'static str,
-    page: impl AsyncFn() -> Reply,
+    render_page: impl AsyncFn() -> Reply,
 ) {
-    let page = &page;
+    let render_page = &render_page;
     let clients = stream::unfold((), |()| async { Some((accept(listener).await, ())) });
     clients
         .for_each_concurrent(CONNECTIONS_MAX, |client| {
-            serve_connection(client, path, not_found, page)
+            serve_connection(client, path, not_found, render_page)
         })
         .await;
 }
@@ -56,13 +56,13 @@ async fn serve_connection(
     client: TcpStream,
     path: &str,
     not_found: &'static str,
-    page: &impl AsyncFn() -> Reply,
+    render_page: &impl AsyncFn() -> Reply,
 ) {
     let service = service_fn(async |request: Request<Incoming>| {
-        let is_known =
+        let is_page_request =
             request.uri().path() == path && matches!(*request.method(), Method::GET | Method::HEAD);
-        Ok::<_, Infallible>(if is_known {
-            page().await
+        Ok::<_, Infallible>(if is_page_request {
+            render_page().await
         } else {
             text_reply(StatusCode::NOT_FOUND, not_found)
         })

@@ -39,11 +39,11 @@ pub async fn with_gateway<T>(
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,
 ) -> Result<T> {
     // Spawn the signal listener, so that it is running before the gateway starts.
-    let interrupted = tokio::spawn(shutdown_signal(false));
+    let signal_task = tokio::spawn(shutdown_signal(false));
     let gateway = Gateway::start(config).await?;
     let outcome = tokio::select! {
         outcome = work(&gateway) => outcome,
-        signal = interrupted => signal?.and_then(|()| bail!("interrupted")),
+        signal = signal_task => signal?.and_then(|()| bail!("interrupted")),
     };
     gateway.shutdown().await;
     outcome

@@ -55,7 +55,7 @@ const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ),
 ];
 /// Set by systemd to the device and inode of the journal stream.
-const JOURNAL: &str = "JOURNAL_STREAM";
+const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
 
 /// Handle for replacing the log filter at run time.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
@@ -116,7 +116,7 @@ pub fn init(level: &str) -> Result<()> {
     }
     let (filter, handle) = reload::Layer::new(filter(FILTER_VARIABLE, &directives)?);
     let _ = FILTER.set(handle);
-    let lines = tracing_subscriber::fmt::layer()
+    let format_layer = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .map_event_format(|inner| LineFormatter {
@@ -126,7 +126,7 @@ pub fn init(level: &str) -> Result<()> {
         });
     tracing_subscriber::registry()
         .with(filter)
-        .with(lines)
+        .with(format_layer)
         .init();
     if with_priority || IS_JSON.load(Ordering::Relaxed) {
         std::panic::set_hook(Box::new(|panic| {
@@ -174,7 +174,7 @@ fn write(level: Level, text: &str) {
 /// Whether standard error is the journal. The variable alone is not enough, because children
 /// inherit it even if their standard error is redirected.
 fn is_journal() -> bool {
-    let Ok(journal) = std::env::var(JOURNAL) else {
+    let Ok(journal) = std::env::var(JOURNAL_VARIABLE) else {
         return false;
     };
     let stderr_stat = rustix::fs::fstat(std::io::stderr());
@@ -352,7 +352,7 @@ fn split_targets(target: &str) -> impl Iterator<Item = String> {
     let (name, path) = target.split_at(target.find("::").unwrap_or(target.len()));
     let parts = SPLIT_CRATES
         .iter()
-        .filter(move |(whole, _)| *whole == name)
+        .filter(move |(original_crate, _)| *original_crate == name)
         .flat_map(|(_, parts)| *parts);
     parts.map(move |part| format!("{part}{path}"))
 }
@@ -417,22 +417,22 @@ mod tests {
         }
         let text =
             |written: &Mutex<Vec<u8>>| String::from_utf8(written.lock().unwrap().clone()).unwrap();
-        let (with, without) = (text(&first), text(&second));
-        let priorities: Vec<_> = with.lines().map(|line| &line[..3]).collect();
+        let (prefixed, unprefixed) = (text(&first), text(&second));
+        let priorities: Vec<_> = prefixed.lines().map(|line| &line[..3]).collect();
         assert_eq!(priorities, ["<3>", "<3>", "<4>", "<6>", "<7>"]);
-        let plain: String = with
+        let plain: String = prefixed
             .lines()
             .map(|line| format!("{}\n", &line[3..]))
             .collect();
-        assert_eq!(plain, without);
+        assert_eq!(plain, unprefixed);
     }
 
     #[test]
     fn json_event_is_one_line_with_fields() {
         let written = Arc::new(Mutex::new(Vec::new()));
-        let into = Arc::clone(&written);
+        let buffer = Arc::clone(&written);
         let lines = tracing_subscriber::fmt::layer()
-            .with_writer(move || SharedBuffer(Arc::clone(&into)))
+            .with_writer(move || SharedBuffer(Arc::clone(&buffer)))
             .with_ansi(false)
             .map_event_format(|inner| LineFormatter {
                 inner,
@@ -499,13 +499,13 @@ mod tests {
 
     #[test]
     fn invalid_level_is_named_in_error() {
-        for wrong in ["inof", "tenfour_node", "info,sled=loud", "a=b=info"] {
+        for invalid_filter in ["inof", "tenfour_node", "info,sled=loud", "a=b=info"] {
             assert!(
-                filter(FILTER_VARIABLE, wrong)
+                filter(FILTER_VARIABLE, invalid_filter)
                     .unwrap_err()
                     .to_string()
                     .contains("is not a log level"),
-                "{wrong}"
+                "{invalid_filter}"
             );
         }
     }

@@ -19,9 +19,9 @@ pub struct Mount {
     /// Major and minor number of its device, such as `8:1`.
     pub device: String,
     /// The mount point.
-    pub point: PathBuf,
+    pub mount_point: PathBuf,
     /// The file system type, such as `ext4`.
-    pub kind: String,
+    pub fs_type: String,
     /// Mount options and superblock options.
     pub options: Vec<String>,
 }
@@ -30,16 +30,16 @@ pub struct Mount {
 pub fn mounts(root: &Path) -> Vec<Mount> {
     let text = read_lossy(&root.join("proc/self/mountinfo"));
     let mount = |line: &str| {
-        let (before, after) = line.split_once(" - ")?;
-        let before: Vec<&str> = before.split(' ').collect();
-        let mut after = after.split(' ');
-        let kind = after.next()?.to_owned();
-        let options = [*before.get(5)?, after.nth(1).unwrap_or_default()].join(",");
-        let point = unescape(before.get(4)?);
+        let (mount_fields, fs_fields) = line.split_once(" - ")?;
+        let mount_fields: Vec<&str> = mount_fields.split(' ').collect();
+        let mut fs_fields = fs_fields.split(' ');
+        let kind = fs_fields.next()?.to_owned();
+        let options = [*mount_fields.get(5)?, fs_fields.nth(1).unwrap_or_default()].join(",");
+        let point = unescape(mount_fields.get(4)?);
         Some(Mount {
-            device: (*before.get(2)?).to_owned(),
-            point: point.into(),
-            kind,
+            device: (*mount_fields.get(2)?).to_owned(),
+            mount_point: point.into(),
+            fs_type: kind,
             options: options.split(',').map(str::to_owned).collect(),
         })
     };
@@ -65,8 +65,8 @@ pub fn mount_of<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
     // The last mount at a mount point hides the earlier ones.
     mounts
         .iter()
-        .filter(|mount| dir.starts_with(&mount.point))
-        .max_by_key(|mount| mount.point.components().count())
+        .filter(|mount| dir.starts_with(&mount.mount_point))
+        .max_by_key(|mount| mount.mount_point.components().count())
 }
 
 /// Returns a mount point above `dir` that is declared but not mounted, and the file that declares
@@ -109,7 +109,9 @@ pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf,
         .filter(|(point, _)| point.starts_with('/'));
     let mut declared = absolute.map(|(point, source)| (resolve(root, Path::new(&point)), source));
     declared.find(|(point, _)| {
-        dir.starts_with(point) && *point != mount.point && point.starts_with(&mount.point)
+        dir.starts_with(point)
+            && *point != mount.mount_point
+            && point.starts_with(&mount.mount_point)
     })
 }
 
@@ -125,8 +127,9 @@ pub fn require_mounted(dir: &Path) -> Result<()> {
 
 /// Whether a file system other than the root file system is mounted exactly at `dir`.
 pub fn is_mount_point(dir: &Path) -> bool {
-    Location::new(Path::new("/"), dir)
-        .is_some_and(|location| location.mount.point == location.dir && !location.is_on_root())
+    Location::new(Path::new("/"), dir).is_some_and(|location| {
+        location.mount.mount_point == location.dir && !location.is_on_root()
+    })
 }
 
 /// A directory, which need not exist, and the file system that it is on.
@@ -147,7 +150,7 @@ impl<'a> Location<'a> {
     }
 
     fn is_on_root(&self) -> bool {
-        self.mount.point.parent().is_none()
+        self.mount.mount_point.parent().is_none()
     }
 
     fn check_declared(&self) -> Result<()> {
@@ -179,31 +182,31 @@ impl<'a> Location<'a> {
     /// existing directory at least two levels below them was created on purpose, and does not
     /// count.
     fn looks_like_mount_point(&self) -> bool {
-        let Some(below) = MOUNT_PARENTS
+        let Some(relative_path) = MOUNT_PARENTS
             .iter()
             .find_map(|parent| self.dir.strip_prefix(parent).ok())
         else {
             return false;
         };
-        let depth = below.components().count();
+        let depth = relative_path.components().count();
         let mut candidates = self.dir.ancestors().take(depth).enumerate();
-        match candidates.find(|(_, path)| under(self.root, path).exists()) {
+        match candidates.find(|(_, path)| join_root(self.root, path).exists()) {
             None => depth > 0,
             Some((0, _)) if depth > 1 => false,
-            Some((_, path)) => fs::read_dir(under(self.root, path))
+            Some((_, path)) => fs::read_dir(join_root(self.root, path))
                 .is_ok_and(|mut entries| entries.next().is_none()),
         }
     }
 }
 
-fn under(root: &Path, path: &Path) -> PathBuf {
+fn join_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// Resolves the symlinks in the existing part of an absolute path.
 fn resolve(root: &Path, path: &Path) -> PathBuf {
     let resolved = path.ancestors().find_map(|ancestor| {
-        let real = under(root, ancestor).canonicalize().ok()?;
+        let real = join_root(root, ancestor).canonicalize().ok()?;
         let real = Path::new("/").join(real.strip_prefix(root).ok()?);
         Some(
             real.components()
@@ -293,13 +296,13 @@ mod tests {
             assert!(!accepts(dir), "{dir}");
         }
         let mounted = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];
-        let on_purpose = [
+        let intentional = [
             "/mnt/trial/tenfour",
             "/mnt/trial/other",
             "/var/lib/tenfour/meta",
             "/data/old/tenfour",
         ];
-        for dir in mounted.into_iter().chain(on_purpose) {
+        for dir in mounted.into_iter().chain(intentional) {
             assert!(accepts(dir), "{dir}");
         }
     }

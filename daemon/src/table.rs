@@ -30,27 +30,27 @@ pub fn print(header: &[&str], rows: &[Vec<String>]) {
                 .all(|cell| cell.starts_with(|c: char| c.is_ascii_digit() || c == '-'))
     };
     let is_right_aligned: Vec<bool> = (0..header.len()).map(right).collect();
-    let line = |cells: &[String]| {
+    let print_row = |cells: &[String]| {
         let padded =
             cells
                 .iter()
                 .zip(&widths)
                 .zip(&is_right_aligned)
                 .map(|((cell, width), right)| {
-                    let gap = " ".repeat(width.saturating_sub(cell.chars().count()));
+                    let padding = " ".repeat(width.saturating_sub(cell.chars().count()));
                     if *right {
-                        format!("{gap}{cell}")
+                        format!("{padding}{cell}")
                     } else {
-                        format!("{cell}{gap}")
+                        format!("{cell}{padding}")
                     }
                 });
         println!("  {}", padded.collect::<Vec<_>>().join("   ").trim_end());
     };
-    line(
+    print_row(
         &header
             .iter()
             .map(|title| (*title).to_owned())
             .collect::<Vec<_>>(),
     );
-    rows.iter().for_each(|row| line(row));
+    rows.iter().for_each(|row| print_row(row));
 }

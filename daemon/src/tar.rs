@@ -9,7 +9,7 @@ pub const BLOCK_BYTES: usize = 512;
 const NAME_MAX: usize = 100;
 
 /// Builds the header of a file. `time` is in seconds since the Unix epoch.
-pub fn header(name: &str, bytes: usize, time: u64) -> io::Result<[u8; BLOCK_BYTES]> {
+pub fn header(name: &str, bytes: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     if name.len() > NAME_MAX {
         return Err(io::Error::new(
             ErrorKind::InvalidInput,
@@ -17,18 +17,19 @@ pub fn header(name: &str, bytes: usize, time: u64) -> io::Result<[u8; BLOCK_BYTE
         ));
     }
     let mut header = [0; BLOCK_BYTES];
-    let mut put = |at: usize, text: &[u8]| header[at..at + text.len()].copy_from_slice(text);
-    put(0, name.as_bytes());
-    put(100, b"0000600\0");
-    put(108, b"0000000\0");
-    put(116, b"0000000\0");
-    put(124, format!("{bytes:011o}\0").as_bytes());
-    put(136, format!("{time:011o}\0").as_bytes());
+    let mut write_field =
+        |offset: usize, text: &[u8]| header[offset..offset + text.len()].copy_from_slice(text);
+    write_field(0, name.as_bytes());
+    write_field(100, b"0000600\0");
+    write_field(108, b"0000000\0");
+    write_field(116, b"0000000\0");
+    write_field(124, format!("{bytes:011o}\0").as_bytes());
+    write_field(136, format!("{mtime:011o}\0").as_bytes());
     // The checksum is computed with its own field filled with spaces.
-    put(148, b"        ");
-    put(156, b"0");
-    put(257, b"ustar\x0000");
-    let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-    header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+    write_field(148, b"        ");
+    write_field(156, b"0");
+    write_field(257, b"ustar\x0000");
+    let checksum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
+    header[148..156].copy_from_slice(format!("{checksum:06o}\0 ").as_bytes());
     Ok(header)
 }

@@ -57,7 +57,7 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
             };
             while let Some(rows) = page(gateway.metadata(), group, query(after)).await? {
                 after = rows.last().map(|row| row.id);
-                check(gateway, &rows, &mut widths).await?;
+                verify_rows(gateway, &rows, &mut widths).await?;
             }
         }
         Ok(())
@@ -79,13 +79,17 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
 /// are not counted.
 pub async fn widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
     let mut widths = WidthSummary::default();
-    check(gateway, rows, &mut widths).await?;
+    verify_rows(gateway, rows, &mut widths).await?;
     Ok(widths)
 }
 
-async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary) -> Result<()> {
+async fn verify_rows(
+    gateway: &Gateway,
+    rows: &[StripeRow],
+    widths: &mut WidthSummary,
+) -> Result<()> {
     let mut rows = rows.to_vec();
-    for is_last in [false, true] {
+    for is_last_pass in [false, true] {
         let intact = gateway.verify(&rows).await;
         let (full, degraded): (Vec<_>, Vec<_>) = rows
             .into_iter()
@@ -96,7 +100,7 @@ async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary)
         let map = gateway.metadata().map();
         let (settled, to_recheck): (Vec<_>, Vec<_>) = degraded
             .into_iter()
-            .partition(|(row, intact)| is_last || *intact >= reachable_shards(&map, row));
+            .partition(|(row, intact)| is_last_pass || *intact >= reachable_shards(&map, row));
         full.into_iter()
             .chain(settled)
             .for_each(|(_, intact)| widths.add(intact));
@@ -127,7 +131,9 @@ async fn refresh_rows(
     rows: Vec<(StripeRow, usize)>,
 ) -> Result<Vec<(StripeRow, usize)>> {
     let mut refreshed = Vec::new();
-    for rows in rows.chunk_by(|(one, _), (next, _)| one.id.meta_group == next.id.meta_group) {
+    for rows in
+        rows.chunk_by(|(previous, _), (next, _)| previous.id.meta_group == next.id.meta_group)
+    {
         for rows in rows.chunks(STRIPE_STATES_MAX) {
             let stripes: Vec<_> = rows.iter().map(|(row, _)| row.id).collect();
             let Some(group) = stripes.first().map(|stripe| stripe.meta_group) else {

@@ -5,7 +5,7 @@ use tenfour_daemon::mounts::Mount;
 
 /// Returns the disk and partition that back `mount`, or `None` if it is not backed by a single
 /// disk.
-pub fn disk_of(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
+pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
     let partition = root
         .path(format!("sys/dev/block/{}", mount.device))
         .canonicalize()

@@ -34,7 +34,7 @@ pub struct TrafficClasses {
     /// Pause frames sent and received, per priority.
     pub pauses: [(u64, u64); 8],
     /// Maps DSCP values to priorities. If empty, the NIC uses only the VLAN priority.
-    pub priority_of_dscp: BTreeMap<u8, u8>,
+    pub dscp_to_priority: BTreeMap<u8, u8>,
 }
 
 /// Queries the kernel for the traffic classes of `interface`.
@@ -46,17 +46,17 @@ pub fn query_traffic_classes(interface: &str) -> io::Result<TrafficClasses> {
         None,
     )?;
     set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
-    send(&socket, &request(interface), SendFlags::empty())?;
+    send(&socket, &encode_request(interface), SendFlags::empty())?;
     let mut response = vec![0; 32 << 10];
     let (bytes, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
     parse_response(response.get(..bytes).unwrap_or_default())
 }
 
-fn request(interface: &str) -> Vec<u8> {
+fn encode_request(interface: &str) -> Vec<u8> {
     let name = [interface.as_bytes(), &[0]].concat();
     let mut message = vec![0; NETLINK_HEADER_BYTES];
     message.extend([0, DCB_CMD_IEEE_GET, 0, 0]);
-    message.extend(attribute(DCB_ATTR_IFNAME, &name));
+    message.extend(encode_attribute(DCB_ATTR_IFNAME, &name));
     let bytes = message.len() as u32;
     message[..4].copy_from_slice(&bytes.to_ne_bytes());
     message[4..6].copy_from_slice(&RTM_GETDCB.to_ne_bytes());
@@ -65,7 +65,7 @@ fn request(interface: &str) -> Vec<u8> {
 }
 
 /// Encodes a netlink attribute: length, type and value, padded to a multiple of 4 bytes.
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = (4 + value.len()) as u16;
     let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -93,8 +93,8 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
         .filter(|_| kind == RTM_GETDCB)
         .ok_or_else(malformed)?;
     let mut classes = TrafficClasses::default();
-    for (_, ieee) in attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE) {
-        for (kind, value) in attributes(ieee) {
+    for (_, ieee) in parse_attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE) {
+        for (kind, value) in parse_attributes(ieee) {
             match kind {
                 DCB_ATTR_IEEE_PFC => read_pauses(value, &mut classes).ok_or_else(malformed)?,
                 DCB_ATTR_IEEE_APP_TABLE => read_priorities(value, &mut classes),
@@ -109,7 +109,7 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
 /// sent (offset 8) and received (offset 72).
 fn read_pauses(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
-    let count = |at: usize| Some(u64::from_ne_bytes(*value.get(at..)?.first_chunk()?));
+    let count = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));
     for (priority, pauses) in classes.pauses.iter_mut().enumerate() {
         *pauses = (count(8 + 8 * priority)?, count(72 + 8 * priority)?);
     }
@@ -118,18 +118,18 @@ fn read_pauses(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
 
 /// Parses `struct dcb_app` entries: selector, priority and protocol (here the DSCP value).
 fn read_priorities(table: &[u8], classes: &mut TrafficClasses) {
-    for (_, entry) in attributes(table).filter(|(kind, _)| *kind == DCB_ATTR_IEEE_APP) {
+    for (_, entry) in parse_attributes(table).filter(|(kind, _)| *kind == DCB_ATTR_IEEE_APP) {
         if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) = (entry, u16_at(entry, 2)) {
-            classes.priority_of_dscp.insert(dscp as u8, *priority);
+            classes.dscp_to_priority.insert(dscp as u8, *priority);
         }
     }
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    Some(u16::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let (length, kind) = (usize::from(u16_at(bytes, 0)?), u16_at(bytes, 2)?);
         let value = bytes.get(4..length)?;
@@ -156,17 +156,17 @@ mod tests {
         pauses[8 + 24] = 7;
         pauses[72 + 24] = 9;
         let entries = [[5, 3, 26, 0], [1, 6, 0, 0]]
-            .map(|entry| attribute(DCB_ATTR_IEEE_APP, &entry))
+            .map(|entry| encode_attribute(DCB_ATTR_IEEE_APP, &entry))
             .concat();
         let ieee = [
-            attribute(DCB_ATTR_IEEE_PFC, &pauses),
-            attribute(DCB_ATTR_IEEE_APP_TABLE, &entries),
+            encode_attribute(DCB_ATTR_IEEE_PFC, &pauses),
+            encode_attribute(DCB_ATTR_IEEE_APP_TABLE, &entries),
         ]
         .concat();
         let payload = [
             vec![0; DCB_HEADER_BYTES],
-            attribute(DCB_ATTR_IFNAME, b"eth1\0"),
-            attribute(DCB_ATTR_IEEE, &ieee),
+            encode_attribute(DCB_ATTR_IFNAME, b"eth1\0"),
+            encode_attribute(DCB_ATTR_IEEE, &ieee),
         ]
         .concat();
         let classes = parse_response(&response(RTM_GETDCB, &payload)).unwrap();
@@ -174,7 +174,7 @@ mod tests {
             (classes.pfc_priorities, classes.pauses[3]),
             (Some(8), (7, 9))
         );
-        assert_eq!(classes.priority_of_dscp, BTreeMap::from([(26, 3)]));
+        assert_eq!(classes.dscp_to_priority, BTreeMap::from([(26, 3)]));
         for end in 0..payload.len() {
             let _ = parse_response(&response(RTM_GETDCB, &payload[..end]));
         }

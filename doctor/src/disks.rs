@@ -1,7 +1,7 @@
 //! Checks the directories of nodes and metadata replicas: that their disks are mounted and not
 //! shared, have free space, and make flushed writes durable.
 
-use super::block_device::disk_of;
+use super::block_device::backing_disk;
 use super::finding::Finding;
 use super::roles::{Disk, HostConfig, Role};
 use super::root::HostRoot;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use tenfour_daemon::files::{free_bytes, size_bytes};
+use tenfour_daemon::files::{filesystem_size_bytes, free_bytes};
 use tenfour_daemon::mounts::{Mount, missing_mount, mount_of, mounts};
 use tenfour_node::disk::BLOCK_BYTES;
 use tenfour_node::store::SUPERBLOCK;
@@ -21,19 +21,19 @@ const METADATA_BYTES_MIN: u64 = 1 << 30;
 const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
 /// Runs all disk checks.
-pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
+pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
     let mounts = mounts(&root.path("/"));
     let mut findings = Vec::new();
     // Node directories by mount point, and the mounts that were already checked.
-    let mut shared: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
-    let mut seen: Vec<&Mount> = Vec::new();
-    for role in &configured.roles {
+    let mut dirs_by_mount: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
+    let mut checked_mounts: Vec<&Mount> = Vec::new();
+    for role in &host_config.roles {
         for disk in &role.disks {
-            let shown = disk.dir.display().to_string();
+            let dir_name = disk.dir.display().to_string();
             let Some(mount) = mount_of(&mounts, &disk.dir) else {
                 findings.push(Finding::unchecked(
                     TOPIC,
-                    format!("cannot determine which disk {shown} is on"),
+                    format!("cannot determine which disk {dir_name} is on"),
                 ));
                 continue;
             };
@@ -42,24 +42,27 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
                 continue;
             }
             if role.name == "node" {
-                shared.entry(&mount.point).or_default().push(shown);
+                dirs_by_mount
+                    .entry(&mount.mount_point)
+                    .or_default()
+                    .push(dir_name);
             }
             findings.extend(check_dir(root, role, disk, mount));
-            if !seen.contains(&mount) {
+            if !checked_mounts.contains(&mount) {
                 findings.extend(check_mount(root, mount));
-                seen.push(mount);
+                checked_mounts.push(mount);
             }
             if role.name == "meta" {
                 findings.extend(check_rotational(root, mount));
             }
         }
     }
-    for (point, dirs) in shared.iter().filter(|(_, dirs)| dirs.len() > 1) {
+    for (mount_point, dirs) in dirs_by_mount.iter().filter(|(_, dirs)| dirs.len() > 1) {
         let text = format!(
             "{} share one file system ({}), so they fail and fill up together. Give each its own \
              disk",
             dirs.join(" and "),
-            point.display()
+            mount_point.display()
         );
         findings.push(Finding::warning(TOPIC, text));
     }
@@ -69,18 +72,20 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
 /// Detects an unmounted disk, whose directory would end up on the system disk. Includes the
 /// capacity check that a node makes at startup.
 fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
-    let shown = disk.dir.display();
-    if let Some((point, source)) = missing_mount(&root.path("/"), &disk.dir, mount) {
+    let dir_name = disk.dir.display();
+    if let Some((mount_point, source)) = missing_mount(&root.path("/"), &disk.dir, mount) {
         let text = format!(
-            "the disk for {shown} is not mounted at {}, where {source} expects it",
-            point.display()
+            "the disk for {dir_name} is not mounted at {}, where {source} expects it",
+            mount_point.display()
         );
-        return Some(Finding::fatal(TOPIC, text).with_fix(format!("mount {}", point.display())));
+        return Some(
+            Finding::fatal(TOPIC, text).with_fix(format!("mount {}", mount_point.display())),
+        );
     }
     let size = disk
         .dir
         .ancestors()
-        .find_map(|ancestor| size_bytes(&root.path(ancestor)).ok())?;
+        .find_map(|ancestor| filesystem_size_bytes(&root.path(ancestor)).ok())?;
     let capacity = disk
         .capacity
         .filter(|capacity| size > 0 && capacity / 8 * 7 > size)?;
@@ -88,7 +93,7 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
         return None;
     }
     let text = format!(
-        "{shown} has a configured capacity of {}, but its file system has only {}: the disk is \
+        "{dir_name} has a configured capacity of {}, but its file system has only {}: the disk is \
          not mounted, or `capacity` is too large",
         ByteSize(capacity),
         ByteSize(size)
@@ -100,14 +105,15 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
 }
 
 fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Finding> {
-    let (shown, path) = (disk.dir.display(), root.path(&disk.dir));
+    let (dir_name, path) = (disk.dir.display(), root.path(&disk.dir));
     let mut findings = Vec::new();
-    if mount.point.parent().is_none() && role.name == "node" {
-        let text =
-            format!("{shown} is on the system disk: if it fills up, so does the root file system");
+    if mount.mount_point.parent().is_none() && role.name == "node" {
+        let text = format!(
+            "{dir_name} is on the system disk: if it fills up, so does the root file system"
+        );
         findings.push(Finding::warning(TOPIC, text));
     }
-    let tenfour_uid = root.text("etc/passwd").and_then(|users| {
+    let tenfour_uid = root.read_text("etc/passwd").and_then(|users| {
         users.lines().find_map(|line| {
             line.strip_prefix("tenfour:")?
                 .split(':')
@@ -126,19 +132,19 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                     .metadata()
                     .is_ok_and(|ancestor| Some(ancestor.uid()) != tenfour_uid) =>
         {
-            let text = format!("{shown} does not exist, and the user tenfour cannot create it");
-            findings.push(
-                Finding::fatal(TOPIC, text)
-                    .with_fix(format!("install -d -o tenfour -g tenfour -m 700 {shown}")),
-            );
+            let text = format!("{dir_name} does not exist, and the user tenfour cannot create it");
+            findings.push(Finding::fatal(TOPIC, text).with_fix(format!(
+                "install -d -o tenfour -g tenfour -m 700 {dir_name}"
+            )));
         }
         Ok(dir) if tenfour_uid.is_some_and(|tenfour_uid| tenfour_uid != dir.uid()) => {
             let text = format!(
-                "{shown} is not owned by the user tenfour, which runs the {}",
+                "{dir_name} is not owned by the user tenfour, which runs the {}",
                 role.name
             );
-            findings
-                .push(Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {shown}")));
+            findings.push(
+                Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {dir_name}")),
+            );
         }
         _ => {}
     }
@@ -153,7 +159,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     findings.push(match disk.capacity {
         Some(capacity) if is_new && capacity / 8 * 7 > free => {
             let text = format!(
-                "{shown} has a configured capacity of {}, but only {} are free: lower its \
+                "{dir_name} has a configured capacity of {}, but only {} are free: lower its \
                  `capacity`",
                 ByteSize(capacity),
                 ByteSize(free)
@@ -162,7 +168,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         }
         None if free < METADATA_BYTES_MIN => {
             let text = format!(
-                "the metadata directory {shown} has only {} free: metadata grows by 1 KiB per \
+                "the metadata directory {dir_name} has only {} free: metadata grows by 1 KiB per \
                  object",
                 ByteSize(free)
             );
@@ -171,9 +177,9 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         _ => Finding::ok(
             TOPIC,
             format!(
-                "{shown} is on {} ({}), with {} free",
-                mount.point.display(),
-                mount.kind,
+                "{dir_name} is on {} ({}), with {} free",
+                mount.mount_point.display(),
+                mount.fs_type,
                 ByteSize(free)
             ),
         ),
@@ -187,45 +193,53 @@ fn parent_of(dir: &Path) -> &Path {
 
 /// Checks a file system and its underlying disk.
 fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
-    let (point, mut findings) = (mount.point.display(), Vec::new());
-    let has_option = |option: &str| mount.options.iter().any(|known| known == option);
-    if ["tmpfs", "ramfs"].contains(&mount.kind.as_str()) {
+    let (mount_point, mut findings) = (mount.mount_point.display(), Vec::new());
+    let has_option = |option: &str| {
+        mount
+            .options
+            .iter()
+            .any(|mount_option| mount_option == option)
+    };
+    if ["tmpfs", "ramfs"].contains(&mount.fs_type.as_str()) {
         findings.push(Finding::fatal(
             TOPIC,
             format!(
-                "{point} is in memory ({}): its contents are lost on reboot",
-                mount.kind
+                "{mount_point} is in memory ({}): its contents are lost on reboot",
+                mount.fs_type
             ),
         ));
     } else if NETWORK_FILE_SYSTEMS
         .iter()
-        .any(|kind| mount.kind == *kind || mount.kind.starts_with("fuse."))
+        .any(|kind| mount.fs_type == *kind || mount.fs_type.starts_with("fuse."))
     {
         findings.push(Finding::warning(
             TOPIC,
             format!(
-                "{point} is not a local disk ({}): acknowledged writes may be lost",
-                mount.kind
+                "{mount_point} is not a local disk ({}): acknowledged writes may be lost",
+                mount.fs_type
             ),
         ));
     }
     if has_option("ro") {
-        let text = format!("{point} is mounted read-only, possibly after a disk error (see dmesg)");
-        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,rw {point}")));
+        let text =
+            format!("{mount_point} is mounted read-only, possibly after a disk error (see dmesg)");
+        findings.push(
+            Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,rw {mount_point}")),
+        );
     }
     if has_option("nobarrier") || has_option("barrier=0") {
         let text = format!(
-            "{point} is mounted without barriers, so a power failure loses acknowledged writes"
+            "{mount_point} is mounted without barriers, so a power failure loses acknowledged writes"
         );
         findings.push(
-            Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {point}")),
+            Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {mount_point}")),
         );
     }
-    let Some(disk) = disk_of(root, mount) else {
+    let Some(disk) = backing_disk(root, mount) else {
         findings.push(Finding::unchecked(
             TOPIC,
             format!(
-                "cannot identify the disk under {point}: write cache and sector size were not \
+                "cannot identify the disk under {mount_point}: write cache and sector size were not \
                  checked"
             ),
         ));
@@ -234,11 +248,14 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     let name = &disk.name;
     // Documentation/ABI/stable/sysfs-block: `write_cache` is the kernel's view of the disk, and it
     // sends no flushes if that is write-through.
-    let kernel_cache = disk.device.text("queue/write_cache").unwrap_or_default();
-    let scsi = disk.device.names("device/scsi_disk").into_iter().next();
+    let kernel_cache = disk
+        .device
+        .read_text("queue/write_cache")
+        .unwrap_or_default();
+    let scsi = disk.device.list_dir("device/scsi_disk").into_iter().next();
     let device_cache = scsi.and_then(|address| {
         disk.device
-            .text(format!("device/scsi_disk/{address}/cache_type"))
+            .read_text(format!("device/scsi_disk/{address}/cache_type"))
     });
     if kernel_cache == "write through"
         && device_cache.is_some_and(|device_cache| device_cache.starts_with("write back"))
@@ -268,7 +285,7 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     }
     let sector = disk
         .device
-        .number("queue/logical_block_size")
+        .read_number("queue/logical_block_size")
         .unwrap_or(512);
     if sector > BLOCK_BYTES as u64 {
         let text = format!(
@@ -279,11 +296,11 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     }
     if disk
         .partition
-        .number("alignment_offset")
+        .read_number("alignment_offset")
         .is_some_and(|offset| offset > 0)
     {
         let text = format!(
-            "the partition of {point} is not aligned to a sector of {name}, so small writes need \
+            "the partition of {mount_point} is not aligned to a sector of {name}, so small writes need \
              a read first: recreate the partition (this erases it)"
         );
         findings.push(Finding::warning(TOPIC, text));
@@ -292,13 +309,13 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
 }
 
 fn check_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
-    let disk = disk_of(root, mount)?;
+    let disk = backing_disk(root, mount)?;
     let text = format!(
         "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), \
          and every PUT waits for a metadata flush on it: an SSD is much faster",
         disk.name
     );
-    (disk.device.number("queue/rotational")? == 1).then(|| Finding::warning(TOPIC, text))
+    (disk.device.read_number("queue/rotational")? == 1).then(|| Finding::warning(TOPIC, text))
 }
 
 #[cfg(test)]

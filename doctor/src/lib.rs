@@ -73,19 +73,19 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
     let loaded = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
     let is_explicit =
         arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
-    let (configured, mut findings) = match loaded {
+    let (host_config, mut findings) = match loaded {
         Err(error) if !is_explicit => (HostConfig::default(), vec![config_error_finding(&error)]),
         loaded => (loaded?, Vec::new()),
     };
-    if let Some(cluster) = &configured.cluster {
+    if let Some(cluster) = &host_config.cluster {
         cluster.apply_to_process();
     }
     if let Some(address) = arguments.serve {
-        return pair::serve(&root, &configured, address).await;
+        return pair::serve(&root, &host_config, address).await;
     }
     findings.extend(match &arguments.peer {
-        Some(peer) => pair::check(&root, &configured, peer).await?,
-        None => run_checks(&root, &configured, dcb::query_traffic_classes),
+        Some(peer) => pair::check(&root, &host_config, peer).await?,
+        None => run_checks(&root, &host_config, dcb::query_traffic_classes),
     });
     findings.sort_by_key(|finding| finding.verdict);
     let text = match () {
@@ -122,36 +122,36 @@ fn config_error_finding(error: &anyhow::Error) -> Finding {
 /// Runs all checks of one host. `query_classes` returns a network interface's DCB settings.
 fn run_checks(
     root: &HostRoot,
-    configured: &HostConfig,
+    host_config: &HostConfig,
     query_classes: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    let (ports, processes) = (devices::ports(root), processes::running(root));
-    let mut all = Vec::new();
-    if configured.roles.is_empty() {
+    let (ports, processes) = (devices::ports(root), processes::list_processes(root));
+    let mut all_findings = Vec::new();
+    if host_config.roles.is_empty() {
         let text = "no process is configured for this host, so ports, disks and limits were not checked \
              (pass a file with --config)";
-        all.push(Finding::unchecked("configuration", text));
+        all_findings.push(Finding::unchecked("configuration", text));
     }
-    all.extend(link::check(root, &ports, configured));
-    all.extend(lossless::check(
+    all_findings.extend(link::check(root, &ports, host_config));
+    all_findings.extend(lossless::check(
         root,
         &ports,
-        configured.traffic_class(),
+        host_config.traffic_class(),
         query_classes,
     ));
-    all.extend(pci::check(root, &ports));
-    all.extend(limits::check(
+    all_findings.extend(pci::check(root, &ports));
+    all_findings.extend(limits::check(
         root,
-        configured,
+        host_config,
         &processes,
         !ports.is_empty(),
     ));
-    all.extend(ports::check(root, configured, &processes));
-    all.extend(disks::check(root, configured));
-    all.extend(system::check(root, &processes));
+    all_findings.extend(ports::check(root, host_config, &processes));
+    all_findings.extend(disks::check(root, host_config));
+    all_findings.extend(system::check(root, &processes));
     // Deduplicate: a disk with two partitions is checked twice.
     let mut findings: Vec<Finding> = Vec::new();
-    for finding in all {
+    for finding in all_findings {
         if !findings.contains(&finding) {
             findings.push(finding);
         }
@@ -159,7 +159,7 @@ fn run_checks(
     findings
 }
 
-fn count(findings: &[Finding], verdict: Severity) -> usize {
+fn count_with_severity(findings: &[Finding], verdict: Severity) -> usize {
     findings
         .iter()
         .filter(|finding| finding.verdict == verdict)
@@ -187,7 +187,7 @@ fn as_text(findings: &[Finding]) -> String {
         }
     }
     let [fatal, warnings, unchecked] = [Severity::Stops, Severity::Warning, Severity::Unseen]
-        .map(|verdict| count(findings, verdict));
+        .map(|verdict| count_with_severity(findings, verdict));
     let summary = match (fatal, warnings) {
         (0, 0) => "no problems found".to_owned(),
         (0, _) => format!("no fatal problems; {warnings} warnings"),
@@ -227,7 +227,7 @@ fn as_commands(findings: &[Finding]) -> String {
 
 fn as_json(findings: &[Finding]) -> String {
     let [fatal, warnings, unchecked] = [Severity::Stops, Severity::Warning, Severity::Unseen]
-        .map(|verdict| count(findings, verdict));
+        .map(|verdict| count_with_severity(findings, verdict));
     json!({ "stops": fatal, "warnings": warnings, "unseen": unchecked, "findings": findings })
         .to_string()
 }
@@ -245,7 +245,7 @@ mod tests {
     /// A host with an RDMA card and every kind of misconfiguration.
     #[test]
     fn misconfigured_host_is_detected() {
-        let mistakes = [
+        let misconfigurations = [
             ("node.toml", CONFIGURATION),
             ("sys/class/net/eth1/mtu", "1500"),
             ("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA"),
@@ -266,9 +266,9 @@ mod tests {
                  0  0 777 1 0 100\n",
             ),
         ];
-        let (_dir, root) = fake_host(&[devices::HEALTHY, &mistakes].concat());
-        let configured = HostConfig::read(Some(&root.path("node.toml")), None).unwrap();
-        let mut findings = run_checks(&root, &configured, |_| {
+        let (_dir, root) = fake_host(&[devices::HEALTHY, &misconfigurations].concat());
+        let host_config = HostConfig::read(Some(&root.path("node.toml")), None).unwrap();
+        let mut findings = run_checks(&root, &host_config, |_| {
             Ok(TrafficClasses {
                 pfc_priorities: Some(0),
                 ..TrafficClasses::default()
@@ -321,7 +321,10 @@ mod tests {
             "unchecked findings need no fix: {script}"
         );
         let json: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
-        assert_eq!(json["stops"], count(&findings, Severity::Stops));
+        assert_eq!(
+            json["stops"],
+            count_with_severity(&findings, Severity::Stops)
+        );
         assert_eq!(json["findings"][0]["verdict"], "stops");
     }
 
@@ -347,7 +350,8 @@ mod tests {
             Err(io::ErrorKind::NotFound.into())
         });
         assert!(
-            count(&findings, Severity::Unseen) >= 3 && count(&findings, Severity::Stops) == 0,
+            count_with_severity(&findings, Severity::Unseen) >= 3
+                && count_with_severity(&findings, Severity::Stops) == 0,
             "{findings:#?}"
         );
         assert_eq!(as_commands(&[]), "# nothing to fix");

@@ -40,16 +40,16 @@ enum LimitSource {
 /// Runs all limit checks. The memlock limit matters only if there is an RDMA device.
 pub fn check(
     root: &HostRoot,
-    configured: &HostConfig,
+    host_config: &HostConfig,
     processes: &[Process],
     has_device: bool,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for role in &configured.roles {
-        match limits_of(root, role, processes) {
+    for role in &host_config.roles {
+        match role_limits(root, role, processes) {
             Some(limits) => {
                 findings.extend(
-                    check_memlock(role, limits, configured.needs_rdma).filter(|_| has_device),
+                    check_memlock(role, limits, host_config.needs_rdma).filter(|_| has_device),
                 );
                 findings.push(check_nofile(role, limits));
             }
@@ -59,17 +59,17 @@ pub fn check(
             )),
         }
     }
-    findings.extend(check_huge_pages(root, configured, has_device));
-    findings.extend(memory(root, configured));
+    findings.extend(check_huge_pages(root, host_config, has_device));
+    findings.extend(memory(root, host_config));
     findings
 }
 
-fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
+fn role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
     let running = processes
         .iter()
         .find(|process| process.role.as_deref() == Some(role.name));
     if let Some(process) = running {
-        let id = process.id.to_string();
+        let id = process.pid.to_string();
         let is_tenfour_unit = process
             .service(root)
             .is_some_and(|service| service.starts_with("tenfour@"));
@@ -93,7 +93,7 @@ fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limi
 }
 
 fn process_limits(root: &HostRoot, id: &str, source: LimitSource) -> Option<Limits> {
-    let text = root.text(format!("proc/{id}/limits"))?;
+    let text = root.read_text(format!("proc/{id}/limits"))?;
     // The columns after the name are soft limit, hard limit and unit.
     let limit = |name: &str, column: usize| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -108,7 +108,9 @@ fn process_limits(root: &HostRoot, id: &str, source: LimitSource) -> Option<Limi
 }
 
 fn has_ipc_lock(root: &HostRoot, id: &str) -> bool {
-    let status = root.text(format!("proc/{id}/status")).unwrap_or_default();
+    let status = root
+        .read_text(format!("proc/{id}/status"))
+        .unwrap_or_default();
     let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let capabilities = capabilities.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
     capabilities.is_some_and(|capabilities| capabilities >> CAP_IPC_LOCK & 1 == 1)
@@ -122,14 +124,14 @@ fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
     ];
     let unit = UNIT_DIRS
         .iter()
-        .find_map(|dir| root.text(format!("{dir}/{}", unit_names[0])))?;
+        .find_map(|dir| root.read_text(format!("{dir}/{}", unit_names[0])))?;
     let mut text = unit;
     for name in &unit_names {
         let dir = format!("etc/systemd/system/{name}.d");
-        for file in root.names(&dir) {
+        for file in root.list_dir(&dir) {
             text = format!(
                 "{text}\n{}",
-                root.text(format!("{dir}/{file}")).unwrap_or_default()
+                root.read_text(format!("{dir}/{file}")).unwrap_or_default()
             );
         }
     }
@@ -168,7 +170,9 @@ fn parse_limit(text: &str) -> Option<u64> {
 /// transport.
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role {
-        name, registered, ..
+        name,
+        registered_bytes: registered,
+        ..
     } = *role;
     let text = format!(
         "an RDMA device locks {} of the {name}'s memory, and the process may lock",
@@ -243,11 +247,19 @@ fn with_limit_fix(
     }
 }
 
-fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) -> Option<Finding> {
-    let registered: u64 = configured.roles.iter().map(|role| role.registered).sum();
+fn check_huge_pages(
+    root: &HostRoot,
+    host_config: &HostConfig,
+    has_device: bool,
+) -> Option<Finding> {
+    let registered: u64 = host_config
+        .roles
+        .iter()
+        .map(|role| role.registered_bytes)
+        .sum();
     let free = root
-        .memory("HugePages_Free")?
-        .saturating_mul(root.memory("Hugepagesize")?);
+        .meminfo("HugePages_Free")?
+        .saturating_mul(root.meminfo("Hugepagesize")?);
     if registered > 0 && free >= registered {
         let text = format!(
             "{} of huge pages are reserved for registered memory",
@@ -258,13 +270,16 @@ fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) 
     // Registered memory requests huge pages with `madvise`, so `advise` suffices (kernel:
     // Documentation/admin-guide/mm/transhuge.rst).
     let file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
-    let Some(mode) = root.text(file) else {
+    let Some(mode) = root.read_text(file) else {
         return Some(Finding::unchecked(
             TOPIC,
             "this kernel does not report whether shared memory uses huge pages",
         ));
     };
-    if !["[never]", "[deny]"].iter().any(|off| mode.contains(off)) {
+    if !["[never]", "[deny]"]
+        .iter()
+        .any(|disabled_mode| mode.contains(disabled_mode))
+    {
         return Some(Finding::ok(
             TOPIC,
             "transparent huge pages are enabled for registered memory",
@@ -278,17 +293,17 @@ fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) 
     let text = format!(
         "registered memory does not use huge pages, so {hardware} need more address translations"
     );
-    let at_boot = format!("echo 'w /{file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
+    let persist_command = format!("echo 'w /{file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
     Some(
         Finding::warning(TOPIC, text)
             .with_fix(format!("echo advise > /{file}"))
-            .with_fix(at_boot),
+            .with_fix(persist_command),
     )
 }
 
-fn memory(root: &HostRoot, configured: &HostConfig) -> Option<Finding> {
-    let requested: u64 = configured.roles.iter().map(|role| role.memory).sum();
-    let total = root.memory("MemTotal")?;
+fn memory(root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
+    let requested: u64 = host_config.roles.iter().map(|role| role.memory_bytes).sum();
+    let total = root.meminfo("MemTotal")?;
     if requested == 0 {
         return None;
     }
@@ -313,7 +328,7 @@ fn memory(root: &HostRoot, configured: &HostConfig) -> Option<Finding> {
 mod tests {
     use super::*;
     use crate::finding::{Severity, find_by_prefix};
-    use crate::processes::running;
+    use crate::processes::list_processes;
     use crate::root::fake_host;
 
     const LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\nMax open \
@@ -331,17 +346,17 @@ mod tests {
         let (_dir, root) = fake_host(&all);
         let role = Role {
             name: "node",
-            memory,
-            registered: memory,
+            memory_bytes: memory,
+            registered_bytes: memory,
             descriptors: 2000,
             ..Role::default()
         };
-        let configured = HostConfig {
+        let host_config = HostConfig {
             roles: vec![role],
             needs_rdma: true,
             ..HostConfig::default()
         };
-        check(&root, &configured, &running(&root), true)
+        check(&root, &host_config, &list_processes(&root), true)
     }
 
     #[test]

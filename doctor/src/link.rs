@@ -15,9 +15,9 @@ pub const MTU_MIN: u64 = 4096 + 96;
 const MTU_RECOMMENDED: u64 = 4200;
 
 /// Runs all link checks. No finding is fatal if the cluster may fall back to TCP.
-pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Finding> {
+pub fn check(root: &HostRoot, ports: &[Port], host_config: &HostConfig) -> Vec<Finding> {
     if ports.is_empty() {
-        return vec![report_no_device(root, configured.needs_rdma)];
+        return vec![report_no_device(root, host_config.needs_rdma)];
     }
     let mut findings = Vec::new();
     if !cfg!(feature = "verbs") {
@@ -31,15 +31,15 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
         ("sys/class/infiniband_verbs/abi_version", "ib_uverbs"),
         ("sys/class/misc/rdma_cm", "rdma_ucm"),
     ] {
-        if !root.has(file) {
+        if !root.exists(file) {
             let text = format!(
                 "the kernel module {module} is not loaded, so programs cannot find the RDMA devices"
             );
-            let at_boot = format!("echo {module} > /etc/modules-load.d/{module}.conf");
+            let persist_command = format!("echo {module} > /etc/modules-load.d/{module}.conf");
             findings.push(
                 Finding::fatal(TOPIC, text)
                     .with_fix(format!("modprobe {module}"))
-                    .with_fix(at_boot),
+                    .with_fix(persist_command),
             );
         }
     }
@@ -52,9 +52,9 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
         }
         findings.extend(check_pcie_slot(root, port));
     }
-    findings.extend(check_listen_addresses(ports, configured));
+    findings.extend(check_listen_addresses(ports, host_config));
     let adjust_severity = |finding: Finding| {
-        if configured.needs_rdma {
+        if host_config.needs_rdma {
             finding
         } else {
             finding.downgrade_to_warning()
@@ -65,25 +65,25 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
 
 /// Reports that there is no RDMA device. NVIDIA (Mellanox) cards need a driver that some systems do
 /// not load automatically.
-fn report_no_device(root: &HostRoot, is_needed: bool) -> Finding {
+fn report_no_device(root: &HostRoot, needs_rdma: bool) -> Finding {
     let is_card = |address: &String| {
         let text = |name: &str| {
-            root.text(format!("sys/bus/pci/devices/{address}/{name}"))
+            root.read_text(format!("sys/bus/pci/devices/{address}/{name}"))
                 .unwrap_or_default()
         };
         text("vendor") == "0x15b3" && text("class").starts_with("0x02")
     };
-    if root.names("sys/bus/pci/devices").iter().any(is_card) {
+    if root.list_dir("sys/bus/pci/devices").iter().any(is_card) {
         let text = "an NVIDIA network card is installed, but its RDMA driver is not loaded";
         let finding = Finding::fatal(TOPIC, text).with_fix("modprobe mlx5_ib");
-        return if is_needed {
+        return if needs_rdma {
             finding
         } else {
             finding.downgrade_to_warning()
         };
     }
     let text = "this host has no RDMA device";
-    match is_needed {
+    match needs_rdma {
         true => Finding::fatal(
             TOPIC,
             format!(
@@ -99,7 +99,7 @@ fn report_no_device(root: &HostRoot, is_needed: bool) -> Finding {
 }
 
 fn check_inactive_port(root: &HostRoot, port: &Port, others_active: bool) -> Finding {
-    let text = |name: &str| root.text(port.sysfs_path(name)).unwrap_or_default();
+    let text = |name: &str| root.read_text(port.sysfs_path(name)).unwrap_or_default();
     let (state, physical) = (text("state"), text("phys_state"));
     let (reason, command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
@@ -130,7 +130,7 @@ fn check_inactive_port(root: &HostRoot, port: &Port, others_active: bool) -> Fin
 
 /// `IFF_UP` is the lowest bit.
 fn is_admin_down(root: &HostRoot, interface: &str) -> bool {
-    let flags = root.text(format!("sys/class/net/{interface}/flags"));
+    let flags = root.read_text(format!("sys/class/net/{interface}/flags"));
     let flags =
         flags.and_then(|flags| u32::from_str_radix(flags.trim_start_matches("0x"), 16).ok());
     flags.is_some_and(|flags| flags & 1 == 0)
@@ -139,7 +139,7 @@ fn is_admin_down(root: &HostRoot, interface: &str) -> bool {
 fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
     let name = port.name();
     let rate = root
-        .text(port.sysfs_path("rate"))
+        .read_text(port.sysfs_path("rate"))
         .unwrap_or_else(|| "an unknown rate".to_owned());
     let mut findings = vec![Finding::ok(TOPIC, format!("{name} is active at {rate}"))];
     if port.kind == Kind::Roce {
@@ -152,7 +152,7 @@ fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
     else {
         return findings;
     };
-    match root.number(format!("sys/class/net/{interface}/mtu")) {
+    match root.read_number(format!("sys/class/net/{interface}/mtu")) {
         Some(mtu) if mtu < MTU_MIN => {
             let text = format!(
                 "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB: an MTU \
@@ -207,7 +207,10 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
         port.device,
         port.number()
     );
-    if root.text(&mode).is_some_and(|mode| mode.ends_with("v1")) {
+    if root
+        .read_text(&mode)
+        .is_some_and(|mode| mode.ends_with("v1"))
+    {
         let text = format!("connections from {name} default to RoCE v1, which is not routable");
         findings.push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode}")));
     }
@@ -215,16 +218,17 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
 }
 
 fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
-    let lanes = |which: &str| root.number(port.device_sysfs_path(&format!("{which}_link_width")));
-    let speed = |which: &str| {
-        let text = root.text(port.device_sysfs_path(&format!("{which}_link_speed")))?;
+    let lanes =
+        |prefix: &str| root.read_number(port.device_sysfs_path(&format!("{prefix}_link_width")));
+    let speed = |prefix: &str| {
+        let text = root.read_text(port.device_sysfs_path(&format!("{prefix}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
     let (current, max) = (lanes("current")?, lanes("max")?);
-    let slower = speed("current")
+    let degraded_speed = speed("current")
         .zip(speed("max"))
         .filter(|(current, max)| current < max);
-    let degraded_link = match slower {
+    let degraded_link = match degraded_speed {
         _ if current < max => format!("{current} of its {max} PCI Express lanes"),
         Some((current, max)) => format!("{current} of the {max} GT/s of its PCI Express link"),
         None => return None,
@@ -237,13 +241,13 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
 }
 
 /// A node or gateway is reachable over RDMA only on an RDMA device's address.
-fn check_listen_addresses(ports: &[Port], configured: &HostConfig) -> Vec<Finding> {
+fn check_listen_addresses(ports: &[Port], host_config: &HostConfig) -> Vec<Finding> {
     let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(Port::addresses).collect();
     if rdma_addresses.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {
         return Vec::new();
     }
     let mut findings = Vec::new();
-    for role in &configured.roles {
+    for role in &host_config.roles {
         let mut addresses = role
             .endpoints
             .iter()
@@ -253,11 +257,11 @@ fn check_listen_addresses(ports: &[Port], configured: &HostConfig) -> Vec<Findin
                 HostPort::Name(_) => None,
             });
         let first = addresses.next();
-        let is_known = |(address, _): (IpAddr, bool)| {
+        let is_rdma_address = |(address, _): (IpAddr, bool)| {
             address.is_unspecified() || rdma_addresses.contains(&address)
         };
         let Some((address, is_tcp)) =
-            first.filter(|first| !is_known(*first) && !addresses.any(is_known))
+            first.filter(|first| !is_rdma_address(*first) && !addresses.any(is_rdma_address))
         else {
             continue;
         };
@@ -289,9 +293,9 @@ mod tests {
 
     const PORT: &str = "sys/class/infiniband/mlx5_0/ports/1";
 
-    fn run_checks(overrides: &[(&str, &str)], configured: &HostConfig) -> Vec<Finding> {
+    fn run_checks(overrides: &[(&str, &str)], host_config: &HostConfig) -> Vec<Finding> {
         let (_dir, root) = fake_host(&[HEALTHY, overrides].concat());
-        check(&root, &ports(&root), configured)
+        check(&root, &ports(&root), host_config)
     }
 
     #[test]
@@ -308,7 +312,7 @@ mod tests {
 
     #[test]
     fn each_misconfiguration_has_message_and_fix() {
-        let needs = HostConfig {
+        let rdma_required = HostConfig {
             needs_rdma: true,
             ..HostConfig::default()
         };
@@ -325,11 +329,11 @@ mod tests {
                     "IB/RoCE v1",
                 ),
             ],
-            &needs,
+            &rdma_required,
         );
-        let small = find_by_prefix(&findings, "eth1 has an MTU of 1500");
+        let mtu_finding = find_by_prefix(&findings, "eth1 has an MTU of 1500");
         assert_eq!(
-            (small.verdict, &small.commands[..]),
+            (mtu_finding.verdict, &mtu_finding.commands[..]),
             (
                 Severity::Warning,
                 &["ip link set dev eth1 mtu 9000".to_owned()][..]
@@ -349,16 +353,20 @@ mod tests {
                 .starts_with("echo 'RoCE v2' > /sys/kernel/config")
         );
 
-        let off = [
+        let port_down_files = [
             (&*format!("{PORT}/state"), "1: DOWN"),
             (&*format!("{PORT}/phys_state"), "3: Disabled"),
         ];
-        let off = [&off[..], &[("sys/class/net/eth1/flags", "0x1002")]].concat();
-        for (configured, verdict) in [
-            (needs, Severity::Stops),
+        let port_down_files = [
+            &port_down_files[..],
+            &[("sys/class/net/eth1/flags", "0x1002")],
+        ]
+        .concat();
+        for (host_config, verdict) in [
+            (rdma_required, Severity::Stops),
             (HostConfig::default(), Severity::Warning),
         ] {
-            let findings = run_checks(&off, &configured);
+            let findings = run_checks(&port_down_files, &host_config);
             let down = find_by_prefix(&findings, "mlx5_0 (eth1) is not active");
             assert_eq!(
                 (down.verdict, &*down.commands[0]),
@@ -374,17 +382,20 @@ mod tests {
             check(&root, &[], &HostConfig::default())[0].verdict,
             Severity::Unseen
         );
-        let needs = HostConfig {
+        let rdma_required = HostConfig {
             needs_rdma: true,
             ..HostConfig::default()
         };
-        assert_eq!(check(&root, &[], &needs)[0].verdict, Severity::Stops);
+        assert_eq!(
+            check(&root, &[], &rdma_required)[0].verdict,
+            Severity::Stops
+        );
         let card = "sys/bus/pci/devices/0000:3b:00.0";
         let (_dir, root) = fake_host(&[
             (&format!("{card}/vendor"), "0x15b3"),
             (&format!("{card}/class"), "0x020000"),
         ]);
-        let unloaded = &check(&root, &[], &needs)[0];
+        let unloaded = &check(&root, &[], &rdma_required)[0];
         assert_eq!(
             (unloaded.verdict, &*unloaded.commands[0]),
             (Severity::Stops, "modprobe mlx5_ib")
@@ -393,7 +404,7 @@ mod tests {
 
     #[test]
     fn listener_on_non_rdma_address_is_reported() {
-        let listens = |address: &str| {
+        let config_listening_on = |address: &str| {
             let endpoint = ListenEndpoint {
                 address: address.parse().unwrap(),
                 is_tcp: true,
@@ -408,14 +419,14 @@ mod tests {
                 ..HostConfig::default()
             }
         };
-        let findings = run_checks(&[], &listens("192.168.0.4:9201"));
+        let findings = run_checks(&[], &config_listening_on("192.168.0.4:9201"));
         assert!(
             find_by_prefix(&findings, "the node listens on 192.168.0.4")
                 .text
                 .contains("configure it to listen on 10.0.0.4")
         );
         assert!(
-            !run_checks(&[], &listens("10.0.0.4:9201"))
+            !run_checks(&[], &config_listening_on("10.0.0.4:9201"))
                 .iter()
                 .any(|finding| finding.text.contains("listens"))
         );

@@ -56,11 +56,11 @@ fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
     let count = |name: &&'static str| {
         Some((
             *name,
-            root.number(port.sysfs_path(&format!("hw_counters/{name}")))?,
+            root.read_number(port.sysfs_path(&format!("hw_counters/{name}")))?,
         ))
     };
     let counts: Vec<_> = LOSS_COUNTERS.iter().filter_map(count).collect();
-    let lost: Vec<String> = counts
+    let nonzero_counters: Vec<String> = counts
         .iter()
         .filter(|(_, count)| *count > 0)
         .map(|(name, count)| format!("{name} {count}"))
@@ -71,7 +71,7 @@ fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
             format!("{} does not report packet loss counters", port.name()),
         ));
     }
-    if lost.is_empty() {
+    if nonzero_counters.is_empty() {
         return Some(Finding::ok(
             TOPIC,
             format!("{} has lost no packets", port.name()),
@@ -81,7 +81,7 @@ fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
         "{} has lost packets since it was started ({}): if these counters grow, a switch is \
          dropping this traffic class, or has no PFC for it",
         port.name(),
-        lost.join(", ")
+        nonzero_counters.join(", ")
     );
     Some(Finding::warning(TOPIC, text))
 }
@@ -95,8 +95,8 @@ fn check_card(
     // NVIDIA's driver package provides `mlnx_qos`, and shows the trust mode in sysfs. Otherwise,
     // adding the first DSCP mapping switches the card to DSCP trust ("net/mlx5e: Add dcbnl dscp to
     // priority support").
-    let has_tool = root.has("usr/bin/mlnx_qos");
-    let trust_mode = root.text(format!("sys/class/net/{interface}/qos/trust"));
+    let has_mlnx_qos = root.exists("usr/bin/mlnx_qos");
+    let trust_mode = root.read_text(format!("sys/class/net/{interface}/qos/trust"));
     let classes = match classes {
         Ok(classes) => classes,
         Err(error) => {
@@ -107,21 +107,22 @@ fn check_card(
             return vec![Finding::unchecked(TOPIC, text)];
         }
     };
-    let mapped_priority = classes.priority_of_dscp.get(&dscp).copied();
-    let is_trusted = trust_mode.map_or(!classes.priority_of_dscp.is_empty(), |mode| mode == "dscp");
+    let mapped_priority = classes.dscp_to_priority.get(&dscp).copied();
+    let trusts_dscp =
+        trust_mode.map_or(!classes.dscp_to_priority.is_empty(), |mode| mode == "dscp");
     let priority = mapped_priority
-        .filter(|priority| is_trusted && *priority > 0)
+        .filter(|priority| trusts_dscp && *priority > 0)
         .unwrap_or(PRIORITY_RECOMMENDED);
     let mut findings = Vec::new();
-    if !is_trusted || mapped_priority.is_none_or(|priority| priority == 0) {
-        let reason = match is_trusted {
+    if !trusts_dscp || mapped_priority.is_none_or(|priority| priority == 0) {
+        let reason = match trusts_dscp {
             false => "ignores the DSCP of packets".to_owned(),
             true => {
                 format!("gives RDMA packets (DSCP {dscp}) the same priority as all other traffic")
             }
         };
-        let command = match has_tool {
-            true if !is_trusted => format!("mlnx_qos -i {interface} --trust dscp"),
+        let command = match has_mlnx_qos {
+            true if !trusts_dscp => format!("mlnx_qos -i {interface} --trust dscp"),
             true => format!("mlnx_qos -i {interface} --dscp2prio set,{dscp},{priority}"),
             false => format!("dcb app replace dev {interface} dscp-prio {dscp}:{priority}"),
         };
@@ -155,10 +156,10 @@ fn check_card(
                  are dropped and retransmitted"
             );
             let pfc_flags = (0..8)
-                .map(|each| if each == priority { "1" } else { "0" })
+                .map(|index| if index == priority { "1" } else { "0" })
                 .collect::<Vec<_>>()
                 .join(",");
-            findings.push(Finding::warning(TOPIC, text).with_fix(match has_tool {
+            findings.push(Finding::warning(TOPIC, text).with_fix(match has_mlnx_qos {
                 true => format!("mlnx_qos -i {interface} --pfc {pfc_flags}"),
                 false => format!("dcb pfc set dev {interface} prio-pfc {priority}:on"),
             }));
@@ -172,19 +173,19 @@ fn check_card(
 /// Notification).
 fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
     let files = ["roce_np", "roce_rp"]
-        .map(|end| format!("sys/class/net/{interface}/ecn/{end}/enable/{priority}"));
-    let mut off = files
+        .map(|ecn_role| format!("sys/class/net/{interface}/ecn/{ecn_role}/enable/{priority}"));
+    let mut disabled_files = files
         .iter()
-        .filter(|file| root.text(file).as_deref() == Some("0"))
+        .filter(|file| root.read_text(file).as_deref() == Some("0"))
         .peekable();
-    if !files.iter().any(|file| root.has(file)) {
+    if !files.iter().any(|file| root.exists(file)) {
         let text = format!(
             "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; \
              the in-kernel driver has ECN enabled"
         );
         return Some(Finding::unchecked(TOPIC, text));
     }
-    if off.peek().is_none() {
+    if disabled_files.peek().is_none() {
         return Some(Finding::ok(
             TOPIC,
             format!("{interface} has ECN enabled: it slows down when switches mark packets"),
@@ -194,13 +195,15 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
         "{interface} has ECN disabled for priority {priority}, so pause frames spread through the \
          network"
     );
-    Some(off.fold(Finding::warning(TOPIC, text), |finding, file| {
-        finding.with_fix(format!("echo 1 > /{file}"))
-    }))
+    Some(
+        disabled_files.fold(Finding::warning(TOPIC, text), |finding, file| {
+            finding.with_fix(format!("echo 1 > /{file}"))
+        }),
+    )
 }
 
 fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
-    let count = |name: &str| root.number(port.sysfs_path(&format!("hw_counters/{name}")));
+    let count = |name: &str| root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
     let (marked, sent) = (count("np_ecn_marked_roce_packets")?, count("np_cnp_sent")?);
     let handled = count("rp_cnp_handled")?;
     let name = port.name();
@@ -230,7 +233,7 @@ mod tests {
     fn healthy() -> TrafficClasses {
         TrafficClasses {
             pfc_priorities: Some(8),
-            priority_of_dscp: BTreeMap::from([(26, 3)]),
+            dscp_to_priority: BTreeMap::from([(26, 3)]),
             ..TrafficClasses::default()
         }
     }
@@ -265,11 +268,11 @@ mod tests {
                 "12",
             ),
         ];
-        let untouched = TrafficClasses {
+        let unconfigured = TrafficClasses {
             pfc_priorities: Some(0),
             ..TrafficClasses::default()
         };
-        let findings = run_checks(&files, &untouched);
+        let findings = run_checks(&files, &unconfigured);
         let commands =
             |findings: &[Finding], prefix| find_by_prefix(findings, prefix).commands.join("; ");
         assert_eq!(
@@ -295,7 +298,7 @@ mod tests {
                 ("usr/bin/mlnx_qos", ""),
                 ("sys/class/net/eth1/qos/trust", "pcp"),
             ],
-            &untouched,
+            &unconfigured,
         );
         assert_eq!(
             commands(&with_tool, "eth1 ignores the DSCP"),
@@ -309,37 +312,41 @@ mod tests {
 
     #[test]
     fn custom_priority_is_used_and_missing_data_is_reported() {
-        let other = TrafficClasses {
+        let custom_priority = TrafficClasses {
             pfc_priorities: Some(8),
-            priority_of_dscp: BTreeMap::from([(26, 5)]),
+            dscp_to_priority: BTreeMap::from([(26, 5)]),
             ..TrafficClasses::default()
         };
         assert_eq!(
             find_by_prefix(
-                &run_checks(&[], &other),
+                &run_checks(&[], &custom_priority),
                 "eth1 has PFC disabled for priority 5"
             )
             .verdict,
             Severity::Warning
         );
-        let lowest = TrafficClasses {
-            priority_of_dscp: BTreeMap::from([(26, 0)]),
+        let default_priority = TrafficClasses {
+            dscp_to_priority: BTreeMap::from([(26, 0)]),
             ..healthy()
         };
         assert_eq!(
             find_by_prefix(
-                &run_checks(&[], &lowest),
+                &run_checks(&[], &default_priority),
                 "eth1 gives RDMA packets (DSCP 26)"
             )
             .commands,
             ["dcb app replace dev eth1 dscp-prio 26:3"]
         );
         let (_dir, root) = fake_host(HEALTHY);
-        let silent = check(&root, &ports(&root), 106, |_| {
+        let unsupported_findings = check(&root, &ports(&root), 106, |_| {
             Err(io::ErrorKind::Unsupported.into())
         });
         assert_eq!(
-            find_by_prefix(&silent, "cannot read the PFC and trust mode of eth1").verdict,
+            find_by_prefix(
+                &unsupported_findings,
+                "cannot read the PFC and trust mode of eth1"
+            )
+            .verdict,
             Severity::Unseen
         );
     }

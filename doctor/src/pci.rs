@@ -11,7 +11,7 @@ const TOPIC: &str = "pci";
 /// ACS capability id, its control register, and the bits that redirect peer-to-peer traffic to the
 /// root complex.
 const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
-const ACS: u32 = 0x0d;
+const ACS_CAPABILITY_ID: u32 = 0x0d;
 const ACS_CONTROL: usize = 6;
 const ACS_REDIRECT_BITS: u16 = 0x04 | 0x08 | 0x20;
 /// Bounds the walk of a cyclic capability list: no more fit in the configuration space.
@@ -36,7 +36,7 @@ pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
 /// (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
 fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
     let device = &card.device;
-    let Some(kind) = root.text(card.device_sysfs_path("iommu_group/type")) else {
+    let Some(kind) = root.read_text(card.device_sysfs_path("iommu_group/type")) else {
         return Some(Finding::ok(
             TOPIC,
             format!("no IOMMU is between {device} and memory"),
@@ -57,7 +57,7 @@ fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
 }
 
 fn device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
-    root.text(format!("sys/bus/pci/devices/{address}/{name}"))
+    root.read_text(format!("sys/bus/pci/devices/{address}/{name}"))
         .unwrap_or_default()
 }
 
@@ -67,22 +67,26 @@ fn has_gpu(root: &HostRoot) -> bool {
         device_attribute(root, address, "vendor") == "0x10de"
             && device_attribute(root, address, "class").starts_with("0x03")
     };
-    root.names("sys/bus/pci/devices").iter().any(is_gpu)
+    root.list_dir("sys/bus/pci/devices").iter().any(is_gpu)
 }
 
 /// GPUDirect RDMA needs either DMA-BUF, which NVIDIA's open kernel modules support, or a peer
 /// memory module (docs.nvidia.com, GPUDirect RDMA).
 fn check_peer_memory(root: &HostRoot) -> Finding {
-    let version = root.text("proc/driver/nvidia/version").unwrap_or_default();
+    let version = root
+        .read_text("proc/driver/nvidia/version")
+        .unwrap_or_default();
     let module = ["nvidia_peermem", "nv_peer_mem"]
         .into_iter()
-        .find(|name| root.has(format!("sys/module/{name}")));
+        .find(|name| root.exists(format!("sys/module/{name}")));
     match module {
         Some(module) => Finding::ok(
             TOPIC,
             format!("RDMA cards can access GPU memory ({module})"),
         ),
-        None if version.contains("Open Kernel Module") && root.kernel() >= Some((5, 12)) => {
+        None if version.contains("Open Kernel Module")
+            && root.kernel_version() >= Some((5, 12)) =>
+        {
             Finding::ok(TOPIC, "RDMA cards can access GPU memory (DMA-BUF)")
         }
         None => Finding::warning(
@@ -98,7 +102,7 @@ fn check_peer_memory(root: &HostRoot) -> Finding {
 /// Finds bridges that route transfers between a card and a GPU through the CPU.
 fn check_acs(root: &HostRoot) -> Finding {
     let (mut bridges, mut is_unreadable) = (Vec::new(), false);
-    for address in root.names("sys/bus/pci/devices") {
+    for address in root.list_dir("sys/bus/pci/devices") {
         if !device_attribute(root, &address, "class").starts_with("0x0604") {
             continue;
         }
@@ -137,16 +141,16 @@ fn check_acs(root: &HostRoot) -> Finding {
 }
 
 fn acs_control(registers: &[u8]) -> Option<u16> {
-    let mut at = EXTENDED_CAPABILITIES_OFFSET;
+    let mut offset = EXTENDED_CAPABILITIES_OFFSET;
     for _ in 0..CAPABILITIES_MAX {
-        let head = u32::from_le_bytes(*registers.get(at..)?.first_chunk()?);
-        if head & 0xffff == ACS {
+        let header = u32::from_le_bytes(*registers.get(offset..)?.first_chunk()?);
+        if header & 0xffff == ACS_CAPABILITY_ID {
             return Some(u16::from_le_bytes(
-                *registers.get(at + ACS_CONTROL..)?.first_chunk()?,
+                *registers.get(offset + ACS_CONTROL..)?.first_chunk()?,
             ));
         }
-        at = (head >> 20) as usize;
-        if at < EXTENDED_CAPABILITIES_OFFSET {
+        offset = (header >> 20) as usize;
+        if offset < EXTENDED_CAPABILITIES_OFFSET {
             return None;
         }
     }
@@ -171,9 +175,9 @@ mod tests {
         let mut registers = vec![0; 4096];
         // An unrelated capability, followed by ACS at 0x148.
         registers[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
-        registers[0x148..0x14c].copy_from_slice(&(1 << 16 | ACS).to_le_bytes());
+        registers[0x148..0x14c].copy_from_slice(&(1 << 16 | ACS_CAPABILITY_ID).to_le_bytes());
         registers[0x14e] = control;
-        if root.has(BRIDGE) {
+        if root.exists(BRIDGE) {
             fs::write(root.path(format!("{BRIDGE}/config")), registers).unwrap();
         }
         check(&root, &ports(&root))

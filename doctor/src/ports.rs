@@ -19,9 +19,9 @@ struct Listener {
 }
 
 /// Checks every configured listen address.
-pub fn check(root: &HostRoot, configured: &HostConfig, processes: &[Process]) -> Vec<Finding> {
+pub fn check(root: &HostRoot, host_config: &HostConfig, processes: &[Process]) -> Vec<Finding> {
     let (listeners, local_addresses) = (listeners(root), addresses(root));
-    let endpoints = configured
+    let endpoints = host_config
         .roles
         .iter()
         .flat_map(|role| role.endpoints.iter().map(move |endpoint| (role, endpoint)));
@@ -83,7 +83,7 @@ fn check_endpoint(
             TOPIC,
             format!(
                 "the {name} is listening on {address} (process {})",
-                process.id
+                process.pid
             ),
         ),
         Some(process) => {
@@ -93,20 +93,21 @@ fn check_endpoint(
             };
             let text = format!(
                 "{address}, the {name}'s listen address, is in use by {owner} (process {})",
-                process.id
+                process.pid
             );
             Finding::fatal(TOPIC, text).with_fix(match process.service(root) {
                 // docker-proxy serves one container; stopping its service would stop all of them.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
                 Some(service) => format!("systemctl disable --now {service}"),
-                None => format!("kill {}", process.id),
+                None => format!("kill {}", process.pid),
             })
         }
     }
 }
 
 fn listeners(root: &HostRoot) -> Vec<Listener> {
-    let text = ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.text(file).unwrap_or_default());
+    let text =
+        ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.read_text(file).unwrap_or_default());
     text.iter()
         .flat_map(|text| text.lines().skip(1))
         .filter_map(listener)
@@ -128,17 +129,17 @@ fn listener(line: &str) -> Option<Listener> {
 
 /// Parses an address written as hexadecimal 32-bit words in native byte order.
 fn parse_hex_address(text: &str) -> Option<IpAddr> {
-    let word = |at: usize| {
+    let word_at = |offset: usize| {
         Some(
-            u32::from_str_radix(text.get(at..at + 8)?, 16)
+            u32::from_str_radix(text.get(offset..offset + 8)?, 16)
                 .ok()?
                 .to_ne_bytes(),
         )
     };
     match text.len() {
-        8 => Some(Ipv4Addr::from(word(0)?).into()),
+        8 => Some(Ipv4Addr::from(word_at(0)?).into()),
         32 => {
-            let words = [word(0)?, word(8)?, word(16)?, word(24)?].concat();
+            let words = [word_at(0)?, word_at(8)?, word_at(16)?, word_at(24)?].concat();
             Some(Ipv6Addr::from(<[u8; 16]>::try_from(words).ok()?).to_canonical())
         }
         _ => None,
@@ -148,17 +149,17 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
 /// Returns this host's IP addresses, or none if they cannot be read.
 fn addresses(root: &HostRoot) -> Vec<IpAddr> {
     // A local address is a line `|-- 10.0.0.4` followed by `/32 host LOCAL`.
-    let routes = root.text("proc/net/fib_trie").unwrap_or_default();
+    let routes = root.read_text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
     let is_local = |pair: &&[&str]| {
         pair.get(1)
-            .is_some_and(|below| below.starts_with("/32 host LOCAL"))
+            .is_some_and(|next_line| next_line.starts_with("/32 host LOCAL"))
     };
     let ipv4 = lines
         .windows(2)
         .filter(is_local)
         .filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
-    let interfaces = root.text("proc/net/if_inet6").unwrap_or_default();
+    let interfaces = root.read_text("proc/net/if_inet6").unwrap_or_default();
     let ipv6 = interfaces.lines().filter_map(|line| {
         let digits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
         Some(IpAddr::V6(Ipv6Addr::from(digits)))
@@ -175,7 +176,7 @@ fn addresses(root: &HostRoot) -> Vec<IpAddr> {
 mod tests {
     use super::*;
     use crate::finding::Severity;
-    use crate::processes::running;
+    use crate::processes::list_processes;
     use crate::root::fake_host;
     use std::os::unix::fs::symlink;
 
@@ -215,11 +216,11 @@ mod tests {
             endpoints: vec![endpoint],
             ..Role::default()
         };
-        let configured = HostConfig {
+        let host_config = HostConfig {
             roles: vec![role],
             ..HostConfig::default()
         };
-        check(&root, &configured, &running(&root)).remove(0)
+        check(&root, &host_config, &list_processes(&root)).remove(0)
     }
 
     #[test]

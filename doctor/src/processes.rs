@@ -6,7 +6,7 @@ use std::path::Path;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Process {
-    pub id: u32,
+    pub pid: u32,
     /// The executable's name, truncated to 15 characters.
     pub name: String,
     /// For a tenfour process, its subcommand, such as `node` or `meta`.
@@ -16,7 +16,7 @@ pub struct Process {
 impl Process {
     /// Returns the systemd system service that the process belongs to, if any.
     pub fn service(&self, root: &HostRoot) -> Option<String> {
-        let groups = root.text(format!("proc/{}/cgroup", self.id))?;
+        let groups = root.read_text(format!("proc/{}/cgroup", self.pid))?;
         let groups = groups
             .lines()
             .filter(|line| line.contains("/system.slice/"));
@@ -28,14 +28,16 @@ impl Process {
 }
 
 /// Returns all visible processes.
-pub fn running(root: &HostRoot) -> Vec<Process> {
+pub fn list_processes(root: &HostRoot) -> Vec<Process> {
     let ids = root
-        .names("proc")
+        .list_dir("proc")
         .into_iter()
         .filter_map(|name| name.parse::<u32>().ok());
     let process = |id: u32| {
-        let name = root.text(format!("proc/{id}/comm"))?;
-        let line = root.text(format!("proc/{id}/cmdline")).unwrap_or_default();
+        let name = root.read_text(format!("proc/{id}/comm"))?;
+        let line = root
+            .read_text(format!("proc/{id}/cmdline"))
+            .unwrap_or_default();
         let mut words = line.split('\0');
         let program = words
             .next()
@@ -45,7 +47,11 @@ pub fn running(root: &HostRoot) -> Vec<Process> {
             .next()
             .filter(|_| program == "tenfour")
             .map(str::to_owned);
-        Some(Process { id, name, role })
+        Some(Process {
+            pid: id,
+            name,
+            role,
+        })
     };
     ids.filter_map(process).collect()
 }
@@ -54,13 +60,13 @@ pub fn running(root: &HostRoot) -> Vec<Process> {
 pub fn socket_owner(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
     let socket = format!("socket:[{inode}]");
     let owns_socket = |process: &&Process| {
-        let files = fs::read_dir(root.path(format!("proc/{}/fd", process.id)))
+        let files = fs::read_dir(root.path(format!("proc/{}/fd", process.pid)))
             .into_iter()
             .flatten()
             .flatten();
         files
             .filter_map(|file| fs::read_link(file.path()).ok())
-            .any(|open| open.as_os_str() == &*socket)
+            .any(|link_target| link_target.as_os_str() == &*socket)
     };
     processes.iter().find(owns_socket).cloned()
 }

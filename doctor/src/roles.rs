@@ -32,9 +32,9 @@ pub struct Role {
     pub endpoints: Vec<ListenEndpoint>,
     pub disks: Vec<Disk>,
     /// Memory that the process allocates with its configured options, in bytes.
-    pub memory: u64,
-    /// The part of `memory` that an RDMA device locks.
-    pub registered: u64,
+    pub memory_bytes: u64,
+    /// The part of `memory_bytes` that an RDMA device locks.
+    pub registered_bytes: u64,
     /// Number of file descriptors that it may need.
     pub descriptors: u64,
 }
@@ -92,11 +92,11 @@ impl HostConfig {
     /// Reads `file`, or by default the files in `/etc/tenfour`. Skips roles that this host does not
     /// run.
     pub fn read(file: Option<&Path>, host: Option<&str>) -> Result<Self> {
-        let mut all = Self::default();
-        all.add::<MetaFile>(file, host)?;
-        all.add::<NodeFile>(file, host)?;
-        all.add::<GatewayFile>(file, host)?;
-        Ok(all)
+        let mut host_config = Self::default();
+        host_config.add::<MetaFile>(file, host)?;
+        host_config.add::<NodeFile>(file, host)?;
+        host_config.add::<GatewayFile>(file, host)?;
+        Ok(host_config)
     }
 
     fn add<T: ProcessFile + Requirements>(
@@ -105,7 +105,7 @@ impl HostConfig {
         host: Option<&str>,
     ) -> Result<()> {
         let path = match file {
-            Some(file) if covers::<T>(file)? => file.to_owned(),
+            Some(file) if configures_role::<T>(file)? => file.to_owned(),
             Some(_) => return Ok(()),
             None => match default_config_path(T::ROLE) {
                 Ok(file) => file,
@@ -137,7 +137,7 @@ impl HostConfig {
 
 /// Returns whether `file` can configure this kind of process. A shared file can configure all
 /// kinds.
-fn covers<T: ProcessFile>(file: &Path) -> Result<bool> {
+fn configures_role<T: ProcessFile>(file: &Path) -> Result<bool> {
     let table = config::read_table(file)?;
     let kind = match () {
         () if SharedConfig::is_shared(&table) => T::ROLE,
@@ -174,7 +174,7 @@ impl Requirements for MetaFile {
         Role {
             endpoints: vec![ListenEndpoint::tcp(&self.listen)],
             disks: vec![disk(&self.folder, None)],
-            descriptors: (meta::descriptors(self) + CONNECTION_DESCRIPTORS) as u64,
+            descriptors: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -204,10 +204,10 @@ impl Requirements for NodeFile {
             disks: self
                 .targets
                 .iter()
-                .map(|each| disk(&each.folder, Some(each.capacity.0)))
+                .map(|section| disk(&section.folder, Some(section.capacity.0)))
                 .collect(),
-            memory,
-            registered: memory,
+            memory_bytes: memory,
+            registered_bytes: memory,
             descriptors: (self.targets.len() * DESCRIPTORS_PER_TARGET + CONNECTION_DESCRIPTORS)
                 as u64,
             ..Role::default()
@@ -225,7 +225,7 @@ impl Requirements for NodeFile {
 
 impl Requirements for GatewayFile {
     fn role(&self) -> Role {
-        let clients = if self.rdma_listen.is_empty() {
+        let client_memory = if self.rdma_listen.is_empty() {
             0
         } else {
             self.rdma_memory.0
@@ -239,8 +239,8 @@ impl Requirements for GatewayFile {
                 .into_iter()
                 .chain(rdma)
                 .collect(),
-            memory: self.pool.0 + self.cache.0 + clients,
-            registered: self.pool.0 + clients,
+            memory_bytes: self.pool.0 + self.cache.0 + client_memory,
+            registered_bytes: self.pool.0 + client_memory,
             descriptors: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
@@ -307,7 +307,7 @@ gateway = true
             (2, Some(1 << 40))
         );
         assert_eq!(
-            node.registered,
+            node.registered_bytes,
             (1 << 30) + 2 * (32 << 20),
             "includes repair memory for each disk"
         );
@@ -327,10 +327,10 @@ gateway = true
         let file = dir.path().join("g.toml");
         let cluster = "[cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
         std::fs::write(&file, format!("listen = '10.0.0.7:9000'\n{cluster}")).unwrap();
-        let only = HostConfig::read(Some(&file), None).unwrap();
-        let names: Vec<_> = only.roles.iter().map(|role| role.name).collect();
+        let host_config = HostConfig::read(Some(&file), None).unwrap();
+        let names: Vec<_> = host_config.roles.iter().map(|role| role.name).collect();
         assert_eq!(
-            (names, only.traffic_class()),
+            (names, host_config.traffic_class()),
             (vec!["gateway"], TRAFFIC_CLASS)
         );
     }

@@ -21,18 +21,18 @@ impl HostRoot {
     }
 
     /// Returns a file's trimmed contents, or `None` if it is unreadable or empty.
-    pub fn text(&self, path: impl AsRef<Path>) -> Option<String> {
+    pub fn read_text(&self, path: impl AsRef<Path>) -> Option<String> {
         let bytes = fs::read(self.path(path)).ok()?;
         Some(String::from_utf8_lossy(&bytes).trim().to_owned()).filter(|text| !text.is_empty())
     }
 
     /// Parses a file's contents as a number.
-    pub fn number(&self, path: impl AsRef<Path>) -> Option<u64> {
-        self.text(path)?.parse().ok()
+    pub fn read_number(&self, path: impl AsRef<Path>) -> Option<u64> {
+        self.read_text(path)?.parse().ok()
     }
 
     /// Returns the sorted names of a directory's entries.
-    pub fn names(&self, dir: impl AsRef<Path>) -> Vec<String> {
+    pub fn list_dir(&self, dir: impl AsRef<Path>) -> Vec<String> {
         let entries = fs::read_dir(self.path(dir)).into_iter().flatten().flatten();
         let mut names: Vec<_> = entries
             .map(|entry| entry.file_name().to_string_lossy().into_owned())
@@ -41,7 +41,7 @@ impl HostRoot {
         names
     }
 
-    pub fn has(&self, path: impl AsRef<Path>) -> bool {
+    pub fn exists(&self, path: impl AsRef<Path>) -> bool {
         self.path(path).exists()
     }
 
@@ -52,15 +52,15 @@ impl HostRoot {
     }
 
     /// Returns the kernel's major and minor version: `(6, 12)` for `6.12.3-amd64`.
-    pub fn kernel(&self) -> Option<(u32, u32)> {
-        let release = self.text("proc/sys/kernel/osrelease")?;
-        let mut numbers = release.split(|next: char| !next.is_ascii_digit());
+    pub fn kernel_version(&self) -> Option<(u32, u32)> {
+        let release = self.read_text("proc/sys/kernel/osrelease")?;
+        let mut numbers = release.split(|ch: char| !ch.is_ascii_digit());
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     }
 
     /// Returns a value from `/proc/meminfo`, in bytes or as a page count.
-    pub fn memory(&self, name: &str) -> Option<u64> {
-        let text = self.text("proc/meminfo")?;
+    pub fn meminfo(&self, name: &str) -> Option<u64> {
+        let text = self.read_text("proc/meminfo")?;
         let line = text
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
@@ -101,16 +101,16 @@ mod tests {
             ),
             ("sys/empty", "\n"),
         ]);
-        assert_eq!(root.kernel(), Some((6, 12)));
+        assert_eq!(root.kernel_version(), Some((6, 12)));
         assert_eq!(
-            (root.memory("MemTotal"), root.memory("HugePages_Free")),
+            (root.meminfo("MemTotal"), root.meminfo("HugePages_Free")),
             (Some(16 << 20), Some(12))
         );
         assert_eq!(
-            (root.text("/sys/empty"), root.text("/sys/none")),
+            (root.read_text("/sys/empty"), root.read_text("/sys/none")),
             (None, None)
         );
-        assert_eq!(root.names("/"), ["proc", "sys"]);
+        assert_eq!(root.list_dir("/"), ["proc", "sys"]);
         assert!(root.is_absent("/sys/none") && !root.is_absent("/sys/empty"));
         assert!(
             !root.is_absent("/sys/empty/below"),

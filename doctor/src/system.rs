@@ -4,8 +4,8 @@ use super::finding::Finding;
 use super::processes::Process;
 use super::root::HostRoot;
 
-const KERNEL: &str = "kernel";
-const CLOCK: &str = "clock";
+const KERNEL_TOPIC: &str = "kernel";
+const CLOCK_TOPIC: &str = "clock";
 /// Process names of time synchronisation daemons; the kernel truncates names to 15 characters.
 const TIME_SERVICES: [&str; 6] = [
     "chronyd",
@@ -26,14 +26,14 @@ pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
 }
 
 fn check_version(root: &HostRoot) -> Finding {
-    match root.kernel() {
+    match root.kernel_version() {
         // `IORING_OP_READ` requires Linux 5.6 (io_uring_enter(2)).
         Some((major, minor)) if (major, minor) < (5, 6) => {
             let text = format!(
                 "Linux {major}.{minor} does not support io_uring reads, so nodes read \
                  sequentially: upgrade to 5.6 or later"
             );
-            Finding::warning(KERNEL, text)
+            Finding::warning(KERNEL_TOPIC, text)
         }
         // See client/python/README.md for the reason.
         Some((major, minor)) if (major, minor) < (5, 12) => {
@@ -41,17 +41,17 @@ fn check_version(root: &HostRoot) -> Finding {
                 "Linux {major}.{minor} is supported, but RDMA clients in programs that fork need \
                  5.12"
             );
-            Finding::warning(KERNEL, text)
+            Finding::warning(KERNEL_TOPIC, text)
         }
-        Some((major, minor)) => Finding::ok(KERNEL, format!("Linux {major}.{minor}")),
-        None => Finding::unchecked(KERNEL, "cannot read the kernel version"),
+        Some((major, minor)) => Finding::ok(KERNEL_TOPIC, format!("Linux {major}.{minor}")),
+        None => Finding::unchecked(KERNEL_TOPIC, "cannot read the kernel version"),
     }
 }
 
 /// `io_uring_disabled` = 1 restricts io_uring to members of `io_uring_group`; 2 disables it
 /// (Documentation/admin-guide/sysctl/kernel.rst).
 fn check_io_uring(root: &HostRoot) -> Option<Finding> {
-    if root.kernel()? < (5, 6) {
+    if root.kernel_version()? < (5, 6) {
         return None;
     }
     let text = "nodes read sequentially, because io_uring is disabled";
@@ -61,54 +61,56 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
             command.trim_start_matches("sysctl -w ")
         ))
     };
-    Some(match root.number("proc/sys/kernel/io_uring_disabled") {
-        None | Some(0) => Finding::ok(KERNEL, "io_uring is available to nodes"),
-        Some(1) => {
-            let group = root.number("proc/sys/kernel/io_uring_group");
-            let tenfour_gid = root.text("etc/group").and_then(|groups| {
-                groups.lines().find_map(|line| {
-                    line.strip_prefix("tenfour:")?
-                        .split(':')
-                        .nth(1)?
-                        .parse()
-                        .ok()
-                })
-            });
-            if tenfour_gid.is_some() && tenfour_gid == group {
-                return Some(Finding::ok(KERNEL, "io_uring is available to nodes"));
+    Some(
+        match root.read_number("proc/sys/kernel/io_uring_disabled") {
+            None | Some(0) => Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"),
+            Some(1) => {
+                let group = root.read_number("proc/sys/kernel/io_uring_group");
+                let tenfour_gid = root.read_text("etc/group").and_then(|groups| {
+                    groups.lines().find_map(|line| {
+                        line.strip_prefix("tenfour:")?
+                            .split(':')
+                            .nth(1)?
+                            .parse()
+                            .ok()
+                    })
+                });
+                if tenfour_gid.is_some() && tenfour_gid == group {
+                    return Some(Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"));
+                }
+                let text = format!("{text} for all groups but one");
+                with_fix(
+                    Finding::warning(KERNEL_TOPIC, text),
+                    "sysctl -w kernel.io_uring_group=$(id -g tenfour)",
+                )
             }
-            let text = format!("{text} for all groups but one");
-            with_fix(
-                Finding::warning(KERNEL, text),
-                "sysctl -w kernel.io_uring_group=$(id -g tenfour)",
-            )
-        }
-        Some(_) => with_fix(
-            Finding::warning(KERNEL, text),
-            "sysctl -w kernel.io_uring_disabled=0",
-        ),
-    })
+            Some(_) => with_fix(
+                Finding::warning(KERNEL_TOPIC, text),
+                "sysctl -w kernel.io_uring_disabled=0",
+            ),
+        },
+    )
 }
 
 /// With a slow clock source, each clock read costs a system call, or a microsecond on a slow bus.
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
-    let current = root.text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
+    let current = root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&current.as_str()) {
         return Some(Finding::ok(
-            CLOCK,
+            CLOCK_TOPIC,
             format!("the clock source is fast ({current})"),
         ));
     }
     let text =
         format!("the clock source is slow ({current}), and every request reads it many times");
     let available = root
-        .text(format!("{CLOCKSOURCE_DIR}/available_clocksource"))
+        .read_text(format!("{CLOCKSOURCE_DIR}/available_clocksource"))
         .unwrap_or_default();
     Some(match available.split(' ').find(|source| *source == "tsc") {
-        Some(_) => Finding::warning(CLOCK, text)
+        Some(_) => Finding::warning(CLOCK_TOPIC, text)
             .with_fix(format!("echo tsc > /{CLOCKSOURCE_DIR}/current_clocksource")),
         None => Finding::warning(
-            CLOCK,
+            CLOCK_TOPIC,
             format!("{text}: the kernel marked the TSC as unreliable (dmesg | grep -i tsc)"),
         ),
     })
@@ -122,25 +124,25 @@ fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
         // This file exists once the clock has been synchronised (systemd-timesyncd.service(8)).
         Some(process)
             if process.name == "systemd-timesyn"
-                && !root.has("run/systemd/timesync/synchronized") =>
+                && !root.exists("run/systemd/timesync/synchronized") =>
         {
             let text = "systemd-timesyncd is running, but has not reached a time server yet";
-            Finding::warning(CLOCK, text).with_fix("timedatectl timesync-status")
+            Finding::warning(CLOCK_TOPIC, text).with_fix("timedatectl timesync-status")
         }
         Some(process) => Finding::ok(
-            CLOCK,
+            CLOCK_TOPIC,
             format!("{} is synchronising the clock", process.name),
         ),
         // If kthreadd is not visible, this is a container, or other users' processes are hidden.
-        None if root.text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
-            CLOCK,
+        None if root.read_text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
+            CLOCK_TOPIC,
             "cannot check whether the clock is synchronised: the host's processes are not visible \
              from here",
         ),
         None => {
             let text = "no time synchronisation service is running: requests are rejected once the clock \
                  is 15 minutes off";
-            Finding::warning(CLOCK, text).with_fix("apt-get install -y chrony")
+            Finding::warning(CLOCK_TOPIC, text).with_fix("apt-get install -y chrony")
         }
     }
 }
@@ -149,12 +151,12 @@ fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
 mod tests {
     use super::*;
     use crate::finding::{Severity, find_by_prefix};
-    use crate::processes::running;
+    use crate::processes::list_processes;
     use crate::root::fake_host;
 
     fn run_checks(files: &[(&str, &str)]) -> Vec<Finding> {
         let (_dir, root) = fake_host(files);
-        check(&root, &running(&root))
+        check(&root, &list_processes(&root))
     }
 
     #[test]
@@ -209,16 +211,16 @@ mod tests {
             find_by_prefix(&findings, "systemd-timesyncd is running").verdict,
             Severity::Warning
         );
-        let old = run_checks(&[
+        let old_kernel_findings = run_checks(&[
             ("proc/sys/kernel/osrelease", "4.19.0"),
             ("proc/2/comm", "kthreadd"),
         ]);
         assert_eq!(
-            find_by_prefix(&old, "Linux 4.19 does not support").verdict,
+            find_by_prefix(&old_kernel_findings, "Linux 4.19 does not support").verdict,
             Severity::Warning
         );
         assert_eq!(
-            find_by_prefix(&old, "no time synchronisation service").commands,
+            find_by_prefix(&old_kernel_findings, "no time synchronisation service").commands,
             ["apt-get install -y chrony"]
         );
         assert_eq!(

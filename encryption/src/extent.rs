@@ -70,7 +70,7 @@ pub struct Sealer {
     key: LessSafeKey,
     /// Nonce of the first package. The others XOR their number into it.
     nonce: [u8; NONCE_LEN],
-    next: u32,
+    next_package: u32,
 }
 
 impl Sealer {
@@ -83,7 +83,7 @@ impl Sealer {
         Self {
             key: derive(key, stripe, offset),
             nonce,
-            next: 0,
+            next_package: 0,
         }
     }
 
@@ -103,17 +103,17 @@ impl Sealer {
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn seal_into(&mut self, plain: &[u8], is_last: bool, stored: &mut [u8]) {
         let mut nonce = self.nonce;
-        for (byte, number) in nonce.iter_mut().rev().zip(self.next.to_le_bytes()) {
+        for (byte, number) in nonce.iter_mut().rev().zip(self.next_package.to_le_bytes()) {
             *byte ^= number;
         }
-        let associated_data = Aad::from(aad(self.next, is_last));
-        self.next += 1;
-        let unique = Nonce::assume_unique_for_key(nonce);
+        let associated_data = Aad::from(aad(self.next_package, is_last));
+        self.next_package += 1;
+        let unique_nonce = Nonce::assume_unique_for_key(nonce);
         let (sealed, trailer) = stored.split_at_mut(plain.len());
         let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
         nonce_out.copy_from_slice(&nonce);
         let result = self.key.seal_out_of_place_scatter(
-            unique,
+            unique_nonce,
             associated_data,
             plain,
             sealed,
@@ -137,7 +137,7 @@ impl Sealer {
 /// Decrypts the packages of an extent.
 pub struct Opener {
     key: LessSafeKey,
-    packages: u32,
+    package_count: u32,
 }
 
 impl Opener {
@@ -145,7 +145,7 @@ impl Opener {
         let packages = (extent.bytes as usize).div_ceil(PLAIN_BYTES) as u32;
         Self {
             key: derive(key, extent.stripe, extent.offset),
-            packages,
+            package_count: packages,
         }
     }
 
@@ -174,11 +174,11 @@ impl Opener {
         &self,
         number: u32,
         package: &[u8],
-        bytes: &mut [u8],
+        plain: &mut [u8],
     ) -> Result<(), DecryptError> {
-        let (sealed, trailer) = package.split_at(bytes.len());
+        let (sealed, trailer) = package.split_at(plain.len());
         let (tag, nonce) = trailer.split_at(TAG_BYTES);
-        let associated_data = Aad::from(aad(number, number + 1 == self.packages));
+        let associated_data = Aad::from(aad(number, number + 1 == self.package_count));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
             // In counter mode, encrypting also decrypts, but without checking the tag.
@@ -187,14 +187,14 @@ impl Opener {
                 nonce()?,
                 associated_data,
                 sealed,
-                bytes,
+                plain,
                 &[],
                 ignored,
             );
             return decrypted.map_err(|_| DecryptError);
         }
         self.key
-            .open_separate_gather(nonce()?, associated_data, sealed, tag, bytes)
+            .open_separate_gather(nonce()?, associated_data, sealed, tag, plain)
             .map_err(|_| DecryptError)
     }
 }
@@ -257,7 +257,7 @@ mod tests {
 
     fn pattern(bytes: usize) -> Vec<u8> {
         (0..bytes)
-            .map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8)
+            .map(|index| (index.wrapping_mul(2_654_435_761) >> 11) as u8)
             .collect()
     }
 
@@ -281,12 +281,12 @@ mod tests {
         let mut plain = Vec::new();
         for (number, package) in (first..).zip(stored[buffer].chunks(PACKAGE_BYTES)) {
             let mut buffer = vec![0; PLAIN_BYTES];
-            let opened = opener.open(number, package, &mut buffer);
+            let result = opener.open(number, package, &mut buffer);
             assert!(
-                opened.is_ok() || buffer.iter().all(|byte| *byte == 0),
+                result.is_ok() || buffer.iter().all(|byte| *byte == 0),
                 "the output must be zeroed on failure"
             );
-            plain.extend_from_slice(&buffer[..opened?]);
+            plain.extend_from_slice(&buffer[..result?]);
         }
         assert!(
             plain.len() < range.len() + 2 * PLAIN_BYTES,
@@ -297,8 +297,8 @@ mod tests {
 
     /// Generates lengths near package boundaries, and arbitrary ones.
     fn lengths() -> impl Strategy<Value = usize> {
-        let boundary =
-            (1..4_usize, 0..5_usize).prop_map(|(packages, more)| packages * PLAIN_BYTES + more - 2);
+        let boundary = (1..4_usize, 0..5_usize)
+            .prop_map(|(packages, delta)| packages * PLAIN_BYTES + delta - 2);
         prop_oneof![boundary, 1..100_usize, 1..4 * PLAIN_BYTES]
     }
 
@@ -325,29 +325,31 @@ mod tests {
     #[test]
     fn ciphertexts_never_repeat() {
         let (key, plain) = (DataKey::random(), pattern(2 * PLAIN_BYTES));
-        let [one, other] = [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plain));
+        let [first, second] = [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plain));
         let nonces = |stored: &[u8]| {
             stored
                 .chunks(PACKAGE_BYTES)
                 .map(|package| package[PACKAGE_BYTES - NONCE_LEN..].to_vec())
                 .collect()
         };
-        let all: [Vec<Vec<u8>>; 2] = [nonces(&one), nonces(&other)];
-        let distinct: std::collections::BTreeSet<&Vec<u8>> = all.iter().flatten().collect();
+        let all_nonces: [Vec<Vec<u8>>; 2] = [nonces(&first), nonces(&second)];
+        let distinct: std::collections::BTreeSet<&Vec<u8>> = all_nonces.iter().flatten().collect();
         assert_eq!(
             distinct.len(),
             4,
             "nonces must differ even if a stripe id is reused"
         );
         assert!(
-            one.chunks(16)
-                .zip(other.chunks(16))
-                .all(|(one, other)| one != other)
+            first
+                .chunks(16)
+                .zip(second.chunks(16))
+                .all(|(first, second)| first != second)
         );
         assert!(
-            one.chunks(16)
+            first
+                .chunks(16)
                 .zip(plain.chunks(16))
-                .all(|(one, plain)| one != plain)
+                .all(|(first, plain)| first != plain)
         );
     }
 

@@ -68,12 +68,12 @@ impl WrappingKey {
     pub fn unwrap(&self, wrapped: &[u8], context: &[u8]) -> Result<DataKey, DecryptError> {
         let (salt, sealed) = wrapped.split_at_checked(SALT_BYTES).ok_or(DecryptError)?;
         let mut sealed = Zeroizing::new(sealed.to_vec());
-        let opened = self
+        let plaintext = self
             .derive(salt)
             .open_in_place(nonce(), Aad::from(context), &mut sealed);
-        let opened = opened.map_err(|_| DecryptError)?;
+        let plaintext = plaintext.map_err(|_| DecryptError)?;
         Ok(DataKey::new(
-            <[u8; KEY_BYTES]>::try_from(&*opened).map_err(|_| DecryptError)?,
+            <[u8; KEY_BYTES]>::try_from(&*plaintext).map_err(|_| DecryptError)?,
         ))
     }
 }
@@ -95,34 +95,37 @@ mod tests {
 
     #[test]
     fn only_the_same_key_and_context_unwrap() {
-        let (wrapping, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
-        let wrapped = wrapping.wrap(&key, b"here");
+        let (wrapping_key, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
+        let wrapped = wrapping_key.wrap(&key, b"here");
         assert_eq!(wrapped.len(), WRAPPED_BYTES);
         assert_eq!(
-            wrapping.unwrap(&wrapped, b"here").unwrap().bytes(),
+            wrapping_key.unwrap(&wrapped, b"here").unwrap().bytes(),
             key.bytes()
         );
-        assert!(wrapping.unwrap(&wrapped, b"there").is_err());
+        assert!(wrapping_key.unwrap(&wrapped, b"there").is_err());
         assert!(
             WrappingKey::new(&[8; KEY_BYTES])
                 .unwrap(&wrapped, b"here")
                 .is_err()
         );
-        for at in 0..wrapped.len() {
-            let mut changed = wrapped.clone();
-            changed[at] ^= 1;
-            assert!(wrapping.unwrap(&changed, b"here").is_err(), "{at}");
-            assert!(wrapping.unwrap(&wrapped[..at], b"here").is_err(), "{at}");
+        for index in 0..wrapped.len() {
+            let mut corrupted = wrapped.clone();
+            corrupted[index] ^= 1;
+            assert!(wrapping_key.unwrap(&corrupted, b"here").is_err(), "{index}");
+            assert!(
+                wrapping_key.unwrap(&wrapped[..index], b"here").is_err(),
+                "{index}"
+            );
         }
     }
 
     #[test]
     fn wrapping_is_randomized_and_debug_hides_keys() {
-        let (wrapping, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
-        let (first, second) = (wrapping.wrap(&key, b""), wrapping.wrap(&key, b""));
+        let (wrapping_key, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
+        let (first, second) = (wrapping_key.wrap(&key, b""), wrapping_key.wrap(&key, b""));
         assert_ne!(first[..SALT_BYTES], second[..SALT_BYTES]);
         assert_ne!(first[SALT_BYTES..], second[SALT_BYTES..]);
-        let debug_output = format!("{wrapping:?} {key:?}");
+        let debug_output = format!("{wrapping_key:?} {key:?}");
         assert_eq!(debug_output, "WrappingKey(…) DataKey(…)");
     }
 }

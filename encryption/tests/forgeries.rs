@@ -25,7 +25,7 @@ enum Forgery {
     Truncated,
 }
 
-const ALL: [(Forgery, Bug); 4] = [
+const FORGERIES: [(Forgery, Bug); 4] = [
     (Forgery::Flipped, Bug::AuthTagIgnored),
     (Forgery::Replayed, Bug::StripeNotAuthenticated),
     (Forgery::Swapped, Bug::NumberNotAuthenticated),
@@ -36,7 +36,7 @@ const ALL: [(Forgery, Bug); 4] = [
 fn is_accepted(forgery: Option<Forgery>) -> bool {
     let key = DataKey::random();
     let plain: Vec<u8> = (0..PACKAGES * PLAIN_BYTES)
-        .map(|at| (at / 1000) as u8)
+        .map(|index| (index / 1000) as u8)
         .collect();
     let mut stored = key.sealer(STRIPE, 0).seal_all(&plain);
     match forgery {
@@ -63,26 +63,26 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
         offset: 0,
         bytes,
     });
-    let opens = |(number, package)| {
+    let decrypts = |(number, package)| {
         opener
             .open(number, package, &mut vec![0; PLAIN_BYTES])
             .is_ok()
     };
-    (0..).zip(stored.chunks(PACKAGE_BYTES)).all(opens)
+    (0..).zip(stored.chunks(PACKAGE_BYTES)).all(decrypts)
 }
 
 /// A single test, because planted bugs are process-wide.
 #[test]
 fn forgeries_are_rejected_unless_their_bug_is_planted() {
     assert!(is_accepted(None));
-    for (forgery, _) in ALL {
+    for (forgery, _) in FORGERIES {
         assert!(!is_accepted(Some(forgery)), "{forgery:?}");
     }
     #[cfg(feature = "planted-bugs")]
-    for (_, bug) in ALL {
+    for (_, bug) in FORGERIES {
         tenfour_types::bugs::plant(Some(bug));
         assert!(is_accepted(None), "{bug:?}");
-        for (forgery, enabling_bug) in ALL {
+        for (forgery, enabling_bug) in FORGERIES {
             let is_expected = enabling_bug == bug || bug == Bug::AuthTagIgnored;
             assert_eq!(
                 is_accepted(Some(forgery)),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tenfour_erasure::bench::{Options, measure};
 
-fn number(name: &str) -> Option<usize> {
+fn env_number(name: &str) -> Option<usize> {
     env::var(name).ok()?.parse().ok()
 }
 
@@ -27,9 +27,9 @@ fn main() {
             .map(|length| length.parse().expect("bytes"))
             .collect();
     }
-    options.rounds = number("ROUNDS").unwrap_or(options.rounds);
-    options.slice = number("MS").map_or(options.slice, |ms| Duration::from_millis(ms as u64));
-    match measure(&options, |part| eprintln!("{part}")) {
+    options.rounds = env_number("ROUNDS").unwrap_or(options.rounds);
+    options.slice = env_number("MS").map_or(options.slice, |ms| Duration::from_millis(ms as u64));
+    match measure(&options, |stage| eprintln!("{stage}")) {
         Ok(report) => println!("{report}"),
         Err(error) => eprintln!("{error}"),
     }

@@ -12,30 +12,30 @@ use md5::{Digest as _, Md5 as Reference};
 use tenfour_erasure::{Md5, Md5Lanes};
 
 const ROUNDS: usize = 9;
-const SLICE: Duration = Duration::from_millis(8);
+const MEASURE_DURATION: Duration = Duration::from_millis(8);
 /// Bytes per stream in each update, as in the gateway.
-const RUN_BYTES: usize = 64 << 10;
+const UPDATE_BYTES: usize = 64 << 10;
 /// Memory for cold streams; larger than the last-level cache.
 const COLD_BYTES: usize = 192 << 20;
-const COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
+const STREAM_COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
 
 fn measure(streams: &[&[u8]], mut step: impl FnMut(&[&[u8]])) -> f64 {
-    let (mut done, mut at) = (0_usize, 0);
+    let (mut hashed_bytes, mut offset) = (0_usize, 0);
     let start = Instant::now();
-    while start.elapsed() < SLICE {
-        let runs: Vec<&[u8]> = streams
+    while start.elapsed() < MEASURE_DURATION {
+        let chunks: Vec<&[u8]> = streams
             .iter()
-            .map(|stream| &stream[at..at + RUN_BYTES])
+            .map(|stream| &stream[offset..offset + UPDATE_BYTES])
             .collect();
-        step(&runs);
-        done += RUN_BYTES * streams.len();
-        at = if at + 2 * RUN_BYTES > streams[0].len() {
+        step(&chunks);
+        hashed_bytes += UPDATE_BYTES * streams.len();
+        offset = if offset + 2 * UPDATE_BYTES > streams[0].len() {
             0
         } else {
-            at + RUN_BYTES
+            offset + UPDATE_BYTES
         };
     }
-    done as f64 / start.elapsed().as_secs_f64() / 1e9
+    hashed_bytes as f64 / start.elapsed().as_secs_f64() / 1e9
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -59,40 +59,40 @@ fn main() {
         .iter()
         .for_each(|kernel| print!("{:>16}", kernel.name()));
     println!("   (GB/s of all streams, ratio to md-5)");
-    for count in COUNTS {
-        let distance = COLD_BYTES / count;
-        for (residency, bytes) in [("warm", RUN_BYTES), ("cold", distance)] {
+    for count in STREAM_COUNTS {
+        let stride = COLD_BYTES / count;
+        for (residency, bytes) in [("warm", UPDATE_BYTES), ("cold", stride)] {
             let streams: Vec<&[u8]> = (0..count)
-                .map(|stream| &memory[stream * distance..stream * distance + bytes])
+                .map(|stream| &memory[stream * stride..stream * stride + bytes])
                 .collect();
-            let mut metrics = vec![Vec::new(); 2 + kernels.len()];
+            let mut samples = vec![Vec::new(); 2 + kernels.len()];
             for _ in 0..ROUNDS {
                 let mut reference = vec![Reference::new(); count];
-                metrics[0].push(measure(&streams, |runs| {
+                samples[0].push(measure(&streams, |chunks| {
                     reference
                         .iter_mut()
-                        .zip(runs)
+                        .zip(chunks)
                         .for_each(|(md5, run)| md5.update(run));
                 }));
                 black_box(&reference);
                 let mut sequential = vec![Md5::new(); count];
-                metrics[1].push(measure(&streams, |runs| {
+                samples[1].push(measure(&streams, |chunks| {
                     sequential
                         .iter_mut()
-                        .zip(runs)
+                        .zip(chunks)
                         .for_each(|(md5, run)| md5.update(run));
                 }));
-                for (kernel, metrics) in kernels.iter().zip(&mut metrics[2..]) {
+                for (kernel, samples) in kernels.iter().zip(&mut samples[2..]) {
                     let mut parallel = sequential.clone();
-                    metrics.push(measure(&streams, |runs| {
+                    samples.push(measure(&streams, |chunks| {
                         let mut jobs: Vec<_> =
-                            parallel.iter_mut().zip(runs.iter().copied()).collect();
+                            parallel.iter_mut().zip(chunks.iter().copied()).collect();
                         kernel.update(&mut jobs);
                     }));
                     black_box(&parallel);
                 }
             }
-            let medians: Vec<f64> = metrics.into_iter().map(median).collect();
+            let medians: Vec<f64> = samples.into_iter().map(median).collect();
             print!(
                 "{count:<8}{residency:>8}{:>12.2}{:>12.2}",
                 medians[0], medians[1]

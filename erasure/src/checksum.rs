@@ -109,15 +109,15 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     if sums.len() != payload_bytes.div_ceil(CRC_BLOCK_BYTES) {
         return None;
     }
-    const BLOCK: u64 = shift_for(CRC_BLOCK_BYTES as u64);
+    const BLOCK_SHIFT: u64 = shift_for(CRC_BLOCK_BYTES as u64);
     let (blocks, rest) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
-    let whole = blocks
+    let crc = blocks
         .iter()
-        .fold(0, |whole, sum| multiply(whole, BLOCK) ^ sum);
+        .fold(0, |crc, sum| multiply(crc, BLOCK_SHIFT) ^ sum);
     let rest_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
     Some(
         rest.first()
-            .map_or(whole, |sum| crc64_combine(whole, *sum, rest_bytes)),
+            .map_or(crc, |sum| crc64_combine(crc, *sum, rest_bytes)),
     )
 }
 

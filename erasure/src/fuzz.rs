@@ -11,7 +11,7 @@ use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_block
 const UNITS_MAX: usize = 20;
 const UNIT_BYTES: usize = 64;
 /// Canary byte that fills output buffers and their surroundings.
-const UNTOUCHED: u8 = 0xa5;
+const CANARY: u8 = 0xa5;
 /// Input bytes that select the case. The rest fills the shards.
 const HEADER_BYTES: usize = 12;
 
@@ -79,7 +79,7 @@ impl Case {
             requested: [w0, w1, w2, w3, w0 ^ w1]
                 .into_iter()
                 .take(request_count % 6)
-                .map(|want| want % 16)
+                .map(|index| index % 16)
                 .collect(),
             shard_bytes: units % UNITS_MAX * UNIT_BYTES
                 + if is_ragged { rest % UNIT_BYTES } else { 0 },
@@ -94,7 +94,7 @@ impl Case {
             + self
                 .odd
                 .filter(|(odd, _)| *odd == index)
-                .map_or(0, |(_, more)| more)
+                .map_or(0, |(_, extra_bytes)| extra_bytes)
     }
 
     fn is_present(&self, index: usize) -> bool {
@@ -106,17 +106,17 @@ impl Case {
 /// is not computed.
 fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
     let bytes = case.shard_bytes;
-    let byte = |index: usize, at: usize| {
-        let given = fill
-            .get((index * 31 + at) % fill.len().max(1))
+    let byte = |index: usize, offset: usize| {
+        let seed_byte = fill
+            .get((index * 31 + offset) % fill.len().max(1))
             .copied()
             .unwrap_or(index as u8);
-        given
-            .wrapping_mul(((at / 7) as u8) << 1 | 1)
+        seed_byte
+            .wrapping_mul(((offset / 7) as u8) << 1 | 1)
             .wrapping_add(index as u8)
     };
     let mut shards: [Vec<u8>; 14] =
-        std::array::from_fn(|index| (0..bytes).map(|at| byte(index, at)).collect());
+        std::array::from_fn(|index| (0..bytes).map(|offset| byte(index, offset)).collect());
     let (data, parity) = shards.split_at_mut(10);
     let encoded: Vec<_> = all()
         .into_iter()
@@ -131,7 +131,7 @@ fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
             parity
                 .iter_mut()
                 .zip(first)
-                .for_each(|(parity, found)| parity.clone_from(found));
+                .for_each(|(parity, computed)| parity.clone_from(computed));
         }
     }
     shards
@@ -140,7 +140,7 @@ fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
 /// Returns the parity of 10 data shards, and verifies the checksums computed with it.
 fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecError> {
     let bytes = data.first().map_or(0, Vec::len);
-    let mut parity = vec![vec![UNTOUCHED; bytes]; 4];
+    let mut parity = vec![vec![CANARY; bytes]; 4];
     let mut sums: [BlockSums; 14] = Default::default();
     let inputs: [&[u8]; 10] =
         std::array::from_fn(|index| data.get(index).map_or(&[][..], Vec::as_slice));
@@ -162,7 +162,7 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
 /// offset by the case's skews.
 fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec<u8>>, CodecError> {
     let skewed = |index: usize| {
-        let mut buffer = vec![UNTOUCHED; case.input_skew];
+        let mut buffer = vec![CANARY; case.input_skew];
         buffer.extend(stripe.get(index).into_iter().flatten());
         buffer.resize(case.input_skew + case.shard_len(index), 0);
         buffer
@@ -175,7 +175,7 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
             .and_then(|input| input.get(case.input_skew..))
     });
     let new_buffer =
-        |index: &usize| vec![UNTOUCHED; case.output_skew + case.shard_len(*index) + UNIT_BYTES];
+        |index: &usize| vec![CANARY; case.output_skew + case.shard_len(*index) + UNIT_BYTES];
     let mut buffers: Vec<Vec<u8>> = case.requested.iter().map(new_buffer).collect();
     let mut rebuild: Vec<(usize, &mut [u8])> = Vec::new();
     for (index, buffer) in case.requested.iter().zip(&mut buffers) {
@@ -188,7 +188,7 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
     for (index, buffer) in case.requested.iter().zip(&buffers) {
         let (before, rest) = buffer.split_at(case.output_skew);
         let (shard, after) = rest.split_at(case.shard_len(*index));
-        let is_untouched = |bytes: &[u8]| bytes.iter().all(|byte| *byte == UNTOUCHED);
+        let is_untouched = |bytes: &[u8]| bytes.iter().all(|byte| *byte == CANARY);
         assert!(
             is_untouched(before) && is_untouched(after),
             "{} wrote outside its output buffer",
@@ -218,16 +218,16 @@ mod tests {
         let present = lost
             .iter()
             .fold((1_u16 << 14) - 1, |present, index| present & !(1 << index));
-        let want = |at: usize| lost.get(at).copied().unwrap_or_default();
+        let requested_index = |position: usize| lost.get(position).copied().unwrap_or_default();
         let [low, high] = present.to_le_bytes();
         let header = [
             low,
             high,
             lost.len() as u8,
-            want(0),
-            want(1),
-            want(2),
-            want(3),
+            requested_index(0),
+            requested_index(1),
+            requested_index(2),
+            requested_index(3),
             units,
             0,
             0,

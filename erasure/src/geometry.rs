@@ -106,16 +106,16 @@ mod tests {
         assert_eq!(full.shard_bytes, SHARD_BYTES_MAX);
         assert_eq!(full.touched(0..usize::MAX).count(), DATA_SHARDS);
         assert_eq!(full.touched(5..5).count(), 0);
-        let one = StripeGeometry::new(1).unwrap();
-        let touched: Vec<_> = one.touched(0..usize::MAX).collect();
+        let one_byte = StripeGeometry::new(1).unwrap();
+        let ranges: Vec<_> = one_byte.touched(0..usize::MAX).collect();
         assert_eq!(
-            touched,
+            ranges,
             [ShardRange {
                 shard: 0,
                 within: 0..1
             }]
         );
-        assert_eq!(one.shard_data(usize::MAX), 1..1);
+        assert_eq!(one_byte.shard_data(usize::MAX), 1..1);
         assert!(whole_blocks(usize::MAX..usize::MAX, 640).is_empty());
     }
 

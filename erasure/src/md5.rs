@@ -45,15 +45,15 @@ impl Md5 {
     /// Hashes the next bytes, and returns the CRC-64/NVME `before`, extended over them. Costs
     /// little more than the MD5 alone.
     #[must_use]
-    pub fn update_summed(&mut self, bytes: &[u8], before: u64) -> u64 {
+    pub fn update_summed(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_tail(bytes);
         let (buffered, rest) = bytes.split_at(bytes.len() - rest.len());
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
-        let sum = crc64_combine(before, crc64(buffered), buffered.len() as u64);
-        let sum = kernel::compress_with_crc(&mut self.chain, blocks, sum);
+        let crc = crc64_combine(previous_crc, crc64(buffered), buffered.len() as u64);
+        let crc = kernel::compress_with_crc(&mut self.chain, blocks, crc);
         self.bytes = self.bytes.wrapping_add(blocks.len() as u64);
         self.buffer_tail(rest);
-        crc64_combine(sum, crc64(rest), rest.len() as u64)
+        crc64_combine(crc, crc64(rest), rest.len() as u64)
     }
 
     /// Returns the digest.
@@ -207,41 +207,41 @@ impl Md5Lanes {
     /// Advances up to one stream per lane by the number of blocks that all of them have. Returns
     /// false if no stream has a whole block.
     fn step(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
-        let whole = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
+        let whole_block_bytes = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
-        let mut chosen: Vec<_> = streams
+        let mut selected: Vec<_> = streams
             .iter_mut()
             .filter(has_block)
             .take(self.lanes())
             .collect();
-        let count = chosen.len();
-        match chosen.as_mut_slice() {
+        let count = selected.len();
+        match selected.as_mut_slice() {
             [] => false,
             // With so few streams, sequential scalar hashing is faster.
             [(md5, bytes), others @ ..] if others.len() + 1 < self.kernel.least() => {
-                let (blocks, rest) = bytes.split_at(whole(bytes));
+                let (blocks, rest) = bytes.split_at(whole_block_bytes(bytes));
                 md5.update(blocks);
                 *bytes = rest;
                 true
             }
-            chosen => {
-                let common = chosen
+            selected => {
+                let common_bytes = selected
                     .iter()
-                    .map(|(_, bytes)| whole(bytes))
+                    .map(|(_, bytes)| whole_block_bytes(bytes))
                     .min()
                     .unwrap_or_default();
                 let mut chains = [Chain::default(); LANES_MAX];
                 let mut inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
                 for ((chain, input), (md5, bytes)) in
-                    chains.iter_mut().zip(&mut inputs).zip(&mut *chosen)
+                    chains.iter_mut().zip(&mut inputs).zip(&mut *selected)
                 {
-                    (*input, *bytes) = bytes.split_at(common);
+                    (*input, *bytes) = bytes.split_at(common_bytes);
                     *chain = md5.chain;
                 }
                 self.kernel.advance(&mut chains[..count], &inputs[..count]);
-                for (chain, (md5, _)) in chains.into_iter().zip(chosen) {
+                for (chain, (md5, _)) in chains.into_iter().zip(selected) {
                     md5.chain = chain;
-                    md5.bytes = md5.bytes.wrapping_add(common as u64);
+                    md5.bytes = md5.bytes.wrapping_add(common_bytes as u64);
                 }
                 true
             }
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn every_number_of_streams_in_every_kernel() {
+    fn all_kernels_handle_any_stream_count() {
         for lanes in Md5Lanes::all() {
             for count in 0..=2 * LANES_MAX + 1 {
                 let inputs: Vec<Vec<u8>> = (0..count)

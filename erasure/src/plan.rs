@@ -46,7 +46,7 @@ impl Plan {
         let inverse = invert_matrix(lost, parity);
         let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
         for (coefficients, target) in combine.iter_mut().zip(requested) {
-            *coefficients = combination(*target, lost, parity, &inverse);
+            *coefficients = syndrome_coefficients(*target, lost, parity, &inverse);
         }
         let mut sources = std::array::from_fn(|shard| shard);
         for (shard, row) in lost.iter().zip(parity) {
@@ -54,7 +54,7 @@ impl Plan {
         }
         Self {
             combine,
-            rows: combine.map(|coefficients| row_over(&coefficients, &sources)),
+            rows: combine.map(|coefficients| to_source_coefficients(&coefficients, &sources)),
             sources,
         }
     }
@@ -72,9 +72,9 @@ impl Plan {
         present: &[Option<&'a [u8]>; TOTAL_SHARDS],
         requested: &[usize],
     ) -> ([&'a [u8]; DATA_SHARDS], [&'a [u8]; PARITY_SHARDS]) {
-        let any = present[self.sources[0]].unwrap_or_default();
+        let filler = present[self.sources[0]].unwrap_or_default();
         let mut stored: [&[u8]; PARITY_SHARDS] =
-            std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(any));
+            std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(filler));
         // Repeat, because the filler of a requested parity may be that of another requested parity.
         for _ in 0..PARITY_SHARDS {
             for (position, target) in requested.iter().enumerate() {
@@ -84,7 +84,7 @@ impl Plan {
             }
         }
         let mut data: [&[u8]; DATA_SHARDS] =
-            std::array::from_fn(|shard| present[shard].unwrap_or(any));
+            std::array::from_fn(|shard| present[shard].unwrap_or(filler));
         for (position, target) in requested.iter().enumerate() {
             if let Some(slot) = data.get_mut(*target) {
                 *slot = stored[position];
@@ -143,13 +143,13 @@ impl Plan {
             [a ^ b, a ^ c, b ^ c, a ^ b ^ c]
         };
         let mut output_indexes = [0; PARITY_SHARDS];
-        for (place, number) in output_indexes.iter_mut().zip(lost) {
-            *place = requested
+        for (output_index, number) in output_indexes.iter_mut().zip(lost) {
+            *output_index = requested
                 .iter()
                 .position(|shard| PAIRS - shard / 2 == number)?;
         }
         let [first_a, first_b, first_c] = [a, b, c].map(|number| 2 * (PAIRS - number));
-        let [w, x, y, z] = output_indexes.map(|place| requested[place] ^ 1);
+        let [w, x, y, z] = output_indexes.map(|output_index| requested[output_index] ^ 1);
         let sources = [
             first_a + 1,
             first_b + 1,
@@ -162,12 +162,12 @@ impl Plan {
             y,
             z,
         ];
-        let rows = output_indexes.map(|place| {
+        let rows = output_indexes.map(|output_index| {
             let coefficient_of = |shard: usize| {
                 self.sources
                     .iter()
                     .position(|source| *source == shard)
-                    .map_or(0, |slot| self.rows[place][slot])
+                    .map_or(0, |slot| self.rows[output_index][slot])
             };
             let [a, b, c] = [first_a, first_b, first_c].map(coefficient_of);
             [
@@ -228,7 +228,7 @@ fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHAR
 
 /// A lost data shard is its row of the inverse times the syndromes; a lost parity shard is the
 /// parity of the survivors plus that of the lost data.
-fn combination(
+fn syndrome_coefficients(
     target: usize,
     lost: &[usize],
     parity: &[usize],
@@ -236,12 +236,12 @@ fn combination(
 ) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
     for (position, shard) in lost.iter().enumerate() {
-        let share = match target.checked_sub(DATA_SHARDS) {
+        let coefficient = match target.checked_sub(DATA_SHARDS) {
             None => u8::from(*shard == target),
             Some(row) => PARITY_MATRIX[row][*shard],
         };
         for (column, row) in parity.iter().enumerate() {
-            coefficients[*row] ^= multiply(share, inverse[position][column]);
+            coefficients[*row] ^= multiply(coefficient, inverse[position][column]);
         }
     }
     if let Some(row) = target.checked_sub(DATA_SHARDS) {
@@ -251,7 +251,7 @@ fn combination(
 }
 
 /// Converts a syndrome combination into coefficients over the ten source shards.
-fn row_over(
+fn to_source_coefficients(
     coefficients: &[u8; PARITY_SHARDS],
     sources: &[usize; DATA_SHARDS],
 ) -> [u8; DATA_SHARDS] {

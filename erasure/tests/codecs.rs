@@ -92,9 +92,9 @@ fn all_1471_loss_patterns_of_every_codec() {
 fn reference_crate_reconstructs_from_our_parity() {
     let original = stripe(64 * 5, 3);
     for codec in all() {
-        let mut ours = original.clone();
-        ours[10..].iter_mut().for_each(|shard| shard.fill(0));
-        let (data, parity) = ours.split_at_mut(10);
+        let mut our_stripe = original.clone();
+        our_stripe[10..].iter_mut().for_each(|shard| shard.fill(0));
+        let (data, parity) = our_stripe.split_at_mut(10);
         let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
         let mut parity: Vec<&mut [u8]> = parity.iter_mut().map(|shard| &mut shard[..]).collect();
         codec
@@ -102,7 +102,7 @@ fn reference_crate_reconstructs_from_our_parity() {
             .unwrap();
         for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
             let mut shards: Vec<Option<Vec<u8>>> = (0..14)
-                .map(|shard| (mask >> shard & 1 == 0).then(|| ours[shard].clone()))
+                .map(|shard| (mask >> shard & 1 == 0).then(|| our_stripe[shard].clone()))
                 .collect();
             ReedSolomon::new(10, 4)
                 .unwrap()
@@ -112,7 +112,7 @@ fn reference_crate_reconstructs_from_our_parity() {
                 shards
                     .iter()
                     .zip(&original)
-                    .all(|(found, shard)| found.as_ref() == Some(shard))
+                    .all(|(reconstructed, shard)| reconstructed.as_ref() == Some(shard))
             );
         }
     }
@@ -135,13 +135,13 @@ fn rebuilds_a_subset_of_lost_shards() {
 /// Returns the shards with their checksums, except those in `mask`.
 fn sources<'a>(
     stripe: &'a Stripe,
-    sums: &'a [BlockSums; 14],
+    checksums: &'a [BlockSums; 14],
     mask: u32,
 ) -> [Option<Source<'a>>; 14] {
     std::array::from_fn(|shard| {
         let source = Source {
             bytes: &stripe[shard],
-            sums: &sums[shard],
+            sums: &checksums[shard],
         };
         (mask >> shard & 1 == 0).then_some(source)
     })
@@ -151,7 +151,7 @@ fn sources<'a>(
 fn verified_reconstruction_of_all_loss_patterns() {
     for shard_bytes in [64 * 3, 16384 + 64 * 5] {
         let stripe = stripe(shard_bytes, 17);
-        let sums = stripe.each_ref().map(|shard| block_sums(shard));
+        let checksums = stripe.each_ref().map(|shard| block_sums(shard));
         for codec in all() {
             for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
                 let mut buffers =
@@ -167,7 +167,7 @@ fn verified_reconstruction_of_all_loss_patterns() {
                     })
                     .collect();
                 codec
-                    .reconstruct_verified(&sources(&stripe, &sums, mask), &mut rebuild)
+                    .reconstruct_verified(&sources(&stripe, &checksums, mask), &mut rebuild)
                     .unwrap();
                 for shard in rebuild {
                     assert_eq!(
@@ -178,7 +178,7 @@ fn verified_reconstruction_of_all_loss_patterns() {
                     );
                     assert_eq!(
                         shard.sums,
-                        sums[shard.index],
+                        checksums[shard.index],
                         "{} {mask:014b}",
                         codec.name()
                     );
@@ -192,14 +192,14 @@ fn verified_reconstruction_of_all_loss_patterns() {
 #[test]
 fn verified_reconstruction_reports_the_bad_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
-    let good = stripe(shard_bytes, 23);
-    let sums = good.each_ref().map(|shard| block_sums(shard));
+    let original = stripe(shard_bytes, 23);
+    let checksums = original.each_ref().map(|shard| block_sums(shard));
     for codec in all() {
-        for (bad, at) in
-            (0..14).flat_map(|bad| [0, 16383, 16384, shard_bytes - 1].map(|at| (bad, at)))
+        for (bad, offset) in
+            (0..14).flat_map(|bad| [0, 16383, 16384, shard_bytes - 1].map(|offset| (bad, offset)))
         {
-            let mut damaged = good.clone();
-            damaged[bad][at] ^= 0x10;
+            let mut damaged = original.clone();
+            damaged[bad][offset] ^= 0x10;
             let lost = (bad + 5) % 14;
             let mut buffer = vec![0; shard_bytes];
             let mut mask = 1 << lost;
@@ -210,7 +210,8 @@ fn verified_reconstruction_reports_the_bad_shard() {
                     bytes: &mut buffer,
                     sums: BlockSums::new(),
                 }];
-                match codec.reconstruct_verified(&sources(&damaged, &sums, mask), &mut rebuild) {
+                match codec.reconstruct_verified(&sources(&damaged, &checksums, mask), &mut rebuild)
+                {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
                         reported.push((index, block));
@@ -220,9 +221,9 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 }
                 assert!(reported.len() < 2, "{} reported {reported:?}", codec.name());
             }
-            assert_eq!(buffer, good[lost], "{} shard {bad}", codec.name());
+            assert_eq!(buffer, original[lost], "{} shard {bad}", codec.name());
             assert!(
-                reported.is_empty() || reported == [(bad, at / 16384)],
+                reported.is_empty() || reported == [(bad, offset / 16384)],
                 "{} reported {reported:?}",
                 codec.name()
             );
@@ -239,12 +240,13 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 bytes: &mut buffer,
                 sums: BlockSums::new(),
             }];
-            let result = codec.reconstruct_verified(&sources(&damaged, &sums, mask), &mut rebuild);
+            let result =
+                codec.reconstruct_verified(&sources(&damaged, &checksums, mask), &mut rebuild);
             assert_eq!(
                 result,
                 Err(CodecError::BadShard {
                     index: bad,
-                    block: at / 16384
+                    block: offset / 16384
                 }),
                 "{}",
                 codec.name()
@@ -257,10 +259,10 @@ fn verified_reconstruction_reports_the_bad_shard() {
             bytes: &mut buffer,
             sums: BlockSums::new(),
         }];
-        let mut present = sources(&good, &sums, 0b11_1000_0000_0001);
+        let mut present = sources(&original, &checksums, 0b11_1000_0000_0001);
         present[4] = Some(Source {
-            bytes: &good[4],
-            sums: &sums[4][..2],
+            bytes: &original[4],
+            sums: &checksums[4][..2],
         });
         let result = codec.reconstruct_verified(&present, &mut rebuild);
         assert_eq!(
@@ -343,7 +345,7 @@ fn encodes_all_80_basis_vectors() {
 }
 
 /// Encodes with each shard offset by its skew from a 64-byte boundary, and verifies the result.
-fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_sums: bool) {
+fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_checksums: bool) {
     let shard_bytes = stripe[0].len();
     let mut buffers = skews.map(|skew| vec![0x5a; shard_bytes + skew + 63 + 9]);
     let skews: [usize; 14] =
@@ -357,10 +359,10 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_sum
         .map(|(buffer, skew)| &mut buffer[skew..skew + shard_bytes]);
     let data: [&[u8]; 10] = std::array::from_fn(|_| &*slices.next().unwrap());
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| slices.next().unwrap());
-    let mut sums: [BlockSums; 14] =
+    let mut checksums: [BlockSums; 14] =
         std::array::from_fn(|_| BlockSums::try_from(&[1, 2, 3][..]).unwrap());
     codec
-        .encode(&data, &mut parity, with_sums.then_some(&mut sums))
+        .encode(&data, &mut parity, with_checksums.then_some(&mut checksums))
         .unwrap();
     for (shard, skew) in skews.iter().enumerate() {
         assert_eq!(
@@ -374,9 +376,9 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_sum
                 .iter()
                 .all(|byte| *byte == 0x5a)
         );
-        if with_sums {
+        if with_checksums {
             assert_eq!(
-                sums[shard],
+                checksums[shard],
                 block_sums(&stripe[shard]),
                 "{} sums of shard {shard}",
                 codec.name()
@@ -454,7 +456,7 @@ proptest! {
 
 #[test]
 fn invalid_calls_return_specific_errors() {
-    let good = stripe(128, 1);
+    let original = stripe(128, 1);
     let mut output = [0; 128];
     for codec in all() {
         let mut parity = [[0; 128]; 4];
@@ -479,12 +481,12 @@ fn invalid_calls_return_specific_errors() {
             found_bytes,
         };
         assert_eq!(encode([&[0; 64]; 10]), Err(unequal(10, 128, 64)));
-        let mut data = data(&good);
+        let mut data = data(&original);
         data[7] = &data[7][..64];
         assert_eq!(encode(data), Err(unequal(7, 64, 128)));
 
         let present: [Option<&[u8]>; 14] =
-            std::array::from_fn(|shard| (shard > 3).then_some(&good[shard][..]));
+            std::array::from_fn(|shard| (shard > 3).then_some(&original[shard][..]));
         let mut other = [0; 128];
         let mut rebuild =
             |present, requested| codec.reconstruct(&present, &mut [(requested, &mut output[..])]);
@@ -508,9 +510,9 @@ fn invalid_calls_return_specific_errors() {
             Err(CodecError::NotMissing { index: 4 })
         );
         assert!(!CodecError::NotMissing { index: 4 }.is_retryable());
-        let mut twice = [(2, &mut output[..]), (2, &mut other[..])];
+        let mut duplicate_outputs = [(2, &mut output[..]), (2, &mut other[..])];
         assert_eq!(
-            codec.reconstruct(&present, &mut twice),
+            codec.reconstruct(&present, &mut duplicate_outputs),
             Err(CodecError::AskedTwice { index: 2 })
         );
 
@@ -541,9 +543,9 @@ fn invalid_calls_return_specific_errors() {
 
         let long = vec![0; (1 << 20) + 64];
         let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| long.clone());
-        let mut sums = std::array::from_fn(|_| BlockSums::new());
+        let mut checksums = std::array::from_fn(|_| BlockSums::new());
         let mut parity = parity.each_mut().map(|shard| &mut shard[..]);
-        let result = codec.encode(&[&long; 10], &mut parity, Some(&mut sums));
+        let result = codec.encode(&[&long; 10], &mut parity, Some(&mut checksums));
         assert_eq!(
             result,
             Err(CodecError::TooManyBlocks {

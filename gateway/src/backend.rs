@@ -10,9 +10,9 @@ use tenfour_metadata_client::api::cluster::ClusterDone;
 use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPage, ListRequest};
 use tenfour_ops::NotReady;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::transfer::{
-    Authorize, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored,
+    Authorize, AuthorizedBucket, Destination, OpenObject, PutResult, ReadError, ReadRange, Source,
     WriteError,
 };
 use tenfour_ops::{AdminHandles, Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
@@ -80,13 +80,18 @@ impl Backend for Gateway {
         .await
     }
 
-    async fn wait_for_time(&self, authorizer: &dyn Authorize, key: &ObjectKey, at_ms: u64) -> bool {
+    async fn wait_for_time(
+        &self,
+        authorizer: &dyn Authorize,
+        key: &ObjectKey,
+        time_ms: u64,
+    ) -> bool {
         let metadata = self.metadata();
         let Ok(bucket) = authorizer.check(&metadata.config()) else {
             return false;
         };
         metadata
-            .wait_for_time(metadata.group_of(bucket.id, key), at_ms)
+            .wait_for_time(metadata.group_of(bucket.id, key), time_ms)
             .await
     }
 
@@ -95,7 +100,7 @@ impl Backend for Gateway {
         authorizer: &dyn Authorize,
         destination: Destination,
         source: &mut dyn Source,
-    ) -> Result<Stored, WriteError> {
+    ) -> Result<PutResult, WriteError> {
         self.admit(authorizer, &destination, source.size()).await?;
         Gateway::put(self, authorizer, destination, source).await
     }
@@ -127,7 +132,7 @@ impl Backend for Gateway {
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError> {
-        let make_query = |bucket: &OpenBucket| {
+        let make_query = |bucket: &AuthorizedBucket| {
             let group = match group {
                 IndexGroup::ForKey(key) => self.metadata().group_of(bucket.id, key),
                 IndexGroup::Id(group) => group,
@@ -148,7 +153,10 @@ impl Backend for Gateway {
         Ok(self.metadata().list_versions(request).await?)
     }
 
-    async fn cluster(&self, command: ClusterCommand) -> Result<ClusterDone, OpError> {
+    async fn commit_cluster_command(
+        &self,
+        command: ClusterCommand,
+    ) -> Result<ClusterDone, OpError> {
         Ok(self.metadata().cluster(command).await??)
     }
 
@@ -160,7 +168,7 @@ impl Backend for Gateway {
         self.shared.lifecycle_day
     }
 
-    fn encryption_rules(&self) -> EncryptionRules {
+    fn encryption_settings(&self) -> EncryptionSettings {
         self.shared.encryption
     }
 }

@@ -30,7 +30,7 @@ use tenfour_types::{Digest, StripeId};
 /// transfer.
 pub(crate) const CACHED_BYTES_MAX: usize = 1 << 20;
 /// Approximate overhead of an entry.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// Capacity per table shard, so that each can hold several entries. There are at most
 /// [`SHARDS_MAX`] shards.
 const BYTES_PER_SHARD: usize = 16 * CACHED_BYTES_MAX;
@@ -50,7 +50,7 @@ pub(crate) struct StripeRange {
     pub(crate) stripe: StripeId,
     /// Digest of a parity shard, which depends on all the data.
     pub(crate) digest: Digest,
-    pub(crate) first: u32,
+    pub(crate) start: u32,
     pub(crate) end: u32,
 }
 
@@ -77,7 +77,7 @@ struct ByteWeighter;
 
 impl Weighter<StripeRange, Entry> for ByteWeighter {
     fn weight(&self, _: &StripeRange, entry: &Entry) -> u64 {
-        (entry.bytes.len() + ENTRY_BYTES) as u64
+        (entry.bytes.len() + ENTRY_OVERHEAD_BYTES) as u64
     }
 }
 
@@ -122,14 +122,14 @@ impl Cache {
             let Some(entry) = table.get(&range) else {
                 continue;
             };
-            let within =
-                (requested.first - range.first) as usize..(requested.end - range.first) as usize;
-            if entry.is_intact(&within) {
+            let relative_range =
+                (requested.start - range.start) as usize..(requested.end - range.start) as usize;
+            if entry.is_intact(&relative_range) {
                 count(&self.counters.cache_hits);
                 self.counters
                     .cache_hit_bytes
-                    .fetch_add(within.len() as u64, Ordering::Relaxed);
-                return Some(entry.bytes.slice(within));
+                    .fetch_add(relative_range.len() as u64, Ordering::Relaxed);
+                return Some(entry.bytes.slice(relative_range));
             }
             count(&self.counters.cache_damaged);
             tracing::warn!(
@@ -145,7 +145,7 @@ impl Cache {
     pub(crate) fn offer(&self, range: StripeRange, parts: &[Bytes]) {
         let Some(table) = &self.table else { return };
         count(&self.counters.cache_misses);
-        let bytes = (range.end - range.first) as usize;
+        let bytes = (range.end - range.start) as usize;
         // Of concurrent readers of a range, only the first few copy it.
         if bytes > CACHED_BYTES_MAX
             || !self.doorkeeper.check_and_insert(&range)
@@ -165,9 +165,9 @@ impl Cache {
     /// Copies `parts` into a new entry, and verifies the copy. Returns `None` if there is no space
     /// or the copy does not match.
     fn copy(&self, bytes: usize, parts: &[Bytes]) -> Option<Entry> {
-        let weight = (bytes + ENTRY_BYTES) as u64;
+        let weight = (bytes + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
-            bytes: self.used_bytes.clone(),
+            used_bytes: self.used_bytes.clone(),
             weight,
         };
         let used_before = self.used_bytes.fetch_add(weight, Ordering::Relaxed);
@@ -177,15 +177,16 @@ impl Cache {
         let mut copy = Vec::with_capacity(bytes);
         parts.iter().for_each(|part| copy.extend_from_slice(part));
         let checksums = block_sums(&copy);
-        let source_crc = parts.iter().fold(0, |whole, part| {
-            crc64_combine(whole, crc64(part), part.len() as u64)
+        let source_crc = parts.iter().fold(0, |crc, part| {
+            crc64_combine(crc, crc64(part), part.len() as u64)
         });
-        let is_same = copy.len() == bytes && crc64_of_blocks(&checksums, bytes) == Some(source_crc);
+        let is_verified =
+            copy.len() == bytes && crc64_of_blocks(&checksums, bytes) == Some(source_crc);
         let bytes = Bytes::from_owner(TrackedBuffer {
             bytes: copy,
             _charge: charge,
         });
-        is_same.then(|| Entry {
+        is_verified.then(|| Entry {
             bytes,
             checksums: checksums.as_ref().into(),
         })
@@ -195,13 +196,13 @@ impl Cache {
 impl Entry {
     /// Whether the blocks that cover `range` still match their checksums.
     fn is_intact(&self, range: &Range<usize>) -> bool {
-        let first = range.start / CRC_BLOCK_BYTES;
+        let first_block = range.start / CRC_BLOCK_BYTES;
         let end = range
             .end
             .next_multiple_of(CRC_BLOCK_BYTES)
             .min(self.bytes.len());
-        let blocks = self.bytes.get(first * CRC_BLOCK_BYTES..end);
-        blocks.is_some_and(|blocks| verify_blocks(blocks, first, &self.checksums).is_ok())
+        let blocks = self.bytes.get(first_block * CRC_BLOCK_BYTES..end);
+        blocks.is_some_and(|blocks| verify_blocks(blocks, first_block, &self.checksums).is_ok())
     }
 }
 
@@ -218,13 +219,13 @@ impl AsRef<[u8]> for TrackedBuffer {
 }
 
 struct MemoryCharge {
-    bytes: Arc<AtomicU64>,
+    used_bytes: Arc<AtomicU64>,
     weight: u64,
 }
 
 impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.bytes.fetch_sub(self.weight, Ordering::Relaxed);
+        self.used_bytes.fetch_sub(self.weight, Ordering::Relaxed);
     }
 }
 
@@ -274,14 +275,14 @@ mod tests {
         StripeRange {
             stripe,
             digest: Digest([7; _]),
-            first: range.start as u32,
+            start: range.start as u32,
             end: range.end as u32,
         }
     }
 
     fn bytes(seed: u64, length: usize) -> Bytes {
         (0..length)
-            .map(|at| (at as u64).wrapping_mul(seed.wrapping_mul(2) + 1) as u8)
+            .map(|index| (index as u64).wrapping_mul(seed.wrapping_mul(2) + 1) as u8)
             .collect()
     }
 
@@ -290,8 +291,8 @@ mod tests {
     fn read(cache: &Cache, counter: u64, length: usize) -> bool {
         let (range, bytes) = (stripe_range(counter, 0..length), bytes(counter, length));
         match cache.get(range, range) {
-            Some(found) => {
-                assert_eq!(found, bytes);
+            Some(cached) => {
+                assert_eq!(cached, bytes);
                 true
             }
             None => {
@@ -375,18 +376,22 @@ mod tests {
                 ..entry
             },
         );
-        let before = StripeRange {
+        let intact_prefix = StripeRange {
             end: 16_384,
             ..range
         };
         assert_eq!(
-            cache.get(range, before),
+            cache.get(range, intact_prefix),
             Some(bytes.slice(..16_384)),
             "other blocks are intact"
         );
         assert_eq!(cache.get(range, range), None);
         assert_eq!(cache.counters.cache_damaged.load(Ordering::Relaxed), 1);
-        assert_eq!(cache.get(range, before), None, "the entry was removed");
+        assert_eq!(
+            cache.get(range, intact_prefix),
+            None,
+            "the entry was removed"
+        );
     }
 
     #[test]
@@ -421,17 +426,17 @@ mod tests {
     #[test]
     fn evicted_entries_count_while_in_use() {
         let cache = cache(4 << 20);
-        let mut sending = Vec::new();
+        let mut in_flight = Vec::new();
         for object in 0..64 {
             read(&cache, object, 256 * KIB);
             read(&cache, object, 256 * KIB);
             let whole = stripe_range(object, 0..256 * KIB);
-            sending.extend(cache.get(whole, whole));
+            in_flight.extend(cache.get(whole, whole));
             assert!(cache.used_bytes.load(Ordering::Relaxed) <= 4 << 20);
         }
-        let in_use = sending.len();
+        let in_use = in_flight.len();
         assert!((8..=16).contains(&in_use), "{in_use}");
-        sending.clear();
+        in_flight.clear();
         assert!(
             !read(&cache, 100, 256 * KIB)
                 && !read(&cache, 100, 256 * KIB)

@@ -16,7 +16,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
 use tenfour_ops::trace;
-use tenfour_ops::transfer::{AccessError, Authorize, OpenBucket};
+use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId,
@@ -87,7 +87,7 @@ impl QueryError {
 #[derive(Clone)]
 pub(crate) struct Authorized {
     pub(crate) config: ConfigVersion,
-    pub(crate) bucket: OpenBucket,
+    pub(crate) bucket: AuthorizedBucket,
 }
 
 impl Gateway {
@@ -97,15 +97,15 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        command: F,
+        make_command: F,
     ) -> Result<IndexDone, CommitError>
     where
-        F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
+        F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         let authorized = self.authorize(authorizer).await?;
-        self.commit_stripes(authorizer, authorized, key, None, Vec::new(), command)
+        self.commit_stripes(authorizer, authorized, key, None, Vec::new(), make_command)
             .await
-            .map(|(_, done)| done)
+            .map(|(_, output)| output)
     }
 
     /// Like `commit`, for a command that references stripes already written to the bucket's group.
@@ -120,7 +120,7 @@ impl Gateway {
         command: F,
     ) -> Result<(CommandId, IndexDone), CommitError>
     where
-        F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
+        F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket.is_some_and(|bucket| bucket != authorized.bucket.id) {
@@ -144,20 +144,20 @@ impl Gateway {
                 stripes,
             };
             match pending.execute(envelope).await {
-                (Ok(done), _) => return Ok((id, done)),
+                (Ok(output), _) => return Ok((id, output)),
                 (
                     Err(CommitError::Rejected(IndexRejection::StaleConfig { current })),
                     returned_stripes,
                 ) => {
                     stripes = returned_stripes;
-                    authorized = self.authorize_again(authorizer, current).await?;
+                    authorized = self.reauthorize(authorizer, current).await?;
                 }
                 (
-                    Err(CommitError::Rejected(IndexRejection::QuotaExceeded(more))),
+                    Err(CommitError::Rejected(IndexRejection::QuotaExceeded(shortfall))),
                     returned_stripes,
                 ) => {
                     stripes = returned_stripes;
-                    self.rebalance_quota(&authorized.bucket, group, more)
+                    self.rebalance_quota(&authorized.bucket, group, shortfall)
                         .await?;
                 }
                 (Err(error), _) => return Err(error),
@@ -173,12 +173,12 @@ impl Gateway {
     pub async fn index_query<F>(
         &self,
         authorizer: &dyn Authorize,
-        query: F,
+        make_query: F,
     ) -> Result<IndexResponse, QueryError>
     where
-        F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
+        F: Fn(&AuthorizedBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
-        self.query_with_ticket(authorizer, query)
+        self.query_with_ticket(authorizer, make_query)
             .await
             .map(|(_, response, _)| response.response)
     }
@@ -187,25 +187,25 @@ impl Gateway {
     pub(crate) async fn query_with_ticket<F>(
         &self,
         authorizer: &dyn Authorize,
-        query: F,
+        make_query: F,
     ) -> Result<(Authorized, IndexResponseAt, ReadTicket), QueryError>
     where
-        F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
+        F: Fn(&AuthorizedBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
-        let unreachable = |error: MetadataError| QueryError::Metadata(error.to_string());
+        let to_query_error = |error: MetadataError| QueryError::Metadata(error.to_string());
         let mut authorized = self.authorize(authorizer).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let (group, request) = query(&authorized.bucket);
+            let (group, request) = make_query(&authorized.bucket);
             let result = self
                 .single_flight
                 .query(&self.lease(), group, request)
                 .await;
-            let (response, ticket) = result.map_err(unreachable)?;
+            let (response, ticket) = result.map_err(to_query_error)?;
             if response.config <= authorized.config || is_planted(Bug::StalePermissions) {
                 return Ok((authorized, response, ticket));
             }
             let bucket = authorized.bucket.id;
-            authorized = self.authorize_again(authorizer, response.config).await?;
+            authorized = self.reauthorize(authorizer, response.config).await?;
             // The bucket was not recreated, so the response is still valid.
             if authorized.bucket.id == bucket && response.config <= authorized.config {
                 return Ok((authorized, response, ticket));
@@ -221,14 +221,14 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
     ) -> Result<Authorized, QueryError> {
-        match check(authorizer, &self.metadata().config()) {
+        match check_authorization(authorizer, &self.metadata().config()) {
             Ok(authorized) => Ok(authorized),
-            Err(_) => self.authorize_again(authorizer, ConfigVersion(0)).await,
+            Err(_) => self.reauthorize(authorizer, ConfigVersion(0)).await,
         }
     }
 
     /// Authorizes against a configuration of at least `min_version`. Version 0 forces a refresh.
-    async fn authorize_again(
+    async fn reauthorize(
         &self,
         authorizer: &dyn Authorize,
         min_version: ConfigVersion,
@@ -238,14 +238,18 @@ impl Gateway {
             let refreshed = self.metadata().refresh_config().await;
             config = refreshed.map_err(|error| QueryError::Metadata(error.to_string()))?;
         }
-        Ok(check(authorizer, &config)?)
+        Ok(check_authorization(authorizer, &config)?)
     }
 }
 
-fn check(authorizer: &dyn Authorize, config: &Arc<Config>) -> Result<Authorized, AccessError> {
+fn check_authorization(
+    authorizer: &dyn Authorize,
+    config: &Arc<Config>,
+) -> Result<Authorized, AccessError> {
     Ok(Authorized {
         config: config.version,
-        bucket: OpenBucket::new(authorizer.check(config)?, config).for_request(authorizer, config),
+        bucket: AuthorizedBucket::new(authorizer.check(config)?, config)
+            .for_request(authorizer, config),
     })
 }
 
@@ -265,7 +269,7 @@ impl PendingCommand {
         self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
-        match trace::timed("commit", tokio::spawn(self.send(envelope))).await {
+        match trace::with_span("commit", tokio::spawn(self.send(envelope))).await {
             Ok(result) => result,
             // The task panicked or the runtime is shutting down; the tickets were dropped
             // undecided.
@@ -286,7 +290,7 @@ impl PendingCommand {
             .commit
             .measure(gateway.metadata().commit(self.group, envelope));
         let reply = if failpoints::is_armed(failpoints::COMMITTING) {
-            failpoint_during(commit).await
+            run_with_failpoint(commit).await
         } else {
             commit.await
         };
@@ -299,10 +303,12 @@ impl PendingCommand {
         reply: Result<IndexReply, MetadataError>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
         match reply {
-            Ok(Ok(done)) => {
-                self.ticket.decided();
-                self.stripes.into_iter().for_each(StripeTicket::committed);
-                (Ok(done), Vec::new())
+            Ok(Ok(output)) => {
+                self.ticket.mark_decided();
+                self.stripes
+                    .into_iter()
+                    .for_each(StripeTicket::mark_committed);
+                (Ok(output), Vec::new())
             }
             // An earlier transmission of the command may have been applied.
             Ok(Err(IndexRejection::LeaseEnded)) => {
@@ -312,7 +318,7 @@ impl PendingCommand {
             Ok(Err(
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
-                self.ticket.decided();
+                self.ticket.mark_decided();
                 // Mark them here, because the caller may be gone, in which case dropping the
                 // tickets abandons the stripes.
                 self.stripes
@@ -321,7 +327,7 @@ impl PendingCommand {
                 (Err(CommitError::Rejected(rejection)), self.stripes)
             }
             Ok(Err(rejection)) => {
-                self.ticket.decided();
+                self.ticket.mark_decided();
                 self.stripes.into_iter().for_each(StripeTicket::abandon);
                 (Err(CommitError::Rejected(rejection)), Vec::new())
             }
@@ -376,7 +382,7 @@ impl PendingCommand {
 }
 
 /// Triggers the failpoint when the commit finishes or after a short delay, whichever is first.
-async fn failpoint_during<F: Future>(commit: F) -> F::Output {
+async fn run_with_failpoint<F: Future>(commit: F) -> F::Output {
     let mut commit = std::pin::pin!(commit);
     tokio::select! {
         biased;

@@ -51,10 +51,10 @@ fn configured() -> Option<&'static Failpoint> {
 }
 
 fn parse(text: &str) -> Failpoint {
-    let (name, times) = text.rsplit_once(':').unwrap_or((text, "1"));
+    let (name, count) = text.rsplit_once(':').unwrap_or((text, "1"));
     Failpoint {
         name: name.to_owned(),
-        hits_left: AtomicU64::new(times.parse().unwrap_or(1).max(1)),
+        hits_left: AtomicU64::new(count.parse().unwrap_or(1).max(1)),
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_variable_nothing_is_armed() {
+    fn failpoints_are_disabled_by_default() {
         assert!(NAMES.iter().all(|name| !is_armed(name)));
         NAMES.iter().for_each(|name| reached(name));
     }

@@ -12,7 +12,7 @@ mod placement;
 mod substitutes;
 
 use crate::failpoints;
-use crate::memory::{Spare, SpareGuard};
+use crate::memory::{RecordBuffer, RecordBufferGuard};
 use crate::nodes::{Credit, Inbox, NodeError, StoreResponse, Stored};
 use crate::shared::Shared;
 use crate::stripe::{AddressedStripe, EncodedStripe, StripeError};
@@ -118,7 +118,7 @@ pub(crate) async fn fan_out(
         credits,
     } = placement::reserve(shared, encoded.id(), deadline).await?;
     failpoints::reached(failpoints::CREDITED);
-    let substituted = placement
+    let substitute_count = placement
         .initial
         .iter()
         .zip(&placement.home)
@@ -127,7 +127,7 @@ pub(crate) async fn fan_out(
     shared
         .counters
         .substitutes
-        .fetch_add(substituted as u64, Ordering::Relaxed);
+        .fetch_add(substitute_count as u64, Ordering::Relaxed);
     let stripe = encoded.address(&placement.initial, map.epoch)?;
     on_start(&stripe);
     let mut fanout = Fanout {
@@ -141,18 +141,18 @@ pub(crate) async fn fan_out(
         durable: std::array::from_fn(|_| None),
         standby: std::array::from_fn(|_| None),
         needs_target: VecDeque::new(),
-        failed: Vec::new(),
-        stale: Vec::new(),
-        moved: Vec::new(),
+        failed_targets: Vec::new(),
+        awaiting_new_map: Vec::new(),
+        retry_at_home: Vec::new(),
         transports: Transports::default(),
     };
     fanout.post_initial(credits);
     failpoints::reached(failpoints::SENT);
-    let written = fanout
+    let write_result = fanout
         .wait_until_durable(deadline)
         .await
         .and_then(|()| fanout.check_spread());
-    fanout.trace_late();
+    fanout.trace_outstanding_attempts();
     let Fanout {
         map,
         placement,
@@ -160,9 +160,9 @@ pub(crate) async fn fan_out(
         transports,
         ..
     } = fanout;
-    written?;
-    let mut all = durable.into_iter();
-    let holders = std::array::from_fn(|_| all.next().flatten());
+    write_result?;
+    let mut durable_shards = durable.into_iter();
+    let holders = std::array::from_fn(|_| durable_shards.next().flatten());
     match all_present(holders) {
         Some(holders) => {
             count(&shared.counters.stripes);
@@ -177,9 +177,9 @@ pub(crate) async fn fan_out(
 }
 
 /// Returns all 14 values, or `None` if any is missing.
-fn all_present<T>(parts: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]> {
-    let parts: Vec<T> = parts.into_iter().flatten().collect();
-    parts.try_into().ok()
+fn all_present<T>(values: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]> {
+    let values: Vec<T> = values.into_iter().flatten().collect();
+    values.try_into().ok()
 }
 
 /// One attempt to write a shard to a target.
@@ -188,11 +188,11 @@ struct Attempt<'a> {
     target: TargetId,
     /// Epoch of the map used for this attempt.
     epoch: Epoch,
-    since: Instant,
+    started_at: Instant,
     /// Set once a response has arrived, or if posting failed.
     finished: bool,
     /// The buffer of a copied shard, held until the attempt finishes.
-    spare: Option<SpareGuard<'a>>,
+    spare: Option<RecordBufferGuard<'a>>,
 }
 
 struct Fanout<'a> {
@@ -212,20 +212,20 @@ struct Fanout<'a> {
     /// Shards that need another target.
     needs_target: VecDeque<ShardIndex>,
     /// Targets that failed to store a shard of this stripe.
-    failed: Vec<TargetId>,
+    failed_targets: Vec<TargetId>,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
-    stale: Vec<ShardIndex>,
+    awaiting_new_map: Vec<ShardIndex>,
     /// Shards whose next attempt goes to their assigned target before any substitute, such as those
     /// that a newer map has reassigned.
-    moved: Vec<ShardIndex>,
+    retry_at_home: Vec<ShardIndex>,
     /// The transports used so far.
     transports: Transports,
 }
 
 /// A substitute's staging slot and the buffer for the shard's copy, or `None` if they could not be
 /// acquired in time.
-type Acquired<'a> = (ShardIndex, TargetId, Option<(Credit, Spare<'a>)>);
-type Acquiring<'a> = Pin<Box<dyn Future<Output = Acquired<'a>> + Send + 'a>>;
+type AcquireResult<'a> = (ShardIndex, TargetId, Option<(Credit, RecordBuffer<'a>)>);
+type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send + 'a>>;
 /// Resolves to a newer map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
@@ -240,7 +240,7 @@ impl<'a> Fanout<'a> {
             match (credit, self.stripe.record(index)) {
                 (Some(credit), Some(record)) => self.post(index, target, credit, record, None),
                 _ => {
-                    self.moved.push(index);
+                    self.retry_at_home.push(index);
                     self.needs_target.push_back(index);
                 }
             }
@@ -253,7 +253,7 @@ impl<'a> Fanout<'a> {
         target: TargetId,
         credit: Credit,
         record: Frozen,
-        spare: Option<SpareGuard<'a>>,
+        spare: Option<RecordBufferGuard<'a>>,
     ) {
         let (provider, bytes) = (credit.provider(), record.len());
         let finished = credit
@@ -264,12 +264,12 @@ impl<'a> Fanout<'a> {
             self.shared.counters.traffic.record_store(provider, bytes);
         }
         let spare = spare.filter(|_| !finished);
-        let (epoch, since) = (self.map.epoch, Instant::now());
+        let (epoch, started_at) = (self.map.epoch, Instant::now());
         self.attempts.push(Attempt {
             index,
             target,
             epoch,
-            since,
+            started_at,
             finished,
             spare,
         });
@@ -282,14 +282,14 @@ impl<'a> Fanout<'a> {
     /// failed ones.
     async fn wait_until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
         let inbox = self.inbox.clone();
-        let mut acquiring: Option<Acquiring<'a>> = None;
+        let mut acquiring: Option<AcquireFuture<'a>> = None;
         let mut map_refresh: Option<MapRefresh<'a>> = None;
         let mut next_check = Instant::now() + self.shared.nodes.store_hedge_delay();
         while self.durable.iter().any(Option::is_none) {
             if acquiring.is_none() {
                 acquiring = self.acquire_next(deadline)?;
             }
-            if map_refresh.is_none() && !self.stale.is_empty() {
+            if map_refresh.is_none() && !self.awaiting_new_map.is_empty() {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
             // Wake once for all initial responses. After any extra attempt, wake for each response.
@@ -310,9 +310,9 @@ impl<'a> Fanout<'a> {
                     acquiring = None;
                     self.handle_acquired(acquired);
                 }
-                newer = await_if_some(&mut map_refresh) => {
+                newer_map = await_if_some(&mut map_refresh) => {
                     map_refresh = None;
-                    self.apply_map(newer);
+                    self.apply_map(newer_map);
                 }
                 () = sleep_until(next_check.min(deadline)) => {
                     if Instant::now() >= deadline {
@@ -334,9 +334,13 @@ impl<'a> Fanout<'a> {
         };
         attempt.finished = true;
         attempt.spare = None;
-        let (index, target, epoch, since) =
-            (attempt.index, attempt.target, attempt.epoch, attempt.since);
-        trace::shard("store shard", since.into_std(), || {
+        let (index, target, epoch, started_at) = (
+            attempt.index,
+            attempt.target,
+            attempt.epoch,
+            attempt.started_at,
+        );
+        trace::shard("store shard", started_at.into_std(), || {
             let shard = ShardLocation {
                 node: self.map.node_of(target),
                 target,
@@ -358,7 +362,7 @@ impl<'a> Fanout<'a> {
                     %failure,
                     "failed to store a shard"
                 );
-                self.failed.push(target);
+                self.failed_targets.push(target);
                 if let NodeError::Rejected(error) = failure {
                     if error == ShardError::TargetFull {
                         count(&self.shared.disk_full_rejections);
@@ -375,21 +379,21 @@ impl<'a> Fanout<'a> {
 
     /// Traces the attempts that are still outstanding, which are the likeliest cause of a slow
     /// write.
-    fn trace_late(&self) {
+    fn trace_outstanding_attempts(&self) {
         for Attempt {
             index,
             target,
-            since,
+            started_at,
             ..
         } in self.attempts.iter().filter(|attempt| !attempt.finished)
         {
-            trace::shard("store shard", since.into_std(), || {
+            trace::shard("store shard", started_at.into_std(), || {
                 let shard = ShardLocation {
                     node: self.map.node_of(*target),
                     target: *target,
                     index: *index,
                 };
-                (shard, Some(trace::LATE.to_owned()))
+                (shard, Some(trace::HEDGED_MESSAGE.to_owned()))
             });
         }
     }
@@ -431,32 +435,32 @@ impl<'a> Fanout<'a> {
             .filter(|(other, _)| *other != index);
         self.placement.initial[index.get()] != target
             && others
-                .map(|(_, first)| self.map.node_of(first))
+                .map(|(_, initial_target)| self.map.node_of(initial_target))
                 .any(|other| other == node)
     }
 
     fn is_home_pending(&self, index: ShardIndex) -> bool {
-        let first = self.attempts.iter().rev().find(|attempt| {
+        let home_attempt = self.attempts.iter().rev().find(|attempt| {
             attempt.index == index && attempt.target == self.placement.initial[index.get()]
         });
-        first.is_some_and(|attempt| {
-            !attempt.finished && attempt.since.elapsed() < HOME_GRACE.scaled()
+        home_attempt.is_some_and(|attempt| {
+            !attempt.finished && attempt.started_at.elapsed() < HOME_GRACE.scaled()
         })
     }
 
     /// Requests a substitute for every shard whose latest attempt is overdue.
     fn hedge(&mut self) {
-        let late_after = self.shared.nodes.store_hedge_delay();
+        let hedge_delay = self.shared.nodes.store_hedge_delay();
         for index in ShardIndex::all() {
-            let newest = self
+            let latest_attempt = self
                 .attempts
                 .iter()
                 .rev()
                 .find(|attempt| attempt.index == index);
             if self.is_not_durable(index)
                 && self.standby[index.get()].is_none()
-                && newest.is_some_and(|attempt| {
-                    !attempt.finished && attempt.since.elapsed() >= late_after
+                && latest_attempt.is_some_and(|attempt| {
+                    !attempt.finished && attempt.started_at.elapsed() >= hedge_delay
                 })
             {
                 count(&self.shared.counters.write_hedges);
@@ -477,7 +481,10 @@ impl<'a> Fanout<'a> {
 
     /// Picks a target for the next shard that needs one, and starts acquiring a staging slot and
     /// buffer for it.
-    fn acquire_next(&mut self, deadline: Instant) -> Result<Option<Acquiring<'a>>, FanoutError> {
+    fn acquire_next(
+        &mut self,
+        deadline: Instant,
+    ) -> Result<Option<AcquireFuture<'a>>, FanoutError> {
         while let Some(index) = self.needs_target.pop_front() {
             if !self.is_not_durable(index) {
                 continue;
@@ -486,9 +493,9 @@ impl<'a> Fanout<'a> {
                 .attempts
                 .iter()
                 .any(|attempt| attempt.index == index && !attempt.finished);
-            let home = self.new_home(index);
+            let home = self.take_home_target(index);
             let chosen = if self.attempt_count(index) < ATTEMPTS_MAX {
-                home.or_else(|| self.substitute(index))
+                home.or_else(|| self.choose_substitute(index))
             } else {
                 None
             };
@@ -500,7 +507,7 @@ impl<'a> Fanout<'a> {
                         .store_hedge_delay()
                         .min(deadline - Instant::now());
                     let bytes = self.stripe.record_bytes();
-                    return Ok(Some(Box::pin(acquire(
+                    return Ok(Some(Box::pin(acquire_slot_and_buffer(
                         self.shared,
                         index,
                         target,
@@ -510,13 +517,13 @@ impl<'a> Fanout<'a> {
                     ))));
                 }
                 None if is_pending => {}
-                None => return Err(self.out_of_targets()),
+                None => return Err(self.no_targets_error()),
             }
         }
         Ok(None)
     }
 
-    fn handle_acquired(&mut self, (index, target, acquired): Acquired<'a>) {
+    fn handle_acquired(&mut self, (index, target, acquired): AcquireResult<'a>) {
         // No slot or buffer was available in time; another target may be faster.
         let Some((credit, mut spare)) = acquired else {
             return self.request_substitute(index);
@@ -539,21 +546,21 @@ impl<'a> Fanout<'a> {
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
         count(&self.shared.counters.stale_views);
         if self.map.epoch == epoch {
-            return self.stale.push(index);
+            return self.awaiting_new_map.push(index);
         }
-        self.moved.push(index);
+        self.retry_at_home.push(index);
         self.request_substitute(index);
     }
 
     /// Continues with a newer map. If there is none, the rejected shards go to substitutes.
-    fn apply_map(&mut self, newer: Option<Arc<ClusterMap>>) {
-        let stale = std::mem::take(&mut self.stale);
-        if let Some(map) = newer
+    fn apply_map(&mut self, newer_map: Option<Arc<ClusterMap>>) {
+        let stale = std::mem::take(&mut self.awaiting_new_map);
+        if let Some(map) = newer_map
             && let Some(row) = map.row(self.placement.group)
         {
             self.placement.home = row.slots.each_ref().map(|slot| slot.target);
             self.map = map;
-            self.moved.extend(&stale);
+            self.retry_at_home.extend(&stale);
         }
         stale
             .into_iter()
@@ -561,18 +568,18 @@ impl<'a> Fanout<'a> {
     }
 }
 
-async fn acquire(
+async fn acquire_slot_and_buffer(
     shared: &Shared,
     index: ShardIndex,
     target: TargetId,
     node: NodeId,
     bytes: usize,
     max_wait: Duration,
-) -> Acquired<'_> {
+) -> AcquireResult<'_> {
     let acquired = timeout(max_wait, async {
         // Acquire the buffer first: holding a slot while waiting for memory would block other
         // writes.
-        let spare = shared.memory.spare(bytes).await;
+        let spare = shared.memory.acquire_record_buffer(bytes).await;
         let credit = shared
             .nodes
             .credits()
@@ -585,9 +592,9 @@ async fn acquire(
     (index, target, acquired.await.ok().flatten())
 }
 
-async fn await_if_some<T>(awaited: &mut Option<Pin<Box<dyn Future<Output = T> + Send + '_>>>) -> T {
-    match awaited {
-        Some(awaited) => awaited.await,
+async fn await_if_some<T>(future: &mut Option<Pin<Box<dyn Future<Output = T> + Send + '_>>>) -> T {
+    match future {
+        Some(future) => future.await,
         None => std::future::pending().await,
     }
 }

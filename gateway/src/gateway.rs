@@ -25,12 +25,13 @@ use tenfour_kms::{KeyManager, KeysConfig};
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_ops::counters::Counters;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::lifecycle::DAY;
 use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
-    Advertised, ClusterKey, Domain, DomainConfig, Fabric, Pool, Provider, SelectionError, Tunables,
+    AdvertisedEndpoint, ClusterKey, Domain, DomainConfig, Fabric, Pool, Provider, SelectionError,
+    Tunables,
 };
 use tenfour_types::limits::NODE_DOWN_AFTER_MS;
 use tenfour_types::{ClusterId, HostPort, Scaled};
@@ -94,7 +95,7 @@ pub struct GatewayConfig {
     pub lifecycle_day: Duration,
     /// Default encryption (off by default), and whether SSE-C keys are accepted without TLS. Must
     /// be the same on all gateways.
-    pub encryption: EncryptionRules,
+    pub encryption: EncryptionSettings,
     /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
     /// than an unresponsive fabric peer can hold memory.
     pub memory_timeout: Duration,
@@ -115,7 +116,7 @@ impl GatewayConfig {
         metadata_peers: Vec<impl Into<HostPort>>,
     ) -> Self {
         Self {
-            name: process_name(),
+            name: random_gateway_name(),
             cluster,
             cluster_key,
             metadata_peers: metadata_peers.into_iter().map(Into::into).collect(),
@@ -134,7 +135,7 @@ impl GatewayConfig {
             read_renewal_interval: Duration::from_mins(1),
             replaced_read_max: Duration::from_hours(6),
             lifecycle_day: DAY,
-            encryption: EncryptionRules::default(),
+            encryption: EncryptionSettings::default(),
             memory_timeout: Duration::from_secs(15),
             events: EventsConfig::default(),
             keys: KeysConfig::default(),
@@ -206,7 +207,7 @@ impl Gateway {
             ));
         }
         let events = Arc::new(EventTargets::new(&config.events)?);
-        let settings = MetadataConfig {
+        let metadata_config = MetadataConfig {
             deadline: config.metadata_deadline,
             ..MetadataConfig::new(
                 config.cluster,
@@ -214,7 +215,7 @@ impl Gateway {
                 config.metadata_peers.clone(),
             )
         };
-        let metadata = Metadata::connect(settings).await?;
+        let metadata = Metadata::connect(metadata_config).await?;
         check_fabric_offered(config.fabric, &metadata.map())?;
         let keys = Arc::new(KeyManager::for_cluster(
             metadata.clone(),
@@ -232,8 +233,14 @@ impl Gateway {
                 cluster: config.cluster,
                 upgrade_interval: config.fabric_upgrade_interval.scaled(),
                 down_after: config.node_down_after.scaled(),
-                stores: LatencyTracker::new(config.hedge_min.scaled(), config.hedge_max.scaled()),
-                fetches: LatencyTracker::new(config.hedge_min.scaled(), config.hedge_max.scaled()),
+                store_latency: LatencyTracker::new(
+                    config.hedge_min.scaled(),
+                    config.hedge_max.scaled(),
+                ),
+                fetch_latency: LatencyTracker::new(
+                    config.hedge_min.scaled(),
+                    config.hedge_max.scaled(),
+                ),
             },
             domain,
             metadata.clone(),
@@ -360,19 +367,22 @@ impl Gateway {
 /// is present but unusable.
 fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
     let providers = config.fabric.providers()?;
-    let mut domain = DomainConfig::with_providers(
+    let mut domain_config = DomainConfig::with_providers(
         providers,
         "gateway",
         config.cluster_key.clone(),
         config.pool_bytes,
     );
-    domain.tunables = config.tunables.clone();
-    let optional: &[Provider] = if config.fabric == Fabric::Auto {
+    domain_config.tunables = config.tunables.clone();
+    let optional_providers: &[Provider] = if config.fabric == Fabric::Auto {
         &[Provider::Verbs]
     } else {
         &[]
     };
-    Ok(Domain::open_with_fallback(domain, optional)?)
+    Ok(Domain::open_with_fallback(
+        domain_config,
+        optional_providers,
+    )?)
 }
 
 /// Fails if no node offers the configured transport, rather than starting a gateway that can reach
@@ -387,7 +397,7 @@ fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartErr
         .flat_map(|node| &node.endpoints)
         .filter_map(|text| {
             Some(
-                text.parse::<Advertised>()
+                text.parse::<AdvertisedEndpoint>()
                     .ok()?
                     .endpoint
                     .provider()
@@ -406,7 +416,7 @@ fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartErr
 }
 
 /// Generates a unique gateway name.
-fn process_name() -> String {
+fn random_gateway_name() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     format!(
         "gateway {} pid {} {:016x}",

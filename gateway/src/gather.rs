@@ -9,7 +9,7 @@ mod holders;
 mod plan;
 mod rebuild;
 
-use crate::memory::Exhausted;
+use crate::memory::MemoryExhausted;
 use crate::nodes::{FetchResponse, HealthView, Inbox, Link, NodeError};
 use crate::shared::Shared;
 use bytes::Bytes;
@@ -41,8 +41,8 @@ pub(crate) enum GatherError {
     Overloaded,
 }
 
-impl From<Exhausted> for GatherError {
-    fn from(_: Exhausted) -> Self {
+impl From<MemoryExhausted> for GatherError {
+    fn from(_: MemoryExhausted) -> Self {
         Self::Overloaded
     }
 }
@@ -52,14 +52,14 @@ impl From<Exhausted> for GatherError {
 pub(crate) struct Gather {
     shared: Arc<Shared>,
     map: Arc<ClusterMap>,
-    view: HealthView,
+    health_view: HealthView,
     row: Arc<StripeRow>,
     shards: [ShardState; TOTAL_SHARDS],
     failed_holders: Vec<FailedHolder>,
     /// Parity shards excluded from reconstruction, because one of them may have been corrupt when
     /// it was stored.
     excluded_parity: Vec<ShardIndex>,
-    needs: Vec<ShardRange>,
+    needed_ranges: Vec<ShardRange>,
     fetched: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
@@ -92,7 +92,7 @@ struct Fetch {
     range: Range<usize>,
     /// Epoch of the map used for this request.
     epoch: Epoch,
-    since: Instant,
+    sent_at: Instant,
     completed: bool,
 }
 
@@ -120,12 +120,12 @@ impl Gather {
         let mut gather = Self {
             shared: shared.clone(),
             map: shared.metadata.map(),
-            view: shared.nodes.view_for_reading(),
+            health_view: shared.nodes.view_for_reading(),
             row: row.clone(),
             shards: std::array::from_fn(|_| ShardState::default()),
             failed_holders: Vec::new(),
             excluded_parity: Vec::new(),
-            needs: plan::needs(geometry, range),
+            needed_ranges: plan::needs(geometry, range),
             fetched: Vec::new(),
             fetches: Vec::new(),
             inbox: Inbox::new(),
@@ -166,7 +166,7 @@ impl Gather {
     /// Waits for the data, and returns it in order. Cancel safe.
     pub(crate) async fn finish(&mut self) -> Result<Vec<Bytes>, GatherError> {
         loop {
-            self.wait_for_enough().await?;
+            self.wait_for_enough_shards().await?;
             if let Some(rebuilt) = self.rebuild()? {
                 return self.assemble(&rebuilt);
             }
@@ -174,9 +174,9 @@ impl Gather {
     }
 
     /// Waits until all needed blocks have arrived or can be reconstructed.
-    async fn wait_for_enough(&mut self) -> Result<(), GatherError> {
+    async fn wait_for_enough_shards(&mut self) -> Result<(), GatherError> {
         let deadline = self.deadline();
-        while !plan::is_enough(&self.needs, &self.shards) {
+        while !plan::has_enough_shards(&self.needed_ranges, &self.shards) {
             let fetches = self.plan_fetches_with_retry().await?;
             match self.try_send_fetches(fetches) {
                 FetchStatus::AllSent => {}
@@ -186,20 +186,20 @@ impl Gather {
                     continue;
                 }
             }
-            if plan::is_enough(&self.needs, &self.shards) {
+            if plan::has_enough_shards(&self.needed_ranges, &self.shards) {
                 break;
             }
-            let timeout = self.shared.nodes.fetch_hedge_delay();
-            let oldest = self
+            let hedge_delay = self.shared.nodes.fetch_hedge_delay();
+            let oldest_sent_at = self
                 .fetches
                 .iter()
                 .filter(|fetch| self.is_awaited(fetch))
-                .map(|fetch| fetch.since)
+                .map(|fetch| fetch.sent_at)
                 .min();
-            let only_late = oldest.is_none();
-            let next_check = oldest.map_or_else(
+            let only_late_shards_remain = oldest_sent_at.is_none();
+            let next_check = oldest_sent_at.map_or_else(
                 || Instant::now() + Self::max_backoff(),
-                |since| since + timeout,
+                |sent_at| sent_at + hedge_delay,
             );
             let next_check = next_check.min(deadline);
             let awaited_count = self
@@ -215,9 +215,9 @@ impl Gather {
                     let responses = inbox.take_now();
                     self.handle_responses(responses).await;
                     if Instant::now() >= deadline {
-                        return Err(self.unavailable());
+                        return Err(self.unavailable_error());
                     }
-                    if only_late {
+                    if only_late_shards_remain {
                         self.recheck_connections();
                     }
                     self.mark_late_shards();
@@ -235,7 +235,7 @@ impl Gather {
 
     /// Returns the fetches to send now, or `None` if fewer than ten shards are available.
     fn next_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
-        match plan::next(&self.needs, &self.shards) {
+        match plan::plan_fetches(&self.needed_ranges, &self.shards) {
             FetchPlan::Fetch(fetches) => Some(fetches),
             FetchPlan::Impossible => None,
         }
@@ -251,7 +251,7 @@ impl Gather {
                 return Ok(fetches);
             }
             if !self.retry_holders().await {
-                return Err(self.unavailable());
+                return Err(self.unavailable_error());
             }
         }
     }
@@ -262,7 +262,7 @@ impl Gather {
         }
         let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
         match self.shared.memory.try_take(&lengths) {
-            Some(memory) => self.send_fetches(fetches, memory),
+            Some(buffers) => self.send_fetches(fetches, buffers),
             None => FetchStatus::NoMemory,
         }
     }
@@ -288,19 +288,19 @@ impl Gather {
     ) -> FetchStatus {
         let mut outcome = FetchStatus::AllSent;
         for ((index, range), buffer) in fetches.into_iter().zip(memory) {
-            if !self.needs.iter().any(|need| need.index == index) {
+            if !self.needed_ranges.iter().any(|need| need.index == index) {
                 count(&self.shared.counters.read_hedges);
             }
-            let Some((target, _)) = self.holder(index) else {
+            let Some((target, _)) = self.next_holder(index) else {
                 self.shards[index.get()].failed = true;
                 outcome = FetchStatus::SomeFailed;
                 continue;
             };
-            match self.fetch(index, target, range.clone(), buffer) {
+            match self.send_fetch(index, target, range.clone(), buffer) {
                 Ok(()) => self.shards[index.get()].in_flight = Some(range),
                 Err(failure) => {
                     tracing::debug!(%index, %failure, "failed to request a shard");
-                    self.fetch_failed(index, target, failure);
+                    self.handle_fetch_failure(index, target, failure);
                     outcome = FetchStatus::SomeFailed;
                 }
             }
@@ -308,7 +308,7 @@ impl Gather {
         outcome
     }
 
-    fn fetch(
+    fn send_fetch(
         &mut self,
         index: ShardIndex,
         target: TargetId,
@@ -326,13 +326,13 @@ impl Gather {
             .traffic
             .record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
-        let (since, completed) = (Instant::now(), false);
+        let (sent_at, completed) = (Instant::now(), false);
         self.fetches.push(Fetch {
             index,
             target,
             range: range.clone(),
             epoch,
-            since,
+            sent_at,
             completed,
         });
         let epoch_and_level = (epoch, self.shared.metadata.level());
@@ -365,12 +365,12 @@ impl Gather {
 
     /// Marks overdue shards as late, so that they are reconstructed from others.
     fn mark_late_shards(&mut self) {
-        let timeout = self.shared.nodes.fetch_hedge_delay();
+        let hedge_delay = self.shared.nodes.fetch_hedge_delay();
         for (tag, fetch) in self.fetches.iter().enumerate() {
             let shard = &mut self.shards[fetch.index.get()];
-            if fetch.is_in_flight(shard) && fetch.since.elapsed() >= timeout {
+            if fetch.is_in_flight(shard) && fetch.sent_at.elapsed() >= hedge_delay {
                 if !shard.late {
-                    trace::shard("fetch shard", fetch.since.into_std(), || {
+                    trace::shard("fetch shard", fetch.sent_at.into_std(), || {
                         let (node, target, index) =
                             (self.map.node_of(fetch.target), fetch.target, fetch.index);
                         (
@@ -379,7 +379,7 @@ impl Gather {
                                 target,
                                 index,
                             },
-                            Some(trace::LATE.to_owned()),
+                            Some(trace::HEDGED_MESSAGE.to_owned()),
                         )
                     });
                 }
@@ -404,11 +404,11 @@ impl Gather {
                 target,
                 ref range,
                 epoch,
-                since,
+                sent_at,
                 ..
             } = *fetch;
             let range = range.clone();
-            trace::shard("fetch shard", since.into_std(), || {
+            trace::shard("fetch shard", sent_at.into_std(), || {
                 let holder = trace::ShardLocation {
                     node: self.map.node_of(target),
                     target,
@@ -435,7 +435,7 @@ impl Gather {
             shard.in_flight = None;
             match verified {
                 Ok(bytes) => {
-                    shard.held.push(range.clone());
+                    shard.received.push(range.clone());
                     shard.late = false;
                     self.fetched.push(FetchedBlocks {
                         index,
@@ -443,7 +443,7 @@ impl Gather {
                         bytes,
                     });
                 }
-                Err(failure) => self.fetch_failed(index, target, failure),
+                Err(failure) => self.handle_fetch_failure(index, target, failure),
             }
         }
     }
@@ -463,8 +463,8 @@ impl Gather {
             && Some(&digest) == expected_digest;
         let is_intact =
             verify_blocks(&bytes, range.start / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
-        let is_good = (matches_row && is_intact) || is_planted(Bug::DigestIgnored);
-        if is_good {
+        let is_valid = (matches_row && is_intact) || is_planted(Bug::DigestIgnored);
+        if is_valid {
             Ok(bytes)
         } else {
             Err(NodeError::Rejected(ShardError::Damaged))
@@ -473,19 +473,21 @@ impl Gather {
 
     /// Assembles the requested bytes from the fetched and reconstructed blocks.
     fn assemble(&mut self, rebuilt: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
-        let mut parts = Vec::with_capacity(self.needs.len());
-        for need in &self.needs {
+        let mut parts = Vec::with_capacity(self.needed_ranges.len());
+        for need in &self.needed_ranges {
             let chunk = self.fetched.iter().find(|chunk| {
                 chunk.index == need.index && plan::covers(&chunk.range, &need.blocks)
             });
-            let computed = || rebuilt.iter().find(|rebuilt| rebuilt.index == need.index);
-            let (start, whole) = match chunk {
+            let find_rebuilt = || rebuilt.iter().find(|rebuilt| rebuilt.index == need.index);
+            let (start, block_bytes) = match chunk {
                 Some(chunk) => (chunk.range.start, Bytes::from_owner(chunk.bytes.clone())),
-                None => computed()
+                None => find_rebuilt()
                     .map(|rebuilt| (rebuilt.range.start, rebuilt.bytes.clone()))
-                    .ok_or_else(|| self.unavailable())?,
+                    .ok_or_else(|| self.unavailable_error())?,
             };
-            parts.push(whole.slice(need.within.start - start..need.within.end - start));
+            parts.push(
+                block_bytes.slice(need.payload_range.start - start..need.payload_range.end - start),
+            );
         }
         self.fetched.clear();
         Ok(parts)

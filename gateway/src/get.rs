@@ -15,10 +15,10 @@ use crate::commit::QueryError;
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
 use crate::memory::DECRYPT_BATCH_PACKAGES;
-use crate::memory::readahead_pool::Pooled;
+use crate::memory::readahead_pool::ReadaheadHandle;
 use buffer::{Prefetch, ReadBuffer, ReadStep};
 use bytes::Bytes;
-use encrypted::{EncryptedPackages, KeyState, whole_packages};
+use encrypted::{EncryptedPackages, KeyState, limit_to_packages};
 use pin::VersionPin;
 use range::{initial_range, resolve_range};
 use std::collections::VecDeque;
@@ -29,7 +29,9 @@ use tenfour_metadata_client::api::index::IndexResponseAt;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segment};
 use tenfour_ops::counters::count;
 use tenfour_ops::trace;
-use tenfour_ops::transfer::{Authorize, OpenBucket, OpenObject, ReadError, ReadRange, Sink};
+use tenfour_ops::transfer::{
+    Authorize, AuthorizedBucket, BodyStream, OpenObject, ReadError, ReadRange,
+};
 use tenfour_ops::transport::Transports;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
@@ -65,7 +67,7 @@ impl Gateway {
         //    the response. The version stays readable while the ticket is held, even if the object
         //    is replaced.
         let queried_versions = AtomicBool::new(false);
-        let build_query = |bucket: &OpenBucket| {
+        let build_query = |bucket: &AuthorizedBucket| {
             let group = self.metadata().group_of(bucket.id, key);
             let (has_versions, bucket, key) = (bucket.has_versions(), bucket.id, key.clone());
             queried_versions.store(has_versions, Ordering::Relaxed);
@@ -97,23 +99,23 @@ impl Gateway {
                 .counters()
                 .lookup
                 .measure(self.query_with_ticket(authorizer, build_query));
-            let found = trace::timed("look up", lookup).await?;
+            let lookup_result = trace::with_span("look up", lookup).await?;
             // The response may reveal that the bucket is versioned. The query did not return a
             // version id in that case, so repeat it.
-            if found.0.bucket.has_versions() == queried_versions.load(Ordering::Relaxed) {
-                break found;
+            if lookup_result.0.bucket.has_versions() == queried_versions.load(Ordering::Relaxed) {
+                break lookup_result;
             }
         };
         let has_versions = authorized.bucket.has_versions();
         // An unversioned bucket has only the null version.
         let view = object_view(response)?
             .filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
-        let missing = if version.is_some() {
+        let not_found_error = if version.is_some() {
             ReadError::NoSuchVersion
         } else {
             ReadError::NoSuchKey
         };
-        let view = view.ok_or(missing)?;
+        let view = view.ok_or(not_found_error)?;
         let id = view.attributes.id;
         if view.attributes.is_marker {
             let (modified_ms, has_version_id) = (view.manifest.modified_ms, version.is_some());
@@ -165,7 +167,7 @@ impl Gateway {
         count(&self.counters().gets);
         // Cached data is available at once. It cannot be stale, because the cache is keyed by the
         // stripe that the manifest names.
-        let transports = body.open();
+        let transports = body.prepare_first_stripe();
         let version_id = has_versions.then_some(id);
         Ok(OpenObject {
             manifest: Arc::new(manifest),
@@ -182,11 +184,11 @@ impl Gateway {
 fn object_view(response: IndexResponseAt) -> Result<Option<ObjectView>, ReadError> {
     match response.response {
         IndexResponse::Object(view) => Ok(view),
-        _ => Err(unexpected()),
+        _ => Err(unexpected_response()),
     }
 }
 
-fn unexpected() -> ReadError {
+fn unexpected_response() -> ReadError {
     ReadError::Metadata("unexpected response type from the metadata service".to_owned())
 }
 
@@ -213,12 +215,12 @@ pub struct ObjectReader {
     /// When the currently buffered data became ready for the client.
     ready_at: Instant,
     /// The read buffer, parked where it can be evicted while the client consumes delivered data.
-    parked: Option<Pooled<ReadBuffer>>,
+    parked: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
 }
 
 #[async_trait::async_trait]
-impl Sink for ObjectReader {
+impl BodyStream for ObjectReader {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
         self.resume();
         loop {
@@ -282,7 +284,7 @@ impl ObjectReader {
         } else {
             memory.lend(&bytes)
         };
-        let out = lent.unwrap_or_else(|| {
+        let delivered_bytes = lent.unwrap_or_else(|| {
             self.copied_until = self.delivered + bytes.len() as u64;
             let copy = Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPY_CHUNK_BYTES)));
             if !bytes.is_empty() {
@@ -290,8 +292,8 @@ impl ObjectReader {
             }
             copy
         });
-        self.consume(out.len());
-        out
+        self.consume(delivered_bytes.len());
+        delivered_bytes
     }
 
     /// Decrypts the first few packages. The plaintext counts as memory lent to the client; if too
@@ -304,7 +306,7 @@ impl ObjectReader {
             1
         };
         let plaintext = packages
-            .decrypt(&self.key_state, batch_size, &shared.memory.decrypted)
+            .decrypt(&self.key_state, batch_size, &shared.memory.decrypt_buffers)
             .inspect_err(|error| {
                 count(&shared.counters.damaged_packages);
                 tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
@@ -334,15 +336,15 @@ impl ObjectReader {
 
     /// Takes the first stripe's data from the cache if possible. Otherwise returns the transports
     /// for its shards, which are representative of later stripes.
-    fn open(&mut self) -> Transports {
-        let is_first = |segment: &&Segment| {
+    fn prepare_first_stripe(&mut self) -> Transports {
+        let contains_position = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
                 .contains(&self.position)
         };
         let segment = self
             .segments
             .iter()
-            .find(is_first)
+            .find(contains_position)
             .filter(|_| self.position < self.end)
             .cloned();
         match segment {
@@ -392,7 +394,7 @@ impl ObjectReader {
         let cache_range = |first, end| cache::StripeRange {
             stripe,
             digest,
-            first,
+            start: first,
             end,
         };
         self.is_cacheable.then(|| {
@@ -403,18 +405,18 @@ impl ObjectReader {
         })
     }
 
-    /// Plans the next read within `segment`, which must contain `position`.
+    /// Plans the next read within `current_segment`, which must contain `position`.
     fn next_step(&self, segment: &Segment) -> ReadStep {
-        let (extent, within) = (segment.extent, self.position - segment.object_offset);
-        let end = (u64::from(extent.bytes)).min(within + self.end - self.position);
-        let requested = within as usize..end as usize;
+        let (extent, offset_in_segment) = (segment.extent, self.position - segment.object_offset);
+        let end = (u64::from(extent.bytes)).min(offset_in_segment + self.end - self.position);
+        let requested = offset_in_segment as usize..end as usize;
         let (requested, packages) = if let KeyState::Unencrypted = self.key_state {
             (
                 requested.start..requested.end.min(requested.start + self.max_step_bytes),
                 None,
             )
         } else {
-            let (requested, covering) = whole_packages(requested, self.max_step_bytes, &extent);
+            let (requested, covering) = limit_to_packages(requested, self.max_step_bytes, &extent);
             (requested, Some(covering))
         };
         let stored = packages
@@ -443,7 +445,7 @@ impl ObjectReader {
                 .counters
                 .gather
                 .measure(prefetch.gather.finish());
-            let gathered = trace::timed("read stripe", gathering).await;
+            let gathered = trace::with_span("read stripe", gathering).await;
             let prefetch = self.buffered.prefetch.take();
             let gathered = gathered?;
             if let Some(Prefetch {
@@ -457,10 +459,10 @@ impl ObjectReader {
             }
         }
         self.ready_at = Instant::now();
-        let is_fast = self.max_step_bytes == STRIPE_DATA_BYTES_MAX;
-        if is_fast
+        let is_full_step = self.max_step_bytes == STRIPE_DATA_BYTES_MAX;
+        if is_full_step
             && self.position < self.end
-            && self.gateway.shared.memory.has_headroom()
+            && self.gateway.shared.memory.reclaim_headroom()
             && let Err(error) = self.start_fetch(false).await
         {
             // The buffered data can still be delivered. The failed fetch is retried when its data
@@ -476,7 +478,7 @@ impl ObjectReader {
         if self.position >= self.end {
             return Ok(false);
         }
-        let segment = self.segment().await?;
+        let segment = self.current_segment().await?;
         if self.take_cached(&segment) {
             return Ok(true);
         }
@@ -509,7 +511,7 @@ impl ObjectReader {
 
     /// Returns the segment that contains `position`, querying the metadata service for more
     /// segments if needed.
-    async fn segment(&mut self) -> Result<Segment, ReadError> {
+    async fn current_segment(&mut self) -> Result<Segment, ReadError> {
         for _ in 0..2 {
             while let Some(first) = self.segments.front() {
                 let end = first.object_offset + u64::from(first.extent.bytes);
@@ -533,7 +535,7 @@ impl ObjectReader {
             {
                 IndexResponse::Segments(Some(segments)) => self.segments = segments.into(),
                 IndexResponse::Segments(None) => break,
-                _ => return Err(unexpected()),
+                _ => return Err(unexpected_response()),
             }
         }
         Err(ReadError::Unavailable(

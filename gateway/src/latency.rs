@@ -9,9 +9,9 @@ use std::time::Duration;
 
 const BUCKETS: usize = 96;
 /// Number of samples after which all buckets are halved.
-const DECAY_EVERY: u32 = 1024;
+const SAMPLES_PER_DECAY: u32 = 1024;
 /// Number of samples after which the delay is recomputed.
-const COMPUTE_EVERY: u32 = 32;
+const SAMPLES_PER_RECOMPUTE: u32 = 32;
 
 pub(crate) struct LatencyTracker {
     buckets: [AtomicU32; BUCKETS],
@@ -34,14 +34,14 @@ impl LatencyTracker {
 
     /// Records one response time.
     pub(crate) fn record(&self, elapsed: Duration) {
-        if let Some(bucket) = self.buckets.get(bucket_of(elapsed)) {
+        if let Some(bucket) = self.buckets.get(bucket_index(elapsed)) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
         let samples = self.samples.fetch_add(1, Ordering::Relaxed) + 1;
-        if samples.is_multiple_of(COMPUTE_EVERY) {
-            self.compute();
+        if samples.is_multiple_of(SAMPLES_PER_RECOMPUTE) {
+            self.recompute_delay();
         }
-        if samples >= DECAY_EVERY {
+        if samples >= SAMPLES_PER_DECAY {
             self.samples.store(0, Ordering::Relaxed);
             for bucket in &self.buckets {
                 bucket.store(bucket.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
@@ -54,30 +54,30 @@ impl LatencyTracker {
         Duration::from_micros(self.delay_micros.load(Ordering::Relaxed))
     }
 
-    fn compute(&self) {
+    fn recompute_delay(&self) {
         let counts: Vec<u64> = self
             .buckets
             .iter()
             .map(|bucket| bucket.load(Ordering::Relaxed).into())
             .collect();
         let total: u64 = counts.iter().sum();
-        let mut above = total / 100;
-        let mut slowest = 0;
+        let mut tail_samples = total / 100;
+        let mut p99_bucket = 0;
         for (number, count) in counts.iter().enumerate().rev() {
-            slowest = number;
-            if *count > above {
+            p99_bucket = number;
+            if *count > tail_samples {
                 break;
             }
-            above -= count;
+            tail_samples -= count;
         }
-        let delay = (bucket_upper_bound(slowest) * 3 / 2).clamp(self.min_delay, self.max_delay);
+        let delay = (bucket_upper_bound(p99_bucket) * 3 / 2).clamp(self.min_delay, self.max_delay);
         self.delay_micros
             .store(delay.as_micros() as u64, Ordering::Relaxed);
     }
 }
 
 /// Returns the bucket for a latency, with four buckets per octave of microseconds.
-fn bucket_of(elapsed: Duration) -> usize {
+fn bucket_index(elapsed: Duration) -> usize {
     let micros = (elapsed.as_micros() as u64).max(4);
     let octave = micros.ilog2();
     let quarter = (micros >> (octave - 2)) & 3;
@@ -98,14 +98,14 @@ mod tests {
     fn bucket_bounds_contain_their_samples() {
         for micros in (0..2000).chain([10_000, 1_000_000, 3_333_333]) {
             let elapsed = Duration::from_micros(micros);
-            let bucket = bucket_of(elapsed);
+            let bucket = bucket_index(elapsed);
             assert!(elapsed < bucket_upper_bound(bucket), "{micros}");
             assert!(
                 bucket == 0 || elapsed >= bucket_upper_bound(bucket - 1),
                 "{micros}"
             );
         }
-        assert_eq!(bucket_of(Duration::from_secs(1 << 40)), BUCKETS - 1);
+        assert_eq!(bucket_index(Duration::from_secs(1 << 40)), BUCKETS - 1);
     }
 
     #[test]

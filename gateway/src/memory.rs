@@ -44,15 +44,15 @@ const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Memory {
     pool: Pool,
-    turnstile: tokio::sync::Mutex<()>,
+    allocation_lock: tokio::sync::Mutex<()>,
     acquire_timeout: Duration,
     readahead: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
     spares: Mutex<Spares>,
     /// Unregistered buffers, each for one package to be encrypted.
-    pub(crate) to_encrypt: BufferPool,
+    pub(crate) encrypt_buffers: BufferPool,
     /// Buffers for [`DECRYPT_BATCH_PACKAGES`] decrypted packages each.
-    pub(crate) decrypted: BufferPool,
+    pub(crate) decrypt_buffers: BufferPool,
 }
 
 #[derive(Default)]
@@ -64,7 +64,7 @@ struct Spares {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("timed out waiting for free memory")]
-pub(crate) struct Exhausted;
+pub(crate) struct MemoryExhausted;
 
 impl Memory {
     pub(crate) fn new(pool: Pool, acquire_timeout: Duration) -> Self {
@@ -78,28 +78,28 @@ impl Memory {
             still_in_use: Vec::new(),
         });
         let (readahead, lent_bytes) = Default::default();
-        let [to_encrypt, decrypted] =
+        let [encrypt_buffers, decrypt_buffers] =
             [1, DECRYPT_BATCH_PACKAGES].map(|count| BufferPool::new(count * PLAIN_BYTES));
-        let turnstile = tokio::sync::Mutex::new(());
+        let allocation_lock = tokio::sync::Mutex::new(());
         Self {
             pool,
-            turnstile,
+            allocation_lock,
             acquire_timeout,
             readahead,
             lent_bytes,
             spares,
-            to_encrypt,
-            decrypted,
+            encrypt_buffers,
+            decrypt_buffers,
         }
     }
 
     /// Waits for one buffer of each length. The caller must hold no other pool memory.
-    pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, Exhausted> {
+    pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, MemoryExhausted> {
         if let Some(buffers) = self.try_take(lengths) {
             return Ok(buffers);
         }
-        let waiting = async {
-            let _guard = self.turnstile.lock().await;
+        let allocation = async {
+            let _guard = self.allocation_lock.lock().await;
             self.reclaim(lengths.iter().sum());
             let mut buffers = Vec::with_capacity(lengths.len());
             for length in lengths {
@@ -107,16 +107,16 @@ impl Memory {
             }
             Ok(buffers)
         };
-        timeout(self.acquire_timeout, waiting)
+        timeout(self.acquire_timeout, allocation)
             .await
-            .map_err(|_| Exhausted)?
+            .map_err(|_| MemoryExhausted)?
     }
 
-    async fn lease(&self, bytes: usize) -> Result<Buffer, Exhausted> {
+    async fn lease(&self, bytes: usize) -> Result<Buffer, MemoryExhausted> {
         let mut lease = pin!(self.pool.lease(bytes));
         loop {
             match timeout(RECLAIM_POLL_INTERVAL, lease.as_mut()).await {
-                Ok(lease) => return lease.map_err(|_| Exhausted),
+                Ok(lease) => return lease.map_err(|_| MemoryExhausted),
                 Err(_) => {
                     // Reclaim at least one entry, since the free memory may be sufficient but
                     // fragmented.
@@ -152,12 +152,12 @@ impl Memory {
     /// Lends `bytes` to a client connection, and counts them until they are dropped. Returns `None`
     /// if that would exceed the limit.
     pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
-        let before = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+        let previously_lent = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
         let lent = LentBytes {
             bytes: bytes.clone(),
             lent_bytes: self.lent_bytes.clone(),
         };
-        (before + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
+        (previously_lent + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
             .then(|| Bytes::from_owner(lent))
     }
 
@@ -172,7 +172,7 @@ impl Memory {
 
     /// Returns whether more than half of the pool is free, after reclaiming from paused readers. If
     /// so, read-ahead starves no other request.
-    pub(crate) fn has_headroom(&self) -> bool {
+    pub(crate) fn reclaim_headroom(&self) -> bool {
         let half = self.pool.capacity_bytes() / 2;
         self.reclaim(half + 1);
         self.pool.free_bytes() > half
@@ -193,16 +193,16 @@ impl Memory {
     }
 
     /// Waits for a buffer for a copy of one record: from the pool if possible, otherwise a spare.
-    pub(crate) async fn spare(&self, bytes: usize) -> Spare<'_> {
+    pub(crate) async fn acquire_record_buffer(&self, bytes: usize) -> RecordBuffer<'_> {
         loop {
             if let Some(buffer) = self.pool.try_lease(bytes) {
-                return Spare {
+                return RecordBuffer {
                     owner: None,
                     buffer: Some(buffer),
                 };
             }
             if let Some(buffer) = self.spares.lock().take() {
-                return Spare {
+                return RecordBuffer {
                     owner: Some(self),
                     buffer: Some(buffer),
                 };
@@ -232,30 +232,30 @@ impl Drop for LentBytes {
 }
 
 /// A writable buffer for one record.
-pub(crate) struct Spare<'a> {
+pub(crate) struct RecordBuffer<'a> {
     /// Set if the buffer is a reserved spare; otherwise it returns to the pool.
     owner: Option<&'a Memory>,
     buffer: Option<Buffer>,
 }
 
-impl<'a> Spare<'a> {
+impl<'a> RecordBuffer<'a> {
     pub(crate) fn bytes(&mut self) -> &mut [u8] {
         self.buffer.as_deref_mut().unwrap_or_default()
     }
 
     /// Freezes the buffer, and returns its guard and its first `bytes` bytes.
-    pub(crate) fn freeze(mut self, bytes: usize) -> Option<(SpareGuard<'a>, Frozen)> {
-        let whole = self.buffer.take()?.freeze();
-        let record = whole.slice(0..bytes);
-        let guard = SpareGuard {
+    pub(crate) fn freeze(mut self, bytes: usize) -> Option<(RecordBufferGuard<'a>, Frozen)> {
+        let frozen = self.buffer.take()?.freeze();
+        let record = frozen.slice(0..bytes);
+        let guard = RecordBufferGuard {
             owner: self.owner,
-            buffer: Some(whole),
+            buffer: Some(frozen),
         };
         Some((guard, record?))
     }
 }
 
-impl Drop for Spare<'_> {
+impl Drop for RecordBuffer<'_> {
     fn drop(&mut self) {
         if let (Some(owner), Some(buffer)) = (self.owner, self.buffer.take()) {
             owner.spares.lock().free.push(buffer);
@@ -265,15 +265,15 @@ impl Drop for Spare<'_> {
 
 /// Holds a frozen copy while operations read it. A spare becomes free once this is dropped and the
 /// last operation has finished.
-pub(crate) struct SpareGuard<'a> {
+pub(crate) struct RecordBufferGuard<'a> {
     owner: Option<&'a Memory>,
     buffer: Option<Frozen>,
 }
 
-impl Drop for SpareGuard<'_> {
+impl Drop for RecordBufferGuard<'_> {
     fn drop(&mut self) {
-        if let (Some(owner), Some(whole)) = (self.owner, self.buffer.take()) {
-            owner.spares.lock().still_in_use.push(whole);
+        if let (Some(owner), Some(frozen)) = (self.owner, self.buffer.take()) {
+            owner.spares.lock().still_in_use.push(frozen);
         }
     }
 }
@@ -309,14 +309,14 @@ mod tests {
         let spares = memory.pool.capacity_bytes() - memory.pool.free_bytes();
         let large = 12 << 20;
         assert!(spares < 3 << 20);
-        let held = memory.take(&[large]).await.unwrap();
+        let held_buffers = memory.take(&[large]).await.unwrap();
         assert!(memory.try_take(&[1 << 20, 1 << 20, 1 << 20]).is_none());
         assert_eq!(
             memory.pool.free_bytes(),
             (16 << 20) - spares - large,
             "a failed allocation should keep no memory"
         );
-        let waiting = tokio::spawn({
+        let waiter = tokio::spawn({
             let memory = memory.clone();
             async move {
                 memory
@@ -330,8 +330,8 @@ mod tests {
             memory.take(&[8 << 20]).await.is_err(),
             "the later request should time out"
         );
-        drop(held);
-        assert!(waiting.await.unwrap().is_err() || memory.try_take(&[8 << 20]).is_some());
+        drop(held_buffers);
+        assert!(waiter.await.unwrap().is_err() || memory.try_take(&[8 << 20]).is_some());
     }
 
     #[tokio::test]
@@ -347,26 +347,26 @@ mod tests {
     #[tokio::test]
     async fn spare_returns_when_last_slice_is_dropped() {
         let memory = memory(16 << 20);
-        let rest = memory
+        let remaining_memory = memory
             .take(&[12 << 20, memory.pool.free_bytes() - (12 << 20)])
             .await
             .unwrap();
-        drop(memory.spare(100).await);
-        let (lent, slice) = memory.spare(100).await.freeze(10).unwrap();
-        drop(lent);
+        drop(memory.acquire_record_buffer(100).await);
+        let (guard, slice) = memory.acquire_record_buffer(100).await.freeze(10).unwrap();
+        drop(guard);
         assert!(
-            timeout(Duration::from_millis(30), memory.spare(100))
+            timeout(Duration::from_millis(30), memory.acquire_record_buffer(100))
                 .await
                 .is_err()
         );
         drop(slice);
-        let mut spare = timeout(Duration::from_secs(1), memory.spare(100))
+        let mut spare = timeout(Duration::from_secs(1), memory.acquire_record_buffer(100))
             .await
             .unwrap();
         assert_eq!(spare.bytes().len(), RECORD_BYTES_MAX);
-        drop(rest);
+        drop(remaining_memory);
         assert_eq!(
-            memory.spare(100).await.bytes().len(),
+            memory.acquire_record_buffer(100).await.bytes().len(),
             100,
             "the pool should be preferred over spares"
         );

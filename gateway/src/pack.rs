@@ -52,7 +52,7 @@ pub(crate) struct Packer {
     shared: Arc<Shared>,
     state: Mutex<State>,
     /// Wakes the flush task when the batch may be due earlier than planned.
-    changed: Notify,
+    flush_notify: Notify,
     reserve: Arc<Semaphore>,
     buffer_timeout: Duration,
 }
@@ -80,8 +80,8 @@ pub(crate) struct PackedObject {
 pub(crate) struct Batch {
     packer: Arc<Packer>,
     number: u64,
-    started: Instant,
-    objects: usize,
+    started_at: Instant,
+    object_count: usize,
 }
 
 #[derive(Default)]
@@ -96,7 +96,7 @@ struct State {
 type PendingByGroup = BTreeMap<MetaGroupId, Vec<PendingObject>>;
 
 struct PendingObject {
-    small: SmallObject,
+    small_object: SmallObject,
     result_sender: oneshot::Sender<Result<PackedObject, WriteError>>,
     trace: Option<Arc<Trace>>,
 }
@@ -106,13 +106,13 @@ pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>
 
 impl PackHandle {
     /// Waits until the object is durable.
-    pub(crate) async fn done(self) -> Result<PackedObject, WriteError> {
-        let lost = || {
+    pub(crate) async fn wait(self) -> Result<PackedObject, WriteError> {
+        let abandoned_error = || {
             Err(WriteError::Unavailable(
                 "the write of the shared stripe was abandoned".to_owned(),
             ))
         };
-        self.0.await.unwrap_or_else(|_| lost())
+        self.0.await.unwrap_or_else(|_| abandoned_error())
     }
 }
 
@@ -134,7 +134,7 @@ impl Packer {
         Arc::new(Self {
             shared,
             state: Mutex::default(),
-            changed: Notify::new(),
+            flush_notify: Notify::new(),
             reserve: budget,
             buffer_timeout,
         })
@@ -152,11 +152,11 @@ impl Packer {
         if !(1..=SMALL_BYTES_MAX).contains(&bytes) {
             return Ok(None);
         }
-        let (reserve, units) = (self.reserve.clone(), bytes + OBJECT_OVERHEAD_BYTES);
+        let (reserve, charged_bytes) = (self.reserve.clone(), bytes + OBJECT_OVERHEAD_BYTES);
         let reserve = if bytes <= SHORT_BYTES_MAX {
             let reserve = timeout(
                 self.buffer_timeout,
-                reserve.acquire_many_owned(units as u32),
+                reserve.acquire_many_owned(charged_bytes as u32),
             )
             .await;
             Some(
@@ -165,8 +165,8 @@ impl Packer {
                     .and_then(Result::ok)
                     .ok_or(WriteError::Overloaded)?,
             )
-        } else if reserve.available_permits() >= BUFFER_BYTES / 2 + units {
-            reserve.try_acquire_many_owned(units as u32).ok()
+        } else if reserve.available_permits() >= BUFFER_BYTES / 2 + charged_bytes {
+            reserve.try_acquire_many_owned(charged_bytes as u32).ok()
         } else {
             None
         };
@@ -178,8 +178,12 @@ impl Packer {
     }
 
     /// Queues a small object to be written in a stripe of its metadata group.
-    pub(crate) fn write(self: &Arc<Self>, group: MetaGroupId, small: SmallObject) -> PackHandle {
-        let (waiting, handle) = pending_pair(small);
+    pub(crate) fn write(
+        self: &Arc<Self>,
+        group: MetaGroupId,
+        small_object: SmallObject,
+    ) -> PackHandle {
+        let (waiting, handle) = pending_pair(small_object);
         self.push(group, vec![waiting]);
         handle
     }
@@ -190,25 +194,29 @@ impl Packer {
         group: MetaGroupId,
         objects: Vec<SmallObject>,
     ) -> Vec<PackHandle> {
-        let (waiting, handle) = objects.into_iter().map(pending_pair).unzip();
-        self.push(group, waiting);
-        handle
+        let (pending_objects, handles) = objects.into_iter().map(pending_pair).unzip();
+        self.push(group, pending_objects);
+        handles
     }
 
-    fn push(self: &Arc<Self>, group: MetaGroupId, waiting: Vec<PendingObject>) {
+    fn push(self: &Arc<Self>, group: MetaGroupId, new_objects: Vec<PendingObject>) {
         let mut state = self.state.lock();
         let objects = state.pending.entry(group).or_default();
-        objects.extend(waiting);
-        if is_full(objects.iter().map(|waiting| waiting.small.bytes.len())) {
-            let ready = state.take_batch(self);
+        objects.extend(new_objects);
+        if is_full(
+            objects
+                .iter()
+                .map(|new_objects| new_objects.small_object.bytes.len()),
+        ) {
+            let ready_batch = state.take_batch(self);
             drop(state);
-            tokio::spawn(write_batch(ready));
+            tokio::spawn(write_batch(ready_batch));
         } else if !state.flush_scheduled {
             state.flush_scheduled = true;
             drop(state);
             tokio::spawn(flush_when_due(self.clone()));
         } else if state.wait_until().is_none() {
-            self.changed.notify_one();
+            self.flush_notify.notify_one();
         }
     }
 
@@ -217,24 +225,23 @@ impl Packer {
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Drop objects whose requests were cancelled.
-        state
-            .pending
-            .values_mut()
-            .for_each(|load| load.retain(|waiting| !waiting.result_sender.is_closed()));
+        state.pending.values_mut().for_each(|group_objects| {
+            group_objects.retain(|waiting| !waiting.result_sender.is_closed())
+        });
         let has_pending = objects(&state.pending) > 0;
-        if has_pending && let Some(until) = state.wait_until() {
-            return Err(until);
+        if has_pending && let Some(deadline) = state.wait_until() {
+            return Err(deadline);
         }
         state.flush_scheduled = false;
         Ok(has_pending.then(|| state.take_batch(self)))
     }
 }
 
-fn pending_pair(small: SmallObject) -> (PendingObject, PackHandle) {
+fn pending_pair(small_object: SmallObject) -> (PendingObject, PackHandle) {
     let (result_sender, response) = oneshot::channel();
     (
         PendingObject {
-            small,
+            small_object,
             result_sender,
             trace: trace::current(),
         },
@@ -258,8 +265,8 @@ impl State {
             Arc::new(Batch {
                 packer: packer.clone(),
                 number,
-                started: now,
-                objects: objects(&pending),
+                started_at: now,
+                object_count: objects(&pending),
             }),
             pending,
         )
@@ -282,17 +289,17 @@ pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
 async fn flush_when_due(packer: Arc<Packer>) {
     // Let objects that arrive at the same moment join the batch.
     tokio::task::yield_now().await;
-    let ready = loop {
+    let ready_batch = loop {
         match packer.try_take_batch() {
-            Ok(ready) => break ready,
-            Err(until) => tokio::select! {
-                () = packer.changed.notified() => {}
-                () = sleep_until(until) => {}
+            Ok(ready_batch) => break ready_batch,
+            Err(deadline) => tokio::select! {
+                () = packer.flush_notify.notified() => {}
+                () = sleep_until(deadline) => {}
             },
         }
     };
-    if let Some(ready) = ready {
-        write_batch(ready).await;
+    if let Some(ready_batch) = ready_batch {
+        write_batch(ready_batch).await;
     }
 }
 
@@ -315,13 +322,13 @@ impl Batch {
     async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
         // If any object in the stripe is traced, its trace records the disk writes.
         let trace = objects.iter().find_map(|waiting| waiting.trace.clone());
-        let writing = self
+        let write_future = self
             .packer
             .shared
             .counters
             .pack
             .measure(write_stripe(self, group, objects));
-        trace::scope(trace, writing).await;
+        trace::scope(trace, write_future).await;
     }
 }
 
@@ -329,16 +336,16 @@ impl Drop for Batch {
     fn drop(&mut self) {
         let packer = &self.packer;
         let mut state = packer.state.lock();
-        let waiting = objects(&state.pending);
+        let pending_count = objects(&state.pending);
         state.timer.finish_batch(
             self.number,
-            self.started,
-            self.objects,
-            waiting,
+            self.started_at,
+            self.object_count,
+            pending_count,
             Instant::now(),
         );
         if state.flush_scheduled {
-            packer.changed.notify_one();
+            packer.flush_notify.notify_one();
         }
     }
 }
@@ -347,12 +354,15 @@ impl Drop for Batch {
 async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<PendingObject>) {
     let shared = &*batch.packer.shared;
     let ticket = shared.lease.load().stripe(group);
-    let (small, result_sender): (Vec<_>, Vec<_>) = objects
+    let (small_object, result_sender): (Vec<_>, Vec<_>) = objects
         .into_iter()
-        .map(|waiting| (waiting.small, waiting.result_sender))
+        .map(|waiting| (waiting.small_object, waiting.result_sender))
         .unzip();
-    let lengths: Vec<usize> = small.iter().map(|small| small.bytes.len()).collect();
-    match make_durable(shared, ticket.id(), small).await {
+    let lengths: Vec<usize> = small_object
+        .iter()
+        .map(|small_object| small_object.bytes.len())
+        .collect();
+    match make_durable(shared, ticket.id(), small_object).await {
         Ok((layout, stripe)) => {
             let transports = stripe.transports();
             let row = stripe.into_row();
@@ -397,22 +407,25 @@ fn fill(
     objects: &[SmallObject],
 ) -> Option<StripeBuilder> {
     let mut builder = StripeBuilder::new(memory, layout.geometry)?;
-    let mut in_order: Vec<_> = layout.ranges.iter().zip(objects).collect();
-    in_order.sort_unstable_by_key(|(range, _)| range.start);
-    for (range, small) in in_order {
-        builder.skip_to(range.start);
-        match &small.key {
-            None => builder.put(&small.bytes),
+    let mut sorted_objects: Vec<_> = layout.ranges.iter().zip(objects).collect();
+    sorted_objects.sort_unstable_by_key(|(range, _)| range.start);
+    for (range, small_object) in sorted_objects {
+        builder.pad_to(range.start);
+        match &small_object.key {
+            None => builder.append(&small_object.bytes),
             Some(key) => {
                 shared
                     .counters
                     .encrypted_bytes
-                    .fetch_add(small.bytes.len() as u64, Ordering::Relaxed);
-                builder.put(&key.sealer(id, range.start as u32).seal_all(&small.bytes));
+                    .fetch_add(small_object.bytes.len() as u64, Ordering::Relaxed);
+                builder.append(
+                    &key.sealer(id, range.start as u32)
+                        .seal_all(&small_object.bytes),
+                );
             }
         }
     }
-    builder.skip_to(layout.geometry.data_bytes);
+    builder.pad_to(layout.geometry.data_bytes);
     Some(builder)
 }
 
@@ -437,11 +450,11 @@ async fn make_durable(
     let builder = fill(shared, memory, (id, &layout), &objects).ok_or_else(too_large)?;
     // The objects are now in the stripe, so release their memory budget.
     drop(objects);
-    let encoding = shared
+    let encode_future = shared
         .counters
         .encode
         .measure(builder.encode_yielding(id, &*shared.codec));
-    let encoded = encoding.await.map_err(FanoutError::from)?;
+    let encoded = encode_future.await.map_err(FanoutError::from)?;
     failpoints::reached(failpoints::ENCODED);
     let stripe = fan_out(shared, encoded, |_| {}).await?;
     failpoints::reached(failpoints::DURABLE);

@@ -43,7 +43,8 @@ use tenfour_ops::counters::count;
 use tenfour_ops::now_ms;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
-    AccessError, Authorize, Destination, OpenBucket, Source, Stored, Summary, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BodySummary, Destination, PutResult, Source,
+    WriteError,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_rdma::Buffer;
@@ -60,19 +61,21 @@ impl Gateway {
     pub async fn put(
         &self,
         authorizer: &dyn Authorize,
-        to: Destination,
+        destination: Destination,
         source: &mut dyn Source,
-    ) -> Result<Stored, WriteError> {
-        validate_request(&to, source.size())?;
-        if let Destination::Object { headers, .. } = &to {
-            let admitted = attributes::admit(headers, self.metadata().level());
-            admitted.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
+    ) -> Result<PutResult, WriteError> {
+        validate_request(&destination, source.size())?;
+        if let Destination::Object { headers, .. } = &destination {
+            let admission = attributes::check_feature_level(headers, self.metadata().level());
+            admission.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
         }
 
         // 0. Authorize against this gateway's cached configuration. The commit (step 7) is rejected
         //    if it was stale. A crash here leaves nothing.
         let authorized = self.authorize(authorizer).await?;
-        let group = self.metadata().group_of(authorized.bucket.id, to.key());
+        let group = self
+            .metadata()
+            .group_of(authorized.bucket.id, destination.key());
 
         let (summary, durable) = self.write_stripes(group, source).await?;
 
@@ -80,7 +83,7 @@ impl Gateway {
         //    PUT takes effect here. A crash before the commit is sent leaves what step 6 left;
         //    after that, the object is either complete or absent, and the client does not know
         //    which.
-        self.commit_put(authorizer, authorized, &to, summary, durable)
+        self.commit_put(authorizer, authorized, &destination, summary, durable)
             .await
     }
 
@@ -90,7 +93,7 @@ impl Gateway {
         &self,
         group: MetaGroupId,
         source: &mut dyn Source,
-    ) -> Result<(Summary, DurableData), WriteError> {
+    ) -> Result<(BodySummary, DurableData), WriteError> {
         let shared = &*self.shared;
         let key = source.data_key().cloned();
         if source.is_size_exact()
@@ -103,15 +106,15 @@ impl Gateway {
         let mut etag = shared
             .etags
             .begin(source.size(), EtagOptions::for_source(source));
-        let mut writing = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let mut written = WrittenStripes::default();
         let mut planner = StripePlanner::new(source.size(), key.is_some());
         for number in 0.. {
             // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
-            while_writing(
-                &mut writing,
+            drive_writes_during(
+                &mut in_flight,
                 &mut written,
-                trace::timed("receive", source.ready()),
+                trace::with_span("receive", source.ready()),
             )
             .await??;
             planner.shrink_to(source.size());
@@ -122,7 +125,8 @@ impl Gateway {
             //    unused id, which falls below the watermark once the lease is fenced.
             let ticket = lease.stripe(group);
             let id = ticket.id();
-            let memory = memory_for(shared, geometry, &mut writing, &mut written).await?;
+            let memory =
+                acquire_stripe_memory(shared, geometry, &mut in_flight, &mut written).await?;
             failpoints::reached(failpoints::LEASED);
 
             // 2. Fill the stripe from the source, directly or through the cipher, while earlier
@@ -139,17 +143,17 @@ impl Gateway {
                     }
                 }
             };
-            let builder = trace::timed("receive", shared.counters.receive.measure(builder));
-            let filled = while_writing(&mut writing, &mut written, builder).await??;
+            let builder = trace::with_span("receive", shared.counters.receive.measure(builder));
+            let filled = drive_writes_during(&mut in_flight, &mut written, builder).await??;
             failpoints::reached(failpoints::RECEIVED);
 
             // 3. Encode in place, with all checksums in the same pass. A crash leaves what step 2
             //    left.
-            let encoding = shared
+            let encode_future = shared
                 .counters
                 .encode
                 .measure(filled.encode_yielding(id, &*shared.codec));
-            let encoded = while_writing(&mut writing, &mut written, encoding)
+            let encoded = drive_writes_during(&mut in_flight, &mut written, encode_future)
                 .await?
                 .map_err(internal_error)?;
             // For an encrypted object, step 2 already hashed the plaintext for the ETag.
@@ -168,17 +172,17 @@ impl Gateway {
             // 6. Absent, failed or late targets get substitutes; the row records the first durable
             //    copy. A crash leaves 0 to 14 shards (or copies of shards), durable or not, as
             //    garbage.
-            while writing.len() >= STRIPES_IN_FLIGHT_MAX {
-                written.push(writing.next().await)?;
+            while in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
+                written.push(in_flight.next().await)?;
             }
-            writing.push(write(shared, number, ticket, encoded, submitter));
+            in_flight.push(write(shared, number, ticket, encoded, submitter));
         }
         // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as
         // garbage.
-        while !writing.is_empty() {
-            written.push(writing.next().await)?;
+        while !in_flight.is_empty() {
+            written.push(in_flight.next().await)?;
         }
-        drop(writing);
+        drop(in_flight);
 
         // Verify the client's length, checksums and signature before anything becomes visible. A
         // crash leaves what step 6 left.
@@ -192,10 +196,10 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         authorized: Authorized,
-        to: &Destination,
-        summary: Summary,
+        destination: &Destination,
+        summary: BodySummary,
         durable: DurableData,
-    ) -> Result<Stored, WriteError> {
+    ) -> Result<PutResult, WriteError> {
         let DurableData {
             tickets,
             rows,
@@ -207,10 +211,10 @@ impl Gateway {
         let bucket = authorized.bucket.id;
         // Taken from the bucket against which the command was last authorized.
         let has_versions = AtomicBool::new(false);
-        let command = |bucket: &OpenBucket, id: CommandId| {
+        let command = |bucket: &AuthorizedBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
             commit_command(
-                to,
+                destination,
                 bucket,
                 id,
                 &summary,
@@ -218,24 +222,24 @@ impl Gateway {
                 (extents.clone(), rows.clone()),
             )
         };
-        let committed = self
+        let commit_result = self
             .commit_stripes(
                 authorizer,
                 authorized,
-                to.key(),
+                destination.key(),
                 Some(bucket),
                 tickets,
                 command,
             )
             .await;
-        let (version, done) = committed.map_err(write_error)?;
-        let version_id = match done {
+        let (version, result) = commit_result.map_err(write_error)?;
+        let version_id = match result {
             IndexDone::Version(id) if has_versions.into_inner() => Some(id),
             _ => None,
         };
         failpoints::reached(failpoints::COMMITTED);
         count(&self.shared.counters.puts);
-        Ok(Stored {
+        Ok(PutResult {
             version,
             version_id,
             summary,
@@ -246,8 +250,8 @@ impl Gateway {
 }
 
 /// Validates the request before any data is read.
-fn validate_request(to: &Destination, bytes: u64) -> Result<(), WriteError> {
-    match to {
+fn validate_request(destination: &Destination, bytes: u64) -> Result<(), WriteError> {
+    match destination {
         _ if bytes > PUT_BYTES_MAX => Err(WriteError::TooLarge),
         Destination::Part { number, .. } if !(1..=PARTS_MAX).contains(number) => {
             Err(WriteError::NoSuchUpload)
@@ -258,10 +262,10 @@ fn validate_request(to: &Destination, bytes: u64) -> Result<(), WriteError> {
 
 /// Acquires memory for one more stripe. A request never blocks on memory while it holds other
 /// stripes; it waits for those to be written first.
-async fn memory_for<F>(
+async fn acquire_stripe_memory<F>(
     shared: &Shared,
     geometry: StripeGeometry,
-    writing: &mut FuturesUnordered<F>,
+    in_flight: &mut FuturesUnordered<F>,
     written: &mut WrittenStripes,
 ) -> Result<Vec<Buffer>, WriteError>
 where
@@ -270,22 +274,22 @@ where
     let lengths = buffer_sizes(geometry);
     loop {
         return match shared.memory.try_take(&lengths) {
-            None if writing.is_empty() => shared.memory.take(&lengths).await.map_err(|_| {
+            None if in_flight.is_empty() => shared.memory.take(&lengths).await.map_err(|_| {
                 count(&shared.counters.overloads);
                 WriteError::Overloaded
             }),
             None => {
-                written.push(writing.next().await)?;
+                written.push(in_flight.next().await)?;
                 continue;
             }
-            Some(taken) => Ok(taken),
+            Some(buffers) => Ok(buffers),
         };
     }
 }
 
 /// Runs `work` while driving the stripe writes. Fails as soon as one of them does.
-async fn while_writing<F, W>(
-    writing: &mut FuturesUnordered<F>,
+async fn drive_writes_during<F, W>(
+    in_flight: &mut FuturesUnordered<F>,
     written: &mut WrittenStripes,
     work: W,
 ) -> Result<W::Output, WriteError>
@@ -295,8 +299,8 @@ where
 {
     let mut work = pin!(work);
     poll_fn(|context| {
-        while let Poll::Ready(Some(done)) = writing.poll_next_unpin(context) {
-            if let Err(error) = written.push(Some(done)) {
+        while let Poll::Ready(Some(result)) = in_flight.poll_next_unpin(context) {
+            if let Err(error) = written.push(Some(result)) {
                 return Poll::Ready(Err(error));
             }
         }
@@ -319,19 +323,19 @@ async fn write(
     encoded: EncodedStripe,
     submitter: Option<StripeSubmitter>,
 ) -> Result<WrittenStripe, FanoutError> {
-    let mut hashing = None;
+    let mut hash_task = None;
     let on_started = |stripe: &AddressedStripe| {
-        hashing = submitter.map(|submitter| submitter.submit(number, stripe));
+        hash_task = submitter.map(|submitter| submitter.submit(number, stripe));
     };
-    let writing = shared
+    let write_future = shared
         .counters
         .fanout
         .measure(fan_out(shared, encoded, on_started));
-    let stripe = trace::timed("write stripe", writing).await?;
+    let stripe = trace::with_span("write stripe", write_future).await?;
     failpoints::reached(failpoints::DURABLE);
     // Wait here, so that a stripe's memory is free by the time it counts as written.
-    if let Some(hashing) = hashing
-        && !hashing.done().await
+    if let Some(hash_task) = hash_task
+        && !hash_task.completion().await
     {
         return Err(FanoutError::Unavailable(HashError.to_string()));
     }
@@ -349,8 +353,11 @@ struct WrittenStripes {
 }
 
 impl WrittenStripes {
-    fn push(&mut self, done: Option<Result<WrittenStripe, FanoutError>>) -> Result<(), WriteError> {
-        match done {
+    fn push(
+        &mut self,
+        result: Option<Result<WrittenStripe, FanoutError>>,
+    ) -> Result<(), WriteError> {
+        match result {
             Some(Ok(stripe)) => self.stripes.push(stripe),
             Some(Err(error)) => return Err(error.into()),
             None => {}
@@ -408,16 +415,16 @@ impl DurableData {
 
 /// Builds the command that commits the stripes as this object or part.
 fn commit_command(
-    to: &Destination,
-    bucket: &OpenBucket,
+    destination: &Destination,
+    bucket: &AuthorizedBucket,
     id: CommandId,
-    summary: &Summary,
+    summary: &BodySummary,
     modified_ms: u64,
     (extents, stripes): (Vec<Extent>, Vec<StripeRow>),
 ) -> IndexCommand {
     let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
-    let Summary { etag, checksums } = summary.clone();
-    match to.clone() {
+    let BodySummary { etag, checksums } = summary.clone();
+    match destination.clone() {
         Destination::Object {
             key,
             headers,
@@ -434,8 +441,9 @@ fn commit_command(
                 headers,
                 body,
             };
-            let (new, bucket) = (bucket.new_version(&key, attributes, modified_ms), bucket.id);
-            match new {
+            let (new_version, bucket) =
+                (bucket.new_version(&key, attributes, modified_ms), bucket.id);
+            match new_version {
                 None => IndexCommand::PutObject {
                     bucket,
                     key,
@@ -443,13 +451,13 @@ fn commit_command(
                     manifest,
                     stripes,
                 },
-                Some(new) => IndexCommand::PutVersion {
+                Some(new_version) => IndexCommand::PutVersion {
                     bucket,
                     key,
                     precondition,
                     manifest,
                     stripes,
-                    new,
+                    new: new_version,
                 },
             }
         }

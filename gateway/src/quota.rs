@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::cluster::Quota;
 use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Config, IndexQuery, IndexResponse};
 use tenfour_metadata_client::{MetadataError, QuotaCheck};
-use tenfour_ops::transfer::{AccessError, Authorize, Destination, OpenBucket, WriteError};
+use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket, Destination, WriteError};
 use tenfour_types::{
     BucketId, BucketName, MetaGroupId, ObjectKey, Scaled as _, UploadId, VersionRef, Versioning,
 };
@@ -28,7 +28,7 @@ const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the bucket or its owner has a storage quota. Conservatively true for an unknown
 /// bucket.
-fn is_limited(config: &Config, bucket: Option<&BucketName>) -> bool {
+fn has_storage_quota(config: &Config, bucket: Option<&BucketName>) -> bool {
     bucket
         .and_then(|name| config.buckets.get(name))
         .is_none_or(|bucket| {
@@ -55,8 +55,8 @@ fn limits_storage(quota: Quota) -> bool {
 /// The write being checked.
 struct PendingWrite<'a> {
     authorizer: &'a dyn Authorize,
-    to: &'a Destination,
-    bucket: &'a OpenBucket,
+    destination: &'a Destination,
+    bucket: &'a AuthorizedBucket,
     /// The usage to check. A part is checked as one object, but is counted as one only when its
     /// upload is completed.
     required: Usage,
@@ -68,11 +68,11 @@ impl Gateway {
     pub(crate) async fn admit(
         &self,
         authorizer: &dyn Authorize,
-        to: &Destination,
+        destination: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
         let cached_version = self.metadata().config().version;
-        let result = self.admit_cached(authorizer, to, bytes).await;
+        let result = self.admit_cached(authorizer, destination, bytes).await;
         let is_rejected = matches!(
             result,
             Err(WriteError::Access(AccessError::QuotaExceeded(_)))
@@ -84,7 +84,7 @@ impl Gateway {
                 .await
                 .is_ok_and(|config| config.version > cached_version)
         {
-            return self.admit_cached(authorizer, to, bytes).await;
+            return self.admit_cached(authorizer, destination, bytes).await;
         }
         result
     }
@@ -92,17 +92,17 @@ impl Gateway {
     async fn admit_cached(
         &self,
         authorizer: &dyn Authorize,
-        to: &Destination,
+        destination: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
         // Fast path: most buckets have no quota, and authorization is not free.
-        if !is_limited(&self.metadata().config(), authorizer.bucket_name()) {
+        if !has_storage_quota(&self.metadata().config(), authorizer.bucket_name()) {
             return Ok(());
         }
         let bucket = &self.authorize(authorizer).await?.bucket;
         let write = PendingWrite {
             authorizer,
-            to,
+            destination,
             bucket,
             required: Usage::object(bytes),
         };
@@ -126,7 +126,7 @@ impl Gateway {
         if !limits_storage(quota) {
             return Ok(());
         }
-        let called = Instant::now();
+        let called_at = Instant::now();
         let cached = self.shared.usage.entry(scope.clone());
         let measured = {
             let mut cached = cached.lock().await;
@@ -135,14 +135,14 @@ impl Gateway {
             };
             // Reuse a sample that another request took while this one waited for the lock.
             let is_fresh = |sample: &UsageSample| {
-                sample.measured_at >= called
+                sample.measured_at >= called_at
                     || (sample.measured_at.elapsed() < USAGE_TTL && has_space(sample))
             };
             if !cached.as_ref().is_some_and(is_fresh) {
                 if let Some(sample) = &*cached {
                     tokio::time::sleep_until(sample.measured_at + USAGE_TTL_WHEN_FULL).await;
                 }
-                let at = Instant::now();
+                let measured_at = Instant::now();
                 // If the query fails, or usage is still being counted, leave enforcement to the
                 // commit.
                 let measured = timeout(
@@ -154,7 +154,7 @@ impl Gateway {
                 .and_then(Result::ok)
                 .flatten();
                 *cached = Some(UsageSample {
-                    measured_at: at,
+                    measured_at,
                     measured: measured.unwrap_or_default(),
                     admitted: Usage::default(),
                 });
@@ -201,7 +201,7 @@ impl Gateway {
             }
             QuotaScope::Owner(owner) => {
                 let config = metadata.config();
-                let owned_buckets = config.buckets_of(owner).into_iter();
+                let owned_buckets = config.buckets_owned_by(owner).into_iter();
                 let owned_buckets: Vec<BucketId> = owned_buckets.map(|bucket| bucket.id).collect();
                 let used = metadata.usage(&owned_buckets).await?;
                 Ok(used.map(|used| used.into_iter().fold(Usage::default(), Usage::plus)))
@@ -211,7 +211,7 @@ impl Gateway {
 
     /// Returns the usage that the write frees by replacing an existing object or part.
     async fn replaced_usage(&self, write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
-        let (key, part) = match write.to {
+        let (key, part) = match write.destination {
             Destination::Object { key, .. } => (key, None),
             Destination::Part {
                 key,
@@ -297,7 +297,7 @@ impl Gateway {
     /// exceeding its share of the bucket's quota.
     pub(crate) async fn rebalance_quota(
         &self,
-        bucket: &OpenBucket,
+        bucket: &AuthorizedBucket,
         group: MetaGroupId,
         extra: Usage,
     ) -> Result<(), CommitError> {
@@ -327,7 +327,7 @@ impl Gateway {
 impl PendingWrite<'_> {
     /// Returns the usage that the write adds.
     fn added_usage(&self) -> Usage {
-        match self.to {
+        match self.destination {
             Destination::Object { .. } => self.required,
             Destination::Part { .. } => Usage::parts(self.required.bytes),
         }
@@ -345,7 +345,7 @@ fn fits(quota: Quota, used: Usage, extra: Usage) -> bool {
 }
 
 fn quota_exceeded_error(
-    bucket: &OpenBucket,
+    bucket: &AuthorizedBucket,
     scope: &QuotaScope,
     quota: Quota,
     used: Usage,
@@ -398,8 +398,9 @@ mod tests {
             };
             config.buckets.insert(name, bucket);
         }
-        let is_limited =
-            |config: &Config, name: &str| is_limited(config, Some(&BucketName::new(name).unwrap()));
+        let is_limited = |config: &Config, name: &str| {
+            has_storage_quota(config, Some(&BucketName::new(name).unwrap()))
+        };
         let documents = [(Quota::BUCKET_DOCUMENT.to_owned(), "bytes=5".to_owned())]
             .into_iter()
             .collect();
@@ -437,7 +438,7 @@ mod tests {
             created_ms: 0,
             state: BucketState::Open,
         };
-        let bucket = OpenBucket::new(bucket, &Config::default());
+        let bucket = AuthorizedBucket::new(bucket, &Config::default());
         let quota = Quota {
             bytes: Some(100),
             objects: Some(3),
@@ -449,12 +450,12 @@ mod tests {
         };
         assert!(fits(quota, used, Usage::parts(60)) && !fits(quota, used, Usage::parts(61)));
         assert!(!fits(quota, used, Usage::object(0)));
-        let over = Usage {
+        let over_quota = Usage {
             objects: 5,
             bytes: 500,
         };
         assert!(
-            fits(quota, over, Usage::default()),
+            fits(quota, over_quota, Usage::default()),
             "a replacement that adds nothing fits"
         );
         let text = |scope, extra| match quota_exceeded_error(&bucket, &scope, quota, used, extra) {

@@ -85,7 +85,7 @@ enum ProbeError {
 
 /// Queries every metadata group. On failure, returns a group that did not respond, and why.
 async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
-    let buckets_and_users = async { metadata.refresh_config().await.map(drop) };
+    let probe_config_group = async { metadata.refresh_config().await.map(drop) };
     let probe_group = async |group: MetaGroupId| {
         let query = IndexQuery::IsEmpty {
             bucket: BucketId(0),
@@ -95,9 +95,12 @@ async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeEr
         })
         .await
     };
-    let groups = join_all(metadata.index_groups().into_iter().map(probe_group));
-    let (first, others) = tokio::join!(with_timeout(MetaGroupId(0), buckets_and_users), groups);
-    first.and_then(|()| others.into_iter().collect())
+    let probe_index_groups = join_all(metadata.index_groups().into_iter().map(probe_group));
+    let (config_result, index_results) = tokio::join!(
+        with_timeout(MetaGroupId(0), probe_config_group),
+        probe_index_groups
+    );
+    config_result.and_then(|()| index_results.into_iter().collect())
 }
 
 async fn with_timeout(
@@ -122,11 +125,9 @@ fn can_read(map: &ClusterMap, nodes: &HealthView) -> Result<(), NotReady> {
                 .is_some_and(|node| nodes.is_connected(node))
         })
     };
-    if map
-        .groups
-        .iter()
-        .any(|row| row.slots.iter().filter(is_reachable).count() >= DATA_SHARDS)
-    {
+    if map.groups.iter().any(|placement_group| {
+        placement_group.slots.iter().filter(is_reachable).count() >= DATA_SHARDS
+    }) {
         return Ok(());
     }
     let connected = map
@@ -158,8 +159,8 @@ mod tests {
             weight: 1,
             state: TargetState::Up,
         };
-        let slot = |at: usize| Slot {
-            target: TargetId(at as u32),
+        let slot = |index: usize| Slot {
+            target: TargetId(index as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {

@@ -15,7 +15,7 @@ use tenfour_erasure::Codec;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::{Lease, Metadata};
 use tenfour_ops::counters::Counters;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_outbound::events::EventTargets;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
@@ -48,7 +48,7 @@ pub(crate) struct Shared {
     pub(crate) read_renewal_interval: Duration,
     pub(crate) replaced_read_max: Duration,
     pub(crate) lifecycle_day: Duration,
-    pub(crate) encryption: EncryptionRules,
+    pub(crate) encryption: EncryptionSettings,
     pub(crate) usage: UsageCache,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Shared {
 pub(crate) struct LeaseRenewal {
     is_running: AtomicBool,
     /// The last lease that was ended, and when that was noticed.
-    lost: Mutex<Option<(LeaseId, Instant)>>,
+    last_lost: Mutex<Option<(LeaseId, Instant)>>,
 }
 
 impl Shared {
@@ -72,17 +72,17 @@ impl Shared {
     }
 
     /// Acquires a new lease in the background, unless `ended` is already being replaced.
-    pub(crate) fn renew_lease(self: &Arc<Self>, ended: LeaseId) {
+    pub(crate) fn renew_lease(self: &Arc<Self>, ended_lease: LeaseId) {
         if self.renewal.is_running.swap(true, Ordering::AcqRel) {
             return;
         }
         // Commands that were in flight may report the old lease after it has been replaced.
-        if self.lease.load().id() != ended {
+        if self.lease.load().id() != ended_lease {
             return self.renewal.is_running.store(false, Ordering::Release);
         }
         let this = self.clone();
         tokio::spawn(async move {
-            this.log_lost_lease(ended);
+            this.log_lost_lease(ended_lease);
             match this.metadata.lease(&this.name).await {
                 Ok(lease) => this.lease.store(Arc::new(lease)),
                 Err(error) => tracing::warn!(%error, "failed to acquire a new lease"),
@@ -95,9 +95,13 @@ impl Shared {
     /// another gateway has the same name.
     fn log_lost_lease(&self, lease: LeaseId) {
         let name = &self.name;
-        let before = self.renewal.lost.lock().replace((lease, Instant::now()));
-        if before.is_some_and(|(before, at)| {
-            before != lease && at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
+        let previous_loss = self
+            .renewal
+            .last_lost
+            .lock()
+            .replace((lease, Instant::now()));
+        if previous_loss.is_some_and(|(previous_loss, lost_at)| {
+            previous_loss != lease && lost_at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
         }) {
             tracing::error!(
                 name,
@@ -118,9 +122,9 @@ impl Shared {
     /// if the metadata service is unavailable.
     pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
-        let known = self.metadata.map();
-        if known.epoch > stale_epoch {
-            return Some(known);
+        let cached_map = self.metadata.map();
+        if cached_map.epoch > stale_epoch {
+            return Some(cached_map);
         }
         // Nodes know only committed epochs, and this read is linearizable, so it returns at least
         // the node's epoch.

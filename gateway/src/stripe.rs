@@ -21,7 +21,7 @@ use tenfour_types::{Digest, Epoch, ShardIndex, StripeId, TargetId};
 const STAGGER_BYTES: usize = 256;
 /// Shorter shards are not staggered: they fit in the cache anyway, and a one-page record stays
 /// within one page.
-const STAGGERED_FROM_BYTES: usize = 32 << 10;
+const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 
 /// Size of each copy. For larger ones glibc uses `rep movsb`, which on AMD takes twice as long on
 /// freshly encrypted data as encrypting it did.
@@ -29,7 +29,7 @@ const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
 fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
-    if geometry.shard_bytes < STAGGERED_FROM_BYTES {
+    if geometry.shard_bytes < STAGGER_MIN_SHARD_BYTES {
         0
     } else {
         shard * STAGGER_BYTES
@@ -53,7 +53,7 @@ pub(crate) struct StripeBuilder {
 pub(crate) struct EncodedStripe {
     shards: [Buffer; TOTAL_SHARDS],
     geometry: StripeGeometry,
-    sums: Box<[BlockSums; TOTAL_SHARDS]>,
+    block_checksums: Box<[BlockSums; TOTAL_SHARDS]>,
     id: StripeId,
     digests: [Digest; TOTAL_SHARDS],
 }
@@ -62,7 +62,7 @@ pub(crate) struct EncodedStripe {
 pub(crate) struct AddressedStripe {
     records: [Option<Frozen>; TOTAL_SHARDS],
     geometry: StripeGeometry,
-    sums: Box<[BlockSums; TOTAL_SHARDS]>,
+    block_checksums: Box<[BlockSums; TOTAL_SHARDS]>,
     id: StripeId,
     pub(crate) digests: [Digest; TOTAL_SHARDS],
 }
@@ -73,15 +73,15 @@ pub(crate) enum StripeError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error("a shard does not fit its buffer")]
-    Memory,
+    BufferTooSmall,
 }
 
-fn copy(from: &[u8], to: &mut [u8]) {
-    for (to, from) in to
+fn copy(source: &[u8], destination: &mut [u8]) {
+    for (destination, source) in destination
         .chunks_mut(COPY_CHUNK_BYTES)
-        .zip(from.chunks(COPY_CHUNK_BYTES))
+        .zip(source.chunks(COPY_CHUNK_BYTES))
     {
-        to.copy_from_slice(from);
+        destination.copy_from_slice(source);
     }
 }
 
@@ -97,27 +97,27 @@ impl StripeBuilder {
     }
 
     /// Returns the unfilled rest of the current data shard; empty if the stripe is full.
-    pub(crate) fn space(&mut self) -> &mut [u8] {
+    pub(crate) fn unfilled(&mut self) -> &mut [u8] {
         let shard = self.filled / self.geometry.shard_bytes;
         let data = self.geometry.shard_data(shard);
-        let done = self.filled.saturating_sub(data.start);
+        let filled_in_shard = self.filled.saturating_sub(data.start);
         match self.shards.get_mut(shard).filter(|_| shard < DATA_SHARDS) {
             Some(buffer) => payload(self.geometry, shard, buffer)
-                .get_mut(done..data.len())
+                .get_mut(filled_in_shard..data.len())
                 .unwrap_or_default(),
             None => &mut [],
         }
     }
 
-    /// Marks `bytes` of the slice returned by `space` as filled.
+    /// Marks `bytes` of the slice returned by `unfilled` as filled.
     pub(crate) fn advance(&mut self, bytes: usize) {
         self.filled = (self.filled + bytes).min(self.geometry.data_bytes);
     }
 
     /// Appends bytes, ignoring any that do not fit.
-    pub(crate) fn put(&mut self, mut bytes: &[u8]) {
+    pub(crate) fn append(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let space = self.space();
+            let space = self.unfilled();
             let (head, rest) = bytes.split_at(bytes.len().min(space.len()));
             let Some(destination) = space
                 .get_mut(..head.len())
@@ -132,10 +132,10 @@ impl StripeBuilder {
     }
 
     /// Appends zeros up to `offset` in the stripe's data.
-    pub(crate) fn skip_to(&mut self, offset: usize) {
+    pub(crate) fn pad_to(&mut self, offset: usize) {
         while self.filled < offset {
             let missing = offset - self.filled;
-            let space = self.space();
+            let space = self.unfilled();
             let zeros = missing.min(space.len());
             let Some(space) = space.get_mut(..zeros).filter(|space| !space.is_empty()) else {
                 return;
@@ -160,7 +160,7 @@ impl StripeBuilder {
             filled: 0,
             ..self
         };
-        truncated.put(&bytes);
+        truncated.append(&bytes);
         Some(truncated)
     }
 
@@ -201,33 +201,35 @@ impl EncodedStripe {
 
     /// The CRC-64/NVME of each block of the data shards, padding included, in the order of the
     /// object's bytes.
-    pub(crate) fn data_sums(&self) -> impl Iterator<Item = u64> {
-        self.sums
+    pub(crate) fn data_block_checksums(&self) -> impl Iterator<Item = u64> {
+        self.block_checksums
             .iter()
             .take(DATA_SHARDS)
-            .flat_map(|sums| sums.iter().copied())
+            .flat_map(|block_checksums| block_checksums.iter().copied())
     }
 
     /// Extends the CRC-64/NVME `before` over this stripe's object data, using the block checksums.
     /// Only padded blocks are read again.
-    pub(crate) fn object_crc64(&self, before: u64) -> u64 {
-        self.object_bytes()
-            .zip(self.sums.iter())
-            .fold(before, |whole, (bytes, sums)| {
+    pub(crate) fn object_crc64(&self, initial_crc: u64) -> u64 {
+        self.object_bytes().zip(self.block_checksums.iter()).fold(
+            initial_crc,
+            |running_crc, (bytes, block_checksums)| {
                 let is_padded = bytes.len() < self.geometry.shard_bytes;
                 let summed = if is_padded {
                     bytes.len() - bytes.len() % CRC_BLOCK_BYTES
                 } else {
                     bytes.len()
                 };
-                let sums = sums
+                let block_checksums = block_checksums
                     .get(..summed.div_ceil(CRC_BLOCK_BYTES))
                     .unwrap_or_default();
                 let (summed_bytes, rest) = bytes.split_at(summed);
-                let summed = crc64_of_blocks(sums, summed).unwrap_or_else(|| crc64(summed_bytes));
+                let summed =
+                    crc64_of_blocks(block_checksums, summed).unwrap_or_else(|| crc64(summed_bytes));
                 let shard = crc64_combine(summed, crc64(rest), rest.len() as u64);
-                crc64_combine(whole, shard, bytes.len() as u64)
-            })
+                crc64_combine(running_crc, shard, bytes.len() as u64)
+            },
+        )
     }
 
     /// Writes the shard headers for these targets and this map epoch.
@@ -239,7 +241,7 @@ impl EncodedStripe {
         let Self {
             shards,
             geometry,
-            sums,
+            block_checksums,
             id,
             digests,
         } = self;
@@ -248,16 +250,16 @@ impl EncodedStripe {
         let parts = ShardIndex::all()
             .zip(shards)
             .zip(targets)
-            .zip(sums.iter())
+            .zip(block_checksums.iter())
             .zip(&mut records);
-        for ((((index, mut buffer), target), sums), record) in parts {
+        for ((((index, mut buffer), target), block_checksums), record) in parts {
             let start = record_start(geometry, index.get());
             let header = shard_header(id, geometry, &digests, epoch, index, *target);
             let header_buffer = buffer
                 .get_mut(start..start + header_bytes)
-                .ok_or(StripeError::Memory)?;
-            if !header.write(sums, crc64, header_buffer) {
-                return Err(StripeError::Memory);
+                .ok_or(StripeError::BufferTooSmall)?;
+            if !header.write(block_checksums, crc64, header_buffer) {
+                return Err(StripeError::BufferTooSmall);
             }
             *record = buffer
                 .freeze()
@@ -266,7 +268,7 @@ impl EncodedStripe {
         Ok(AddressedStripe {
             records,
             geometry,
-            sums,
+            block_checksums,
             id,
             digests,
         })
@@ -322,7 +324,7 @@ impl AddressedStripe {
         let header = shard_header(self.id, self.geometry, &self.digests, epoch, index, target);
         let buffer = buffer.get_mut(..header_bytes(self.geometry.shard_bytes))?;
         header
-            .write(self.sums.get(index.get())?, crc64, buffer)
+            .write(self.block_checksums.get(index.get())?, crc64, buffer)
             .then_some(record.len())
     }
 }
@@ -379,7 +381,7 @@ mod tests {
                 .unwrap();
         let mut next = 0usize;
         while !builder.is_full() {
-            let space = builder.space();
+            let space = builder.unfilled();
             let bytes = space.len().min(1777);
             for byte in &mut space[..bytes] {
                 *byte = next as u8;
@@ -387,17 +389,20 @@ mod tests {
             }
             builder.advance(bytes);
         }
-        assert!(builder.space().is_empty());
+        assert!(builder.unfilled().is_empty());
         assert_eq!(next, data_bytes);
         let encoded = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
-        let whole: Vec<u8> = encoded.object_bytes().flatten().copied().collect();
+        let object_data: Vec<u8> = encoded.object_bytes().flatten().copied().collect();
         assert!(
-            whole.iter().enumerate().all(|(at, byte)| *byte == at as u8)
-                && whole.len() == data_bytes
+            object_data
+                .iter()
+                .enumerate()
+                .all(|(offset, byte)| *byte == offset as u8)
+                && object_data.len() == data_bytes
         );
         assert_eq!(
             encoded.object_crc64(crc64(b"before")),
-            crc64(&[b"before", &whole[..]].concat())
+            crc64(&[b"before", &object_data[..]].concat())
         );
         encoded
             .address(
@@ -419,7 +424,7 @@ mod tests {
                 chunks
                     .iter()
                     .enumerate()
-                    .all(|(at, byte)| *byte == at as u8)
+                    .all(|(offset, byte)| *byte == offset as u8)
                     && chunks.len() == data_bytes
             );
             let mut object = Vec::new();
@@ -430,10 +435,10 @@ mod tests {
                     (header.index, header.target, header.stripe),
                     (index, TargetId(index.get() as u32), ID)
                 );
-                let sums = header.read_table(&record).unwrap();
+                let block_checksums = header.read_table(&record).unwrap();
                 let payload = &record[header_bytes(header.payload_bytes as usize)..];
                 assert_eq!(payload.len(), header.payload_bytes as usize);
-                tenfour_erasure::verify_blocks(payload, 0, &sums).unwrap();
+                tenfour_erasure::verify_blocks(payload, 0, &block_checksums).unwrap();
                 if index.is_data() {
                     object.extend_from_slice(payload);
                 }
@@ -443,13 +448,13 @@ mod tests {
                     .iter()
                     .take(data_bytes)
                     .enumerate()
-                    .all(|(at, byte)| *byte == at as u8)
+                    .all(|(offset, byte)| *byte == offset as u8)
             );
             assert!(object[data_bytes..].iter().all(|byte| *byte == 0));
         }
     }
 
-    fn empty(domain: &Domain, data_bytes: usize) -> StripeBuilder {
+    fn empty_builder(domain: &Domain, data_bytes: usize) -> StripeBuilder {
         let geometry = StripeGeometry::new(data_bytes).unwrap();
         let memory = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
         StripeBuilder::new(memory.into(), geometry).unwrap()
@@ -466,7 +471,7 @@ mod tests {
         let domain = Domain::open(config).unwrap();
         let codec = tenfour_erasure::best();
         let completes_in_one_poll = |data_bytes| {
-            let encoding = empty(&domain, data_bytes).encode_yielding(ID, &*codec);
+            let encoding = empty_builder(&domain, data_bytes).encode_yielding(ID, &*codec);
             encoding
                 .now_or_never()
                 .is_some_and(|encoded| encoded.is_ok())
@@ -478,12 +483,14 @@ mod tests {
     fn truncated_stripe_equals_planned_stripe() {
         let config = DomainConfig::new(Provider::Shm, "cut-test", ClusterKey::generate(), 32 << 20);
         let domain = Domain::open(config).unwrap();
-        let builder = |data_bytes| empty(&domain, data_bytes);
+        let builder = |data_bytes| empty_builder(&domain, data_bytes);
         for data_bytes in [1, 39_041, 1 << 20, (3 << 20) + 7, (10 << 20) - 1] {
-            let bytes: Vec<u8> = (0..data_bytes).map(|at| (at * 7 % 251) as u8).collect();
+            let bytes: Vec<u8> = (0..data_bytes)
+                .map(|offset| (offset * 7 % 251) as u8)
+                .collect();
             let (mut planned, mut truncated) = (builder(data_bytes), builder(10 << 20));
-            planned.put(&bytes);
-            truncated.put(&bytes);
+            planned.append(&bytes);
+            truncated.append(&bytes);
             let truncated = truncated.truncate().unwrap();
             assert!(truncated.is_full());
             let [planned, truncated] = [planned, truncated].map(|builder| {

@@ -50,13 +50,13 @@ mod tests {
     #[test]
     fn unused_entries_are_evicted_when_full() {
         let usage = UsageCache::default();
-        let held = usage.entry(QuotaScope::Bucket(BucketId(7)));
+        let entry_in_use = usage.entry(QuotaScope::Bucket(BucketId(7)));
         for number in 0..=CACHED_SCOPES_MAX as u64 {
             usage.entry(QuotaScope::Bucket(BucketId(number)));
         }
         assert!(usage.0.lock().len() < 10);
         assert!(Arc::ptr_eq(
-            &held,
+            &entry_in_use,
             &usage.entry(QuotaScope::Bucket(BucketId(7)))
         ));
     }

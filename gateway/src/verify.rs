@@ -71,11 +71,11 @@ async fn intact_shards(
         if let Ok(Ok(FromNode::Verified { results, .. })) =
             timeout(RESPONSE_TIMEOUT.scaled(), response).await
         {
-            let good = shards
+            let intact_results = shards
                 .iter()
                 .zip(results)
                 .filter(|(_, result)| result.is_ok());
-            intact.extend(good.map(|((position, shard), _)| (*position, shard.index)));
+            intact.extend(intact_results.map(|((position, shard), _)| (*position, shard.index)));
         }
     }
     intact

@@ -21,7 +21,7 @@ use tenfour_types::limits::{
 
 use crate::counters::Counters;
 use crate::device::{Device, DeviceError, Input, Job, Slot};
-use crate::engine::{Engine, Pending};
+use crate::engine::{Engine, PendingJob};
 use crate::fold::{Line, folded};
 use crate::work::Work;
 
@@ -59,7 +59,7 @@ impl<D: Device> DeviceCodec<D> {
         &self,
         work: Work,
         shard: impl Fn(usize) -> &'a [u8],
-    ) -> Option<Pending<D::Slot>> {
+    ) -> Option<PendingJob<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
             self.counters.declined.fetch_add(1, Ordering::Relaxed);
             return None;
@@ -86,20 +86,20 @@ impl<D: Device> DeviceCodec<D> {
     /// which case the caller must recompute the outputs.
     fn finish<'a>(
         &self,
-        pending: &Pending<D::Slot>,
+        pending: &PendingJob<D::Slot>,
         outputs: impl Iterator<Item = &'a mut [u8]>,
         expected: &[Line],
-        sums: Option<&mut [BlockSums]>,
+        checksums: Option<&mut [BlockSums]>,
     ) -> bool {
         let Some(job) = self.engine.wait(pending) else {
             self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
             return false;
         };
         let computed = || job.slot.outputs().chunks_exact(job.shard_bytes);
-        let mut sums = sums.into_iter().flatten();
+        let mut checksums = checksums.into_iter().flatten();
         let is_correct = computed()
             .zip(expected)
-            .all(|(shard, expected)| folded(shard, sums.next()) == *expected);
+            .all(|(shard, expected)| folded(shard, checksums.next()) == *expected);
         if is_correct {
             for (output, computed) in outputs.zip(computed()) {
                 output.copy_from_slice(computed);
@@ -122,14 +122,14 @@ impl<D: Device> DeviceCodec<D> {
 }
 
 /// Whether all `lengths` equal `shard_bytes`, and such shards fit in a slot.
-fn fits(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) -> bool {
+fn fits_in_slot(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&shard_bytes)
         && shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         && lengths.into_iter().all(|length| length == shard_bytes)
 }
 
 /// Plans a reconstruction, if the arguments are valid for [`Codec::reconstruct`] and fit in a slot.
-fn rebuild_work(
+fn plan_rebuild(
     present: &[Option<&[u8]>; TOTAL_SHARDS],
     rebuild: &[(usize, &mut [u8])],
 ) -> Option<Work> {
@@ -140,7 +140,7 @@ fn rebuild_work(
         present.get(*index).is_some_and(Option::is_none) && !requested[..position].contains(index)
     };
     let is_well_formed = lengths().count() >= DATA_SHARDS
-        && fits(
+        && fits_in_slot(
             shard_bytes,
             lengths().chain(rebuild.iter().map(|(_, buffer)| buffer.len())),
         )
@@ -164,35 +164,35 @@ impl<D: Device> Codec for DeviceCodec<D> {
         &self,
         data: &[&[u8]; DATA_SHARDS],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
-        sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
+        checksums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
         let lengths = data
             .iter()
             .map(|shard| shard.len())
             .chain(parity.iter().map(|shard| shard.len()));
-        let submitted = match fits(data[0].len(), lengths) {
+        let submitted = match fits_in_slot(data[0].len(), lengths) {
             true => self.submit(Work::encode(), |shard| data[shard]),
             false => None,
         };
         let Some(pending) = submitted else {
-            return self.cpu.encode(data, parity, sums);
+            return self.cpu.encode(data, parity, checksums);
         };
-        let mut sums = sums;
-        let (data_sums, parity_sums) = sums
+        let mut checksums = checksums;
+        let (data_checksums, parity_checksums) = checksums
             .as_deref_mut()
-            .map(|sums| sums.split_at_mut(DATA_SHARDS))
+            .map(|checksums| checksums.split_at_mut(DATA_SHARDS))
             .unzip();
-        let mut data_sums = data_sums.into_iter().flatten();
-        let lines = data.map(|shard| folded(shard, data_sums.next()));
+        let mut data_checksums = data_checksums.into_iter().flatten();
+        let lines = data.map(|shard| folded(shard, data_checksums.next()));
         let mut expected = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
         let mut rows = expected.each_mut().map(|line| &mut line[..]);
         self.cpu
             .encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)?;
         let outputs = parity.iter_mut().map(|shard| &mut **shard);
-        if self.finish(&pending, outputs, &expected, parity_sums) {
+        if self.finish(&pending, outputs, &expected, parity_checksums) {
             return Ok(());
         }
-        self.cpu.encode(data, parity, sums)
+        self.cpu.encode(data, parity, checksums)
     }
 
     fn reconstruct(
@@ -200,7 +200,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
         present: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let Some(work) = rebuild_work(present, rebuild) else {
+        let Some(work) = plan_rebuild(present, rebuild) else {
             return self.cpu.reconstruct(present, rebuild);
         };
         let sources = work.sources;

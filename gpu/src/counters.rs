@@ -14,19 +14,19 @@ pub(crate) struct Counters {
     /// Stripes redone on the CPU after the device failed on them.
     pub(crate) cpu_fallbacks: AtomicU64,
     /// Stripes for which the CPU was selected.
-    pub(crate) on_cpu: AtomicU64,
+    pub(crate) cpu_stripes: AtomicU64,
 }
 
 impl Counters {
     /// Returns each counter's metric name and value.
-    pub(crate) fn all(&self) -> [(&'static str, u64); 5] {
+    pub(crate) fn snapshot(&self) -> [(&'static str, u64); 5] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("gpu_stripes", load(&self.stripes)),
             ("gpu_bytes", load(&self.bytes)),
             ("gpu_declined", load(&self.declined)),
             ("gpu_taken_over", load(&self.cpu_fallbacks)),
-            ("gpu_not_chosen", load(&self.on_cpu)),
+            ("gpu_not_chosen", load(&self.cpu_stripes)),
         ]
     }
 }

@@ -27,7 +27,7 @@ pub(crate) trait Device: Sized + Debug + 'static {
     fn name(&self) -> String;
 
     /// Allocates memory for one stripe with shards of up to `SHARD_BYTES_MAX`.
-    fn slot(&mut self) -> Result<Self::Slot, DeviceError>;
+    fn allocate_slot(&mut self) -> Result<Self::Slot, DeviceError>;
 
     /// Returns the host memory ranges that the device reads without a staging copy.
     fn registrations(&self) -> Registrations;
@@ -74,8 +74,8 @@ pub(crate) fn group_by_work<S>(
     base: impl Fn(usize, &S) -> u64,
 ) -> Vec<(Work, Vec<Stripe>)> {
     let mut groups: Vec<(Work, Vec<Stripe>)> = Vec::new();
-    for (number, job) in jobs.iter().enumerate() {
-        let stripe = Stripe::at(base(number, &job.slot), job.shard_bytes, &job.work);
+    for (index, job) in jobs.iter().enumerate() {
+        let stripe = Stripe::for_work(base(index, &job.slot), job.shard_bytes, &job.work);
         match groups.iter_mut().find(|(work, _)| *work == job.work) {
             Some((_, stripes)) => stripes.push(stripe),
             None => groups.push((job.work.clone(), vec![stripe])),
@@ -177,10 +177,10 @@ mod tests {
 
     #[test]
     fn slow_driver_start_is_awaited_and_timeout_has_hint() {
-        let (gpus, each) = (16, Duration::from_secs(3));
-        assert!(crate::selector::STARTUP_TIMEOUT > each * gpus);
+        let (gpus, startup_per_gpu) = (16, Duration::from_secs(3));
+        assert!(crate::selector::STARTUP_TIMEOUT > startup_per_gpu * gpus);
         assert!(
-            DeviceError::Hung(each)
+            DeviceError::Hung(startup_per_gpu)
                 .startup_message()
                 .contains("enable --now nvidia-persistenced")
         );

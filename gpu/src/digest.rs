@@ -21,15 +21,15 @@ pub(crate) fn subtree_count(bytes: usize) -> usize {
 
 /// Computes the digest from the chaining values of all subtrees but the last, and the data of the
 /// last.
-pub(crate) fn digest(mut values: Vec<ChainingValue>, last: &[u8]) -> [u8; 32] {
+pub(crate) fn digest(mut values: Vec<ChainingValue>, last_subtree: &[u8]) -> [u8; 32] {
     if values.is_empty() {
-        return *blake3::hash(last).as_bytes();
+        return *blake3::hash(last_subtree).as_bytes();
     }
     let offset = (values.len() * SUBTREE_BYTES) as u64;
     values.push(
         blake3::Hasher::new()
             .set_input_offset(offset)
-            .update(last)
+            .update(last_subtree)
             .finalize_non_root(),
     );
     let (left, right) = values.split_at(left_len(values.len()));
@@ -63,14 +63,18 @@ mod tests {
             .collect();
         for length in (0..=9).flat_map(|count| [count * SUBTREE_BYTES, count * SUBTREE_BYTES + 1]) {
             let bytes = &bytes[..length];
-            let (whole, last) = bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
+            let (full_subtrees, last) = bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
             let value = |(number, chunk)| {
                 blake3::Hasher::new()
                     .set_input_offset((number * SUBTREE_BYTES) as u64)
                     .update(chunk)
                     .finalize_non_root()
             };
-            let values = whole.chunks(SUBTREE_BYTES).enumerate().map(value).collect();
+            let values = full_subtrees
+                .chunks(SUBTREE_BYTES)
+                .enumerate()
+                .map(value)
+                .collect();
             assert_eq!(
                 digest(values, last),
                 *blake3::hash(bytes).as_bytes(),

@@ -47,19 +47,19 @@ struct Shared<S> {
 }
 
 struct State<S> {
-    queue: VecDeque<Queued<S>>,
-    free: Vec<S>,
+    queue: VecDeque<QueuedJob<S>>,
+    free_slots: Vec<S>,
     failure: Option<DeviceError>,
     stopping: bool,
 }
 
-struct Queued<S> {
+struct QueuedJob<S> {
     job: Job<S>,
-    done: SyncSender<Job<S>>,
+    reply_tx: SyncSender<Job<S>>,
 }
 
 /// Handle for a submitted job.
-pub(crate) struct Pending<S>(Receiver<Job<S>>);
+pub(crate) struct PendingJob<S>(Receiver<Job<S>>);
 
 impl<D: Device> Engine<D> {
     /// Opens the device on a dedicated thread, which then owns it. Fails if opening takes longer
@@ -72,7 +72,7 @@ impl<D: Device> Engine<D> {
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 queue: VecDeque::new(),
-                free: Vec::new(),
+                free_slots: Vec::new(),
                 failure: None,
                 stopping: false,
             }),
@@ -80,13 +80,13 @@ impl<D: Device> Engine<D> {
             timeout: timeout.scaled(),
             batches: AtomicU64::new(0),
         });
-        let (opened, response) = sync_channel(1);
+        let (open_tx, open_rx) = sync_channel(1);
         let thread_shared = shared.clone();
-        let body = move || match catch_driver_panic(|| with_slots(open()?)) {
-            Err(error) => drop(opened.send(Err(error))),
+        let body = move || match catch_driver_panic(|| allocate_slots(open()?)) {
+            Err(error) => drop(open_tx.send(Err(error))),
             Ok((device, slots)) => {
-                thread_shared.state.lock().free = slots;
-                if opened
+                thread_shared.state.lock().free_slots = slots;
+                if open_tx
                     .send(Ok((device.name(), device.registrations())))
                     .is_err()
                 {
@@ -105,7 +105,7 @@ impl<D: Device> Engine<D> {
             .spawn(body)
             .map_err(|error| DeviceError::Thread(error.to_string()))?;
         let open_timeout = open_timeout.scaled();
-        let (name, registrations) = response
+        let (name, registrations) = open_rx
             .recv_timeout(open_timeout)
             .unwrap_or(Err(DeviceError::Hung(open_timeout)))?;
         Ok(Self {
@@ -129,7 +129,7 @@ impl<D: Device> Engine<D> {
     }
 
     pub(crate) fn has_free_slot(&self) -> bool {
-        !self.shared.state.lock().free.is_empty()
+        !self.shared.state.lock().free_slots.is_empty()
     }
 
     /// Returns the error that disabled the device, if any.
@@ -144,7 +144,7 @@ impl<D: Device> Engine<D> {
         if state.stopping {
             None
         } else {
-            state.free.pop()
+            state.free_slots.pop()
         }
     }
 
@@ -152,21 +152,21 @@ impl<D: Device> Engine<D> {
         self.shared.release_slot(slot);
     }
 
-    pub(crate) fn submit(&self, job: Job<D::Slot>) -> Pending<D::Slot> {
-        let (done, response) = sync_channel(1);
+    pub(crate) fn submit(&self, job: Job<D::Slot>) -> PendingJob<D::Slot> {
+        let (reply_tx, response) = sync_channel(1);
         let mut state = self.shared.state.lock();
         if state.failure.is_some() {
             forget(job);
         } else {
-            state.queue.push_back(Queued { job, done });
+            state.queue.push_back(QueuedJob { job, reply_tx });
             self.shared.changed.notify_one();
         }
-        Pending(response)
+        PendingJob(response)
     }
 
     /// Waits for a job. Returns `None` if the device was disabled meanwhile, or disables it on
     /// timeout.
-    pub(crate) fn wait(&self, pending: &Pending<D::Slot>) -> Option<Job<D::Slot>> {
+    pub(crate) fn wait(&self, pending: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
         let timeout = self.shared.timeout;
         // At worst, a job waits as long in the queue as it runs; beyond that, the driver thread
         // itself hangs. Wait once more, in case the whole process was suspended.
@@ -220,9 +220,9 @@ impl<D: Device> fmt::Debug for Engine<D> {
     }
 }
 
-fn with_slots<D: Device>(mut device: D) -> Result<(D, Vec<D::Slot>), DeviceError> {
+fn allocate_slots<D: Device>(mut device: D) -> Result<(D, Vec<D::Slot>), DeviceError> {
     let slots = (0..SLOTS)
-        .map(|_| device.slot())
+        .map(|_| device.allocate_slot())
         .collect::<Result<_, _>>()?;
     Ok((device, slots))
 }
@@ -233,7 +233,7 @@ impl<S> Shared<S> {
         if state.failure.is_some() {
             forget(slot);
         } else {
-            state.free.push(slot);
+            state.free_slots.push(slot);
             if state.stopping {
                 self.changed.notify_one();
             }
@@ -251,11 +251,11 @@ impl<S> Shared<S> {
             "disabled the GPU after an error; encoding runs on the CPU until the next restart"
         );
         state.failure = Some(reason);
-        for Queued { job, done } in state.queue.drain(..) {
+        for QueuedJob { job, reply_tx } in state.queue.drain(..) {
             forget(job);
-            drop(done);
+            drop(reply_tx);
         }
-        forget(std::mem::take(&mut state.free));
+        forget(std::mem::take(&mut state.free_slots));
         self.changed.notify_one();
     }
 }
@@ -263,7 +263,7 @@ impl<S> Shared<S> {
 /// The batch running in a lane.
 struct RunningBatch<S> {
     jobs: Vec<Job<S>>,
-    done: Vec<SyncSender<Job<S>>>,
+    reply_tx: Vec<SyncSender<Job<S>>>,
     started: Instant,
 }
 
@@ -276,14 +276,14 @@ struct Driver<D: Device> {
 impl<D: Device> Driver<D> {
     fn run(mut self) {
         let Err(reason) = catch_driver_panic(|| self.run_loop()) else {
-            let slots = std::mem::take(&mut self.shared.state.lock().free);
+            let slots = std::mem::take(&mut self.shared.state.lock().free_slots);
             drop(slots);
             return self.device.registrations().clear();
         };
         self.shared.disable(reason);
-        for RunningBatch { jobs, done, .. } in self.lanes.iter_mut().filter_map(Option::take) {
+        for RunningBatch { jobs, reply_tx, .. } in self.lanes.iter_mut().filter_map(Option::take) {
             forget(jobs);
-            drop(done);
+            drop(reply_tx);
         }
         // Freeing resources of a hung device would block.
         forget(self.device);
@@ -296,7 +296,7 @@ impl<D: Device> Driver<D> {
             if let Some(reason) = &state.failure {
                 return Err(reason.clone());
             }
-            if state.stopping && state.free.len() == SLOTS {
+            if state.stopping && state.free_slots.len() == SLOTS {
                 return Ok(());
             }
             let is_idle = self.lanes.iter().all(Option::is_none);
@@ -318,11 +318,11 @@ impl<D: Device> Driver<D> {
             // Read the clock before polling, since the process may be suspended between the two.
             let is_overdue = batch.started.elapsed() > self.shared.timeout;
             if self.device.is_done(lane)? {
-                let Some(RunningBatch { jobs, done, .. }) = self.lanes[lane].take() else {
+                let Some(RunningBatch { jobs, reply_tx, .. }) = self.lanes[lane].take() else {
                     continue;
                 };
-                for (job, done) in jobs.into_iter().zip(done) {
-                    if let Err(undelivered) = done.send(job) {
+                for (job, reply_tx) in jobs.into_iter().zip(reply_tx) {
+                    if let Err(undelivered) = reply_tx.send(job) {
                         self.shared.release_slot(undelivered.0.slot);
                     }
                 }
@@ -343,15 +343,15 @@ impl<D: Device> Driver<D> {
         if queued.is_empty() {
             return Ok(false);
         }
-        let (jobs, done) = queued
+        let (jobs, reply_tx) = queued
             .into_iter()
-            .map(|Queued { job, done }| (job, done))
+            .map(|QueuedJob { job, reply_tx }| (job, reply_tx))
             .unzip();
         // Store the batch before launching it: if the launch fails halfway, the device may be using
         // its memory.
         let batch = self.lanes[lane].insert(RunningBatch {
             jobs,
-            done,
+            reply_tx,
             started: Instant::now(),
         });
         self.device.launch(lane, &mut batch.jobs)?;

@@ -18,17 +18,17 @@ pub(crate) type Line = [u8; SHARD_ALIGN_BYTES];
 
 /// Folds a shard, whose length must be a multiple of a line. Also computes its block CRCs into
 /// `sums`, while the data is in cache.
-pub(crate) fn folded(shard: &[u8], mut sums: Option<&mut BlockSums>) -> Line {
+pub(crate) fn folded(shard: &[u8], mut checksums: Option<&mut BlockSums>) -> Line {
     let mut sum = [0; SHARD_ALIGN_BYTES];
-    if let Some(sums) = &mut sums {
-        sums.clear();
+    if let Some(checksums) = &mut checksums {
+        checksums.clear();
     }
     for block in shard.chunks(CRC_BLOCK_BYTES) {
-        if let Some(sums) = &mut sums {
-            sums.push(crc64(block));
+        if let Some(checksums) = &mut checksums {
+            checksums.push(crc64(block));
         }
         for group in block.chunks(GROUP_LINES * SHARD_ALIGN_BYTES) {
-            sum = sum.map(doubled);
+            sum = sum.map(gf_double);
             for line in group.as_chunks::<SHARD_ALIGN_BYTES>().0 {
                 sum.iter_mut()
                     .zip(line)
@@ -41,7 +41,7 @@ pub(crate) fn folded(shard: &[u8], mut sums: Option<&mut BlockSums>) -> Line {
 
 /// Multiplies by two in the code's field, GF(2^8) over 0x11d. Branch-free, so that the compiler
 /// vectorises it.
-fn doubled(byte: u8) -> u8 {
+fn gf_double(byte: u8) -> u8 {
     let overflow = (byte.cast_signed() >> 7).cast_unsigned();
     (byte << 1) ^ (overflow & 0x1d)
 }
@@ -63,14 +63,14 @@ mod tests {
                 .encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)
                 .unwrap();
             for (shard, expected) in shards[10..].iter().zip(expected) {
-                let mut sums = BlockSums::new();
+                let mut checksums = BlockSums::new();
                 assert_eq!(
-                    (folded(shard, Some(&mut sums)), sums),
+                    (folded(shard, Some(&mut checksums)), checksums),
                     (expected, block_sums(shard))
                 );
-                for wrong in [0, 63, shard_bytes / 2, shard_bytes - 1] {
+                for corrupt_offset in [0, 63, shard_bytes / 2, shard_bytes - 1] {
                     let mut shard = shard.clone();
-                    shard[wrong] ^= 0x80;
+                    shard[corrupt_offset] ^= 0x80;
                     assert_ne!(folded(&shard, None), expected);
                 }
             }

@@ -50,8 +50,8 @@ impl Gpu {
         Self::require_device(probe())
     }
 
-    fn require_device(found: Probe) -> Result<Probe, OpenError> {
-        let reason = match &found {
+    fn require_device(probe: Probe) -> Result<Probe, OpenError> {
+        let reason = match &probe {
             Probe {
                 driver: Err(reason),
                 ..
@@ -59,31 +59,34 @@ impl Gpu {
             Probe { devices, .. } if devices.is_empty() => {
                 "the driver reports no devices".to_owned()
             }
-            _ => return Ok(found),
+            _ => return Ok(probe),
         };
-        Err(OpenError { reason, found })
+        Err(OpenError {
+            reason,
+            found: probe,
+        })
     }
 
     /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec, and
     /// `processors` the number of calls that can run concurrently at full speed. Unless `when` is
     /// `Always`, nothing is offloaded to the device before [`Gpu::measure`].
     pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
-        let found = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
-        let (opened, module) = sync_channel(1);
+        let probe_result = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
+        let (module_tx, module) = sync_channel(1);
         let open = move || {
             let module = Module::open(0)?;
             let device = Cuda::new(&module)?;
-            let _ = opened.send(module);
+            let _ = module_tx.send(module);
             Ok(device)
         };
         let engine =
             Engine::start(open, BATCH_TIMEOUT, STARTUP_TIMEOUT).map_err(|error| OpenError {
                 reason: error.startup_message(),
-                found: found.clone(),
+                found: probe_result.clone(),
             })?;
         let module = module.recv().map_err(|_| OpenError {
             reason: "the GPU thread exited".to_owned(),
-            found,
+            found: probe_result,
         })?;
         let counters = Arc::<Counters>::default();
         let codec = DeviceCodec::new(engine, cpu, counters.clone());
@@ -178,14 +181,14 @@ impl Gpu {
     /// Measures the CPU and the device with registered and unregistered memory, and uses the
     /// results for selection from now on.
     pub fn measure(&self) -> Result<Costs, DeviceError> {
-        let mut costs = self.costs(&mut vec![0xa5; STRIPE_BYTES])?;
-        let mut pinned = self.pinned(1)?;
-        costs.0.extend(self.costs(pinned.memory(0))?.0);
+        let mut costs = self.measure_costs(&mut vec![0xa5; STRIPE_BYTES])?;
+        let mut pinned = self.allocate_pinned(1)?;
+        costs.0.extend(self.measure_costs(pinned.memory(0))?.0);
         self.selector.set_costs(costs.clone());
         Ok(costs)
     }
 
-    fn costs(&self, memory: &mut [u8]) -> Result<Costs, DeviceError> {
+    fn measure_costs(&self, memory: &mut [u8]) -> Result<Costs, DeviceError> {
         let costs = measure::costs(self.selector.codec(), memory).map_err(measurement_error)?;
         self.check_enabled().map(|()| costs)
     }
@@ -194,10 +197,10 @@ impl Gpu {
     #[must_use]
     pub fn counted(&self) -> Vec<(&'static str, u64)> {
         let engine = self.selector.codec().engine();
-        let mut all = self.counters.all().to_vec();
-        all.push(("gpu_batches", engine.batches()));
-        all.push(("gpu_lost", u64::from(engine.failure().is_some())));
-        all
+        let mut metrics = self.counters.snapshot().to_vec();
+        metrics.push(("gpu_batches", engine.batches()));
+        metrics.push(("gpu_lost", u64::from(engine.failure().is_some())));
+        metrics
     }
 
     /// Allocates device memory, for encoding data that is already on the device.
@@ -223,7 +226,7 @@ impl Gpu {
             if shard_bytes > SHARD_BYTES_MAX {
                 continue; // Too large for a slot.
             }
-            let mut pinned = self.pinned(SLOTS)?;
+            let mut pinned = self.allocate_pinned(SLOTS)?;
             let mut host = vec![vec![0xa5; STRIPE_BYTES]; SLOTS];
             for callers in [1, SLOTS] {
                 let mut registered: Vec<&mut [u8]> = pinned.buffers().take(callers).collect();
@@ -233,11 +236,16 @@ impl Gpu {
                     .map(|memory| &mut memory[..])
                     .collect();
                 for (residency, buffers) in [("registered", &mut registered), ("host", &mut host)] {
-                    for (op, with_sums) in [("encode", false), ("encode+crc", true)] {
+                    for (op, with_checksums) in [("encode", false), ("encode+crc", true)] {
                         let codec = self.selector.codec();
-                        let gb_per_s =
-                            measure::rate(codec, buffers, shard_bytes, with_sums, duration)
-                                .map_err(measurement_error)?;
+                        let gb_per_s = measure::measure_encode_throughput(
+                            codec,
+                            buffers,
+                            shard_bytes,
+                            with_checksums,
+                            duration,
+                        )
+                        .map_err(measurement_error)?;
                         rows.push(Row {
                             op,
                             shard_bytes,
@@ -263,17 +271,17 @@ impl Gpu {
         let (copies, time) = repeat(&mut memory, duration, |memory| memory.launch_copy(half))?;
         let copied_gb_per_s = 2.0 * half as f64 * copies as f64 / 1e9 / time.as_secs_f64();
         let stripes = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
-        let lost = |count: usize| std::array::from_fn(|shard| shard >= count);
+        let present_after_losing = |count: usize| std::array::from_fn(|shard| shard >= count);
         let ops = [
             ("encode", Some(Work::encode()), TOTAL_SHARDS),
             (
                 "reconstruct1",
-                Work::rebuild(lost(1), &[0]),
+                Work::rebuild(present_after_losing(1), &[0]),
                 DATA_SHARDS + 1,
             ),
             (
                 "reconstruct4",
-                Work::rebuild(lost(4), &[0, 1, 2, 3]),
+                Work::rebuild(present_after_losing(4), &[0, 1, 2, 3]),
                 TOTAL_SHARDS,
             ),
         ];
@@ -284,22 +292,23 @@ impl Gpu {
                 memory.launch(stripes, shard_bytes, &work)
             })?;
             let gb_per_s = measure::gb_per_s(launches * stripes as u64, shard_bytes, time);
-            let share = gb_per_s * moved_shards as f64 / DATA_SHARDS as f64 / copied_gb_per_s;
+            let bandwidth_fraction =
+                gb_per_s * moved_shards as f64 / DATA_SHARDS as f64 / copied_gb_per_s;
             rows.push(Row {
                 op,
                 shard_bytes,
                 residency: "device",
                 callers: 1,
                 gb_per_s,
-                of_copy_bandwidth: Some(share),
+                of_copy_bandwidth: Some(bandwidth_fraction),
             });
         }
         Ok(rows)
     }
 
     /// Allocates pinned stripes that the device reads without a staging copy.
-    fn pinned(&self, stripes: usize) -> Result<PinnedStripes<'_>, DeviceError> {
-        let mut all = PinnedStripes {
+    fn allocate_pinned(&self, stripes: usize) -> Result<PinnedStripes<'_>, DeviceError> {
+        let mut pinned_stripes = PinnedStripes {
             gpu: self,
             stripes: Vec::new(),
         };
@@ -314,9 +323,9 @@ impl Gpu {
                 STRIPE_BYTES,
                 (),
             );
-            all.stripes.push(memory);
+            pinned_stripes.stripes.push(memory);
         }
-        Ok(all)
+        Ok(pinned_stripes)
     }
 }
 
@@ -330,15 +339,15 @@ fn repeat(
     const BATCH_SIZE: u64 = 16;
     launch(memory)?;
     memory.finish()?;
-    let (started, mut times) = (Instant::now(), 0);
+    let (started, mut launches) = (Instant::now(), 0);
     while started.elapsed() < duration {
         for _ in 0..BATCH_SIZE {
             launch(memory)?;
         }
         memory.finish()?;
-        times += BATCH_SIZE;
+        launches += BATCH_SIZE;
     }
-    Ok((times, started.elapsed()))
+    Ok((launches, started.elapsed()))
 }
 
 /// Converts a codec error on a benchmark stripe.

@@ -45,28 +45,32 @@ pub struct Row {
 struct Stripe<'a> {
     memory: &'a mut [u8],
     shard_bytes: usize,
-    sums: Box<[BlockSums; TOTAL_SHARDS]>,
+    checksums: Box<[BlockSums; TOTAL_SHARDS]>,
 }
 
 impl<'a> Stripe<'a> {
     /// `memory` must hold at least 14 shards.
     fn new(memory: &'a mut [u8], shard_bytes: usize) -> Self {
-        let sums = Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
+        let checksums = Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
         Self {
             memory,
             shard_bytes,
-            sums,
+            checksums,
         }
     }
 
-    fn encode(&mut self, codec: &dyn Codec, with_sums: bool) -> Result<(), CodecError> {
+    fn encode(&mut self, codec: &dyn Codec, with_checksums: bool) -> Result<(), CodecError> {
         let (data, parity) = self.memory.split_at_mut(DATA_SHARDS * self.shard_bytes);
         let mut shards = data.chunks_exact(self.shard_bytes);
         let data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|_| shards.next().unwrap_or_default());
         let mut shards = parity.chunks_exact_mut(self.shard_bytes);
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
             std::array::from_fn(|_| shards.next().unwrap_or_default());
-        codec.encode(&data, &mut parity, with_sums.then_some(&mut *self.sums))
+        codec.encode(
+            &data,
+            &mut parity,
+            with_checksums.then_some(&mut *self.checksums),
+        )
     }
 
     /// Reconstructs the first shard from the others.
@@ -90,7 +94,7 @@ impl<'a> Stripe<'a> {
         codec: &dyn Codec,
         operation: Operation,
     ) -> Result<(Duration, Duration), CodecError> {
-        let (started, busy) = (Instant::now(), thread_cpu_time());
+        let (started, cpu_time) = (Instant::now(), thread_cpu_time());
         let mut calls = 0;
         loop {
             self.run(codec, operation)?;
@@ -98,7 +102,7 @@ impl<'a> Stripe<'a> {
             if started.elapsed() >= ROUND_DURATION {
                 return Ok((
                     started.elapsed() / calls,
-                    thread_cpu_time().saturating_sub(busy) / calls,
+                    thread_cpu_time().saturating_sub(cpu_time) / calls,
                 ));
             }
         }
@@ -126,25 +130,26 @@ pub(crate) fn costs<D: Device>(
     memory: &mut [u8],
 ) -> Result<Costs, CodecError> {
     let mut costs = Vec::new();
-    let in_place = codec.is_registered(memory);
+    let is_registered = codec.is_registered(memory);
     for operation in [Operation::Encode, Operation::Rebuild] {
         for shard_bytes in SHARD_BYTES {
             let mut stripe = Stripe::new(memory, shard_bytes);
-            let (mut cpu, mut device, mut device_busy) = (Vec::new(), Vec::new(), Vec::new());
+            let (mut cpu, mut device, mut offload_cpu_time) = (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
                 cpu.push(stripe.round(&**codec.cpu(), operation)?.0);
-                let (latency, busy) = stripe.round(codec, operation)?;
+                let (latency, cpu_time) = stripe.round(codec, operation)?;
                 device.push(latency);
-                device_busy.push(busy);
+                offload_cpu_time.push(cpu_time);
             }
-            let (cpu, device, device_busy) = (median(cpu), median(device), median(device_busy));
+            let (cpu, device, offload_cpu_time) =
+                (median(cpu), median(device), median(offload_cpu_time));
             costs.push(Cost {
                 operation,
                 shard_bytes,
-                in_place,
+                in_place: is_registered,
                 cpu,
                 device,
-                device_busy,
+                device_busy: offload_cpu_time,
             });
         }
     }
@@ -152,11 +157,11 @@ pub(crate) fn costs<D: Device>(
 }
 
 /// Measures encoding throughput in GB/s, with one concurrent caller per buffer.
-pub(crate) fn rate(
+pub(crate) fn measure_encode_throughput(
     codec: &dyn Codec,
     buffers: &mut [&mut [u8]],
     shard_bytes: usize,
-    with_sums: bool,
+    with_checksums: bool,
     duration: Duration,
 ) -> Result<f64, CodecError> {
     let started = Instant::now();
@@ -168,7 +173,7 @@ pub(crate) fn rate(
                     let mut stripe = Stripe::new(memory, shard_bytes);
                     let mut stripes = 0_u64;
                     loop {
-                        stripe.encode(codec, with_sums)?;
+                        stripe.encode(codec, with_checksums)?;
                         stripes += 1;
                         if started.elapsed() >= duration {
                             return Ok(stripes);

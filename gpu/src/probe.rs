@@ -37,12 +37,12 @@ pub fn probe() -> Probe {
 }
 
 pub(crate) fn probe_with_timeout(limit: Duration) -> Probe {
-    let none = |reason: DeviceError| Probe {
+    let failed_probe = |reason: DeviceError| Probe {
         driver: Err(reason.startup_message()),
         compiler: false,
         devices: Vec::new(),
     };
-    call_with_timeout(limit.scaled(), || Ok(detect())).unwrap_or_else(none)
+    call_with_timeout(limit.scaled(), || Ok(detect())).unwrap_or_else(failed_probe)
 }
 
 fn detect() -> Probe {

@@ -71,10 +71,11 @@ impl Costs {
         &self,
         operation: Operation,
         shard_bytes: usize,
-        in_place: bool,
+        is_registered: bool,
         is_loaded: bool,
     ) -> bool {
-        let is_same_kind = |cost: &&Cost| cost.operation == operation && cost.in_place == in_place;
+        let is_same_kind =
+            |cost: &&Cost| cost.operation == operation && cost.in_place == is_registered;
         let candidates = self
             .0
             .iter()
@@ -101,12 +102,12 @@ impl Costs {
 
     /// Returns the smallest shard size at which the device is chosen for encoding.
     #[must_use]
-    pub fn encodes_from(&self, in_place: bool, is_loaded: bool) -> Option<usize> {
+    pub fn encodes_from(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
         let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
         sizes.sort_unstable();
         sizes
             .into_iter()
-            .find(|bytes| self.prefer_device(Operation::Encode, *bytes, in_place, is_loaded))
+            .find(|bytes| self.prefer_device(Operation::Encode, *bytes, is_registered, is_loaded))
     }
 }
 
@@ -114,13 +115,13 @@ impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
         let loads = [(false, "an idle"), (true, "a busy")];
-        for (number, ((in_place, memory_kind), (is_loaded, load))) in memory_kinds
+        for (number, ((is_registered, memory_kind), (is_loaded, load))) in memory_kinds
             .into_iter()
             .flat_map(|memory_kind| loads.map(|load| (memory_kind, load)))
             .enumerate()
         {
             let comma = if number == 0 { "" } else { ", " };
-            match self.encodes_from(in_place, is_loaded) {
+            match self.encodes_from(is_registered, is_loaded) {
                 Some(bytes) => write!(
                     formatter,
                     "{comma}{memory_kind} memory on {load} machine: GPU for shards of at least \
@@ -142,7 +143,7 @@ pub(crate) struct CodecSelector<D: Device> {
     mode: When,
     costs: RwLock<Costs>,
     /// Number of calls currently running on the CPU.
-    on_cpu: AtomicUsize,
+    active_cpu_calls: AtomicUsize,
     processors: usize,
     counters: Arc<Counters>,
 }
@@ -158,7 +159,7 @@ impl<D: Device> CodecSelector<D> {
             codec,
             mode: when,
             costs: RwLock::default(),
-            on_cpu: AtomicUsize::new(0),
+            active_cpu_calls: AtomicUsize::new(0),
             processors,
             counters,
         }
@@ -183,11 +184,12 @@ impl<D: Device> CodecSelector<D> {
             When::Always => true,
             When::Measured => {
                 // Count this call too.
-                let is_loaded = self.on_cpu.load(Ordering::Relaxed) + 1 >= self.processors;
-                let in_place = self.codec.is_registered(sample);
+                let is_loaded =
+                    self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processors;
+                let is_registered = self.codec.is_registered(sample);
                 self.costs
                     .read()
-                    .prefer_device(operation, sample.len(), in_place, is_loaded)
+                    .prefer_device(operation, sample.len(), is_registered, is_loaded)
                     && self.codec.engine().has_free_slot()
             }
         }
@@ -195,10 +197,10 @@ impl<D: Device> CodecSelector<D> {
 
     /// Runs `work` with the CPU codec on the calling thread.
     fn run_on_cpu<T>(&self, work: impl FnOnce(&dyn Codec) -> T) -> T {
-        self.counters.on_cpu.fetch_add(1, Ordering::Relaxed);
-        self.on_cpu.fetch_add(1, Ordering::Relaxed);
+        self.counters.cpu_stripes.fetch_add(1, Ordering::Relaxed);
+        self.active_cpu_calls.fetch_add(1, Ordering::Relaxed);
         let result = work(&**self.codec.cpu());
-        self.on_cpu.fetch_sub(1, Ordering::Relaxed);
+        self.active_cpu_calls.fetch_sub(1, Ordering::Relaxed);
         result
     }
 }
@@ -221,12 +223,12 @@ impl<D: Device> Codec for CodecSelector<D> {
         &self,
         data: &[&[u8]; DATA_SHARDS],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
-        sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
+        checksums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
         if self.should_offload(Operation::Encode, data[0]) {
-            self.codec.encode(data, parity, sums)
+            self.codec.encode(data, parity, checksums)
         } else {
-            self.run_on_cpu(|cpu| cpu.encode(data, parity, sums))
+            self.run_on_cpu(|cpu| cpu.encode(data, parity, checksums))
         }
     }
 
@@ -275,7 +277,7 @@ impl<D: Device> Codec for CodecSelector<D> {
 mod tests {
     use super::*;
 
-    fn cost(shard_bytes: usize, cpu: u64, device: u64, device_busy: u64) -> Cost {
+    fn cost(shard_bytes: usize, cpu: u64, device: u64, offload_cpu_time: u64) -> Cost {
         let micros = Duration::from_micros;
         Cost {
             operation: Operation::Encode,
@@ -283,7 +285,7 @@ mod tests {
             in_place: true,
             cpu: micros(cpu),
             device: micros(device),
-            device_busy: micros(device_busy),
+            device_busy: micros(offload_cpu_time),
         }
     }
 

@@ -109,7 +109,7 @@ impl Work {
 
     /// Builds the kernel's second parameter. `Product` and `Syndrome` consist only of 32-bit words,
     /// so they have no padding.
-    pub(crate) fn plan(&self) -> Vec<u32> {
+    pub(crate) fn plan_parameter(&self) -> Vec<u32> {
         let terms = match self.kernel {
             Kernel::Encode => return Vec::new(),
             Kernel::Product1 | Kernel::Product2 => DATA_SHARDS,
@@ -154,10 +154,10 @@ pub(crate) struct Stripe {
 
 impl Stripe {
     /// Lays out the sources and outputs of `work` from `base`.
-    pub(crate) fn at(base: u64, shard_bytes: usize, work: &Work) -> Self {
+    pub(crate) fn for_work(base: u64, shard_bytes: usize, work: &Work) -> Self {
         let mut shards = [0; TOTAL_SHARDS];
-        for (place, shard) in work.sources.iter().chain(work.requested()).enumerate() {
-            shards[*shard] = base + (place * shard_bytes) as u64;
+        for (position, shard) in work.sources.iter().chain(work.requested()).enumerate() {
+            shards[*shard] = base + (position * shard_bytes) as u64;
         }
         Self {
             shards,
@@ -230,7 +230,7 @@ mod tests {
             let lost: Vec<usize> = (0..requested).collect();
             let work = Work::rebuild(present, &lost).unwrap();
             assert!(
-                size_of::<Batch>() + 4 * work.plan().len() <= 4096,
+                size_of::<Batch>() + 4 * work.plan_parameter().len() <= 4096,
                 "{requested}"
             );
         }
@@ -242,7 +242,7 @@ mod tests {
     fn grid_width_follows_longest_stripe() {
         let work = Work::encode();
         let stripes: Vec<Stripe> = (1..=30)
-            .map(|number| Stripe::at(4096, number * 64 * 100, &work))
+            .map(|number| Stripe::for_work(4096, number * 64 * 100, &work))
             .collect();
         let launches: Vec<Launch> = launches(&stripes).collect();
         assert_eq!(launches.len(), 2);

@@ -22,21 +22,21 @@ pub async fn delete_after(
     id: &str,
     wait: Duration,
 ) -> Result<(), KeyError> {
-    delete(store, id, wait, CLUSTER_TIME_TIMEOUT.scaled()).await
+    schedule_deletion(store, id, wait, CLUSTER_TIME_TIMEOUT.scaled()).await
 }
 
-async fn delete(
+async fn schedule_deletion(
     store: &dyn KeyringStore,
     id: &str,
     wait: Duration,
     timeout: Duration,
 ) -> Result<(), KeyError> {
-    let before = store.time_s().await?;
+    let initial_time_s = store.time_s().await?;
     change(store, |ring| {
         Ok(ring.put(&ring.find(id)?.scheduled_for_deletion(DELETION_TIME_UNSET)?))
     })
     .await?;
-    let now_s = wait_for_time_advance(store, before, timeout).await?;
+    let now_s = wait_for_time_advance(store, initial_time_s, timeout).await?;
     let at_s = now_s
         .saturating_add(wait.as_secs())
         .min(DELETION_TIME_UNSET - 1);
@@ -57,13 +57,13 @@ fn set_deletion_time(ring: &Keyring, id: &str, at_s: u64) -> Result<DocumentChan
 
 async fn wait_for_time_advance(
     store: &dyn KeyringStore,
-    before: Option<u64>,
+    initial_time_s: Option<u64>,
     timeout: Duration,
 ) -> Result<u64, KeyError> {
     let deadline = Instant::now() + timeout;
     loop {
         match store.time_s().await? {
-            Some(now_s) if Some(now_s) > before => return Ok(now_s),
+            Some(now_s) if Some(now_s) > initial_time_s => return Ok(now_s),
             _ if Instant::now() > deadline => {
                 let reason = "the cluster time is not advancing, which happens while half of the nodes are \
                      down. The key is disabled, but will not be deleted until you repeat this \
@@ -117,15 +117,19 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_period_starts_after_cluster_time_advances() {
-        let (wait, long) = (Duration::from_secs(100), Duration::from_secs(60));
+        let (wait, long_timeout) = (Duration::from_secs(100), Duration::from_secs(60));
         // Cluster time is stale, was never set, or does not advance.
         for (times, delete_at, timeout) in [
             (
                 vec![Some(1000), Some(1000), Some(90_000)],
                 Some(90_100),
-                long,
+                long_timeout,
             ),
-            (vec![None, None, Some(5000), Some(6000)], Some(5100), long),
+            (
+                vec![None, None, Some(5000), Some(6000)],
+                Some(5100),
+                long_timeout,
+            ),
             (vec![Some(1000)], None, Duration::ZERO),
         ] {
             let store = MockClockStore(MemoryStore::default(), Mutex::new(times));
@@ -135,7 +139,7 @@ mod tests {
             );
             assert!(store.change(0, vec![key]).await.unwrap());
             assert_eq!(
-                delete(&store, "a", wait, timeout).await.is_ok(),
+                schedule_deletion(&store, "a", wait, timeout).await.is_ok(),
                 delete_at.is_some()
             );
             let key = Keyring::from_config(&store.cached())

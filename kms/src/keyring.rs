@@ -80,7 +80,7 @@ pub struct KeyVersion {
 pub struct Keyring {
     keys: BTreeMap<String, RingKey>,
     /// Ids of keys whose documents cannot be parsed.
-    unreadable: BTreeSet<String>,
+    unreadable_ids: BTreeSet<String>,
 }
 
 /// Document changes by name. `None` deletes the document.
@@ -102,7 +102,7 @@ impl Keyring {
             };
             match serde_json::from_str::<RingKey>(text) {
                 Ok(key) if key.id == id => drop(ring.keys.insert(id.to_owned(), key)),
-                _ => drop(ring.unreadable.insert(id.to_owned())),
+                _ => drop(ring.unreadable_ids.insert(id.to_owned())),
             }
         }
         ring
@@ -116,7 +116,9 @@ impl Keyring {
     /// Returns the keys' metadata for operators, without key material.
     pub fn as_json(&self) -> Value {
         let key = |key: &RingKey| {
-            let delete_at_s = key.delete_at_s.filter(|at| *at != DELETION_TIME_UNSET);
+            let delete_at_s = key
+                .delete_at_s
+                .filter(|delete_at| *delete_at != DELETION_TIME_UNSET);
             json!({ "id": key.id, "state": key.state, "restricted": key.restricted, "created_s": key.created_s, "delete_at_s": delete_at_s, "versions": key.versions.len() })
         };
         self.keys().map(key).collect()
@@ -124,12 +126,12 @@ impl Keyring {
 
     /// Returns the ids of keys whose documents cannot be parsed, perhaps because a newer release
     /// wrote them.
-    pub fn unreadable(&self) -> impl Iterator<Item = &str> {
-        self.unreadable.iter().map(String::as_str)
+    pub fn unreadable_ids(&self) -> impl Iterator<Item = &str> {
+        self.unreadable_ids.iter().map(String::as_str)
     }
 
     pub fn find(&self, id: &str) -> Result<&RingKey, KeyError> {
-        if self.unreadable.contains(id) {
+        if self.unreadable_ids.contains(id) {
             let reason =
                 format!("this version of tenfour cannot parse the document of the key {id}");
             return Err(KeyError::Unavailable(reason));
@@ -140,7 +142,7 @@ impl Keyring {
     }
 
     /// Returns the key with this id, if it is enabled.
-    pub fn usable(&self, id: &str) -> Result<&RingKey, KeyError> {
+    pub fn find_enabled(&self, id: &str) -> Result<&RingKey, KeyError> {
         let key = self.find(id)?;
         if key.state == KeyState::Enabled {
             Ok(key)
@@ -150,7 +152,7 @@ impl Keyring {
     }
 
     /// Returns the names of the master keys that seal the keyring.
-    pub fn masters(&self) -> BTreeSet<&str> {
+    pub fn master_key_names(&self) -> BTreeSet<&str> {
         self.versions()
             .map(|version| version.master.as_str())
             .collect()
@@ -188,7 +190,7 @@ impl Keyring {
             );
             return Err(KeyError::Rejected(reason));
         }
-        if self.keys.contains_key(id) || self.unreadable.contains(id) {
+        if self.keys.contains_key(id) || self.unreadable_ids.contains(id) {
             return Err(KeyError::Rejected(format!("the key {id} already exists")));
         }
         let mut key = RingKey {
@@ -208,22 +210,22 @@ impl Keyring {
         id: &str,
         now_s: u64,
     ) -> Result<DocumentChanges, KeyError> {
-        let mut key = self.usable(id)?.clone();
+        let mut key = self.find_enabled(id)?.clone();
         key.add_version(self.sealing_key(masters)?, now_s)?;
         Ok(vec![key.document()])
     }
 
     /// Reseals all key material with `new_master`. The master keys that currently seal it must be
-    /// in `masters`.
+    /// in `master_key_names`.
     pub fn reseal(
         &self,
         masters: &MasterKeys,
         new_master: &MasterKey,
     ) -> Result<DocumentChanges, KeyError> {
-        if let Some(id) = self.unreadable().next() {
+        if let Some(id) = self.unreadable_ids().next() {
             return self.find(id).map(|_| Vec::new());
         }
-        let mut changed = Vec::new();
+        let mut changes = Vec::new();
         for key in self.keys.values() {
             let mut key = key.clone();
             let id = key.id.clone();
@@ -232,14 +234,14 @@ impl Keyring {
                 .iter_mut()
                 .filter(|version| version.master != new_master.name())
             {
-                let material = version.open(&id, masters)?;
+                let material = version.unseal(&id, masters)?;
                 version.seal(&id, &material, new_master);
             }
             if self.keys.get(&id) != Some(&key) {
-                changed.push(key.document());
+                changes.push(key.document());
             }
         }
-        Ok(changed)
+        Ok(changes)
     }
 
     /// Returns the change that stores an updated key.
@@ -253,7 +255,7 @@ impl Keyring {
             key.state == KeyState::PendingDeletion
                 && key
                     .delete_at_s
-                    .is_some_and(|at| at <= now_s && at != DELETION_TIME_UNSET)
+                    .is_some_and(|delete_at| delete_at <= now_s && delete_at != DELETION_TIME_UNSET)
         };
         self.keys
             .values()
@@ -329,11 +331,11 @@ impl RingKey {
         }
     }
 
-    /// Checks that `masters` can unseal all versions of the key.
+    /// Checks that `master_key_names` can unseal all versions of the key.
     pub fn check(&self, masters: &MasterKeys) -> Result<(), KeyError> {
         self.versions
             .iter()
-            .try_for_each(|version| version.open(&self.id, masters).map(drop))
+            .try_for_each(|version| version.unseal(&self.id, masters).map(drop))
     }
 
     fn add_version(&mut self, master: &MasterKey, now_s: u64) -> Result<(), KeyError> {
@@ -343,9 +345,9 @@ impl RingKey {
                 self.id
             )));
         }
-        let known = |id: &u32| self.versions.iter().any(|version| version.id == *id);
+        let is_taken = |id: &u32| self.versions.iter().any(|version| version.id == *id);
         let id = std::iter::repeat_with(rand::random)
-            .find(|id| !known(id))
+            .find(|id| !is_taken(id))
             .unwrap_or_default();
         let mut version = KeyVersion {
             id,
@@ -358,19 +360,28 @@ impl RingKey {
     }
 
     /// Unseals the newest version, and returns its id and wrapping key.
-    pub(super) fn newest(&self, masters: &MasterKeys) -> Result<(u32, WrappingKey), KeyError> {
+    pub(super) fn unseal_newest(
+        &self,
+        masters: &MasterKeys,
+    ) -> Result<(u32, WrappingKey), KeyError> {
         let version = self.versions.last().ok_or(KeyError::Damaged)?;
         Ok((
             version.id,
-            WrappingKey::from_data_key(version.open(&self.id, masters)?),
+            WrappingKey::from_data_key(version.unseal(&self.id, masters)?),
         ))
     }
 
     /// Unseals the version with this id.
-    pub(super) fn version(&self, id: u32, masters: &MasterKeys) -> Result<WrappingKey, KeyError> {
+    pub(super) fn unseal_version(
+        &self,
+        id: u32,
+        masters: &MasterKeys,
+    ) -> Result<WrappingKey, KeyError> {
         let version = self.versions.iter().find(|version| version.id == id);
         let version = version.ok_or_else(|| KeyError::NoSuchKey(self.id.clone()))?;
-        Ok(WrappingKey::from_data_key(version.open(&self.id, masters)?))
+        Ok(WrappingKey::from_data_key(
+            version.unseal(&self.id, masters)?,
+        ))
     }
 
     fn document(&self) -> (String, Option<String>) {
@@ -391,7 +402,7 @@ impl KeyVersion {
         master.name().clone_into(&mut self.master);
     }
 
-    fn open(&self, key: &str, masters: &MasterKeys) -> Result<DataKey, KeyError> {
+    fn unseal(&self, key: &str, masters: &MasterKeys) -> Result<DataKey, KeyError> {
         let master = masters
             .find(&self.master)
             .ok_or_else(|| missing_master_error(masters, &self.master))?;

@@ -205,10 +205,11 @@ impl KeyManager {
         match self.check_cached(config, encryption) {
             // The key may be newer than the cached keyring.
             Err(KeyError::NoSuchKey(_)) => {
-                Keyring::from_config(&*self.store.latest().await?).usable(&encryption.key_id)?;
+                Keyring::from_config(&*self.store.latest().await?)
+                    .find_enabled(&encryption.key_id)?;
                 Ok(())
             }
-            checked => checked,
+            result => result,
         }
     }
 
@@ -221,7 +222,7 @@ impl KeyManager {
             ..
         } = encryption;
         if *kind != EncryptionKind::Customer && data_key.first() == Some(&KEYRING_TAG) {
-            self.cached_ring(config).usable(key_id)?;
+            self.cached_ring(config).find_enabled(key_id)?;
         }
         Ok(())
     }
@@ -254,9 +255,9 @@ impl KeyManager {
                 )
                 .await?
             }
-            EncryptionRequest::Customer(customer) => {
+            EncryptionRequest::Customer(customer_key) => {
                 let kind = EncryptionKind::Customer;
-                let data_key = WrappingKey::from_data_key(customer.0.clone())
+                let data_key = WrappingKey::from_data_key(customer_key.0.clone())
                     .wrap(&key, &associated_data(kind, "", None));
                 Encryption {
                     kind,
@@ -275,7 +276,7 @@ impl KeyManager {
         &self,
         config: &Config,
         encryption: &Encryption,
-        customer: Option<&CustomerKey>,
+        customer_key: Option<&CustomerKey>,
     ) -> Result<DataKey, KeyError> {
         let Encryption {
             kind,
@@ -285,34 +286,36 @@ impl KeyManager {
             ..
         } = encryption;
         let context = context.as_deref();
-        let bound_to = associated_data(*kind, key_id, context);
+        let aad = associated_data(*kind, key_id, context);
         if *kind == EncryptionKind::Customer {
-            let customer =
-                WrappingKey::from_data_key(customer.ok_or(KeyError::CustomerKeyNeeded)?.0.clone());
-            return customer
-                .unwrap(data_key, &bound_to)
+            let customer_key = WrappingKey::from_data_key(
+                customer_key.ok_or(KeyError::CustomerKeyNeeded)?.0.clone(),
+            );
+            return customer_key
+                .unwrap(data_key, &aad)
                 .map_err(|_| KeyError::WrongCustomerKey);
         }
         match data_key.split_first().ok_or(KeyError::Damaged)? {
             (&KEYRING_TAG, wrapped) => {
                 let (version, wrapped) = wrapped.split_first_chunk().ok_or(KeyError::Damaged)?;
                 let version = self
-                    .version(config, key_id, u32::from_be_bytes(*version))
+                    .unseal_version(config, key_id, u32::from_be_bytes(*version))
                     .await?;
-                version
-                    .unwrap(wrapped, &bound_to)
-                    .map_err(|_| KeyError::Damaged)
+                version.unwrap(wrapped, &aad).map_err(|_| KeyError::Damaged)
             }
             (&SERVICE_TAG, wrapped) => {
-                let listed_key = self.services.find(key_id, id_of(key_id));
+                let listed_key = self.services.find(key_id, key_id_from_name(key_id));
                 let service_key = listed_key
-                    .or_else(|| self.services.find_wildcard(key_id, id_of(key_id)))
+                    .or_else(|| {
+                        self.services
+                            .find_wildcard(key_id, key_id_from_name(key_id))
+                    })
                     .ok_or_else(|| {
                         KeyError::Unavailable(format!(
                             "no `[[kms]]` entry of this gateway lists the key {key_id}"
                         ))
                     })?;
-                service_key.unwrap(wrapped, &bound_to, context).await
+                service_key.unwrap(wrapped, &aad, context).await
             }
             _ => Err(KeyError::Damaged),
         }
@@ -334,13 +337,13 @@ impl KeyManager {
             },
             Some(key_name) => self.resolve_key(config, key_name),
         };
-        let bound_to = associated_data(kind, id, context);
+        let aad = associated_data(kind, id, context);
         let data_key = match service_key {
             Some(service_key) => {
-                let wrapped = service_key.wrap(key, &bound_to, context, is_shared).await?;
+                let wrapped = service_key.wrap(key, &aad, context, is_shared).await?;
                 [&[SERVICE_TAG][..], &wrapped].concat()
             }
-            None => self.wrap_with_keyring(config, id, key, &bound_to).await?,
+            None => self.wrap_with_keyring(config, id, key, &aad).await?,
         };
         let (key_id, context) = (id.to_owned(), context.map(str::to_owned));
         // `BucketKeyEnabled` is not reported for SSE-S3.
@@ -361,18 +364,18 @@ impl KeyManager {
         config: &Config,
         key_name: &'a str,
     ) -> (&'a str, Option<ServiceKey<'a>>) {
-        let id = id_of(key_name);
+        let id = key_id_from_name(key_name);
         if let Some(service_key) = self.services.find(key_name, id) {
             return (service_key.id, Some(service_key));
         }
-        let is_foreign = matches!(
+        let is_not_in_keyring = matches!(
             self.cached_ring(config).find(id),
             Err(KeyError::NoSuchKey(_))
         );
         match self
             .services
             .find_wildcard(key_name, id)
-            .filter(|_| is_foreign)
+            .filter(|_| is_not_in_keyring)
         {
             Some(service_key) => (service_key.id, Some(service_key)),
             None => (id, None),
@@ -386,36 +389,36 @@ impl KeyManager {
         key: &DataKey,
         associated_data: &[u8],
     ) -> Result<Vec<u8>, KeyError> {
-        let ring = match self.ring_with(config, id).await {
+        let ring = match self.keyring_containing(config, id).await {
             Err(KeyError::NoSuchKey(missing)) if missing == DEFAULT_KEY => {
-                self.with_default_key().await?
+                self.ensure_default_key().await?
             }
-            found => found?,
+            result => result?,
         };
-        let (version, wrapping) = ring.usable(id)?.newest(&self.masters)?;
+        let (version, wrapping_key) = ring.find_enabled(id)?.unseal_newest(&self.masters)?;
         Ok([
             &[KEYRING_TAG][..],
             &version.to_be_bytes(),
-            &wrapping.wrap(key, associated_data),
+            &wrapping_key.wrap(key, associated_data),
         ]
         .concat())
     }
 
     /// Unseals a key version, refreshing the keyring if the version is newer than the cached one.
-    async fn version(
+    async fn unseal_version(
         &self,
         config: &Config,
         id: &str,
         number: u32,
     ) -> Result<WrappingKey, KeyError> {
-        let ring = self.ring_with(config, id).await?;
-        match ring.usable(id)?.version(number, &self.masters) {
+        let ring = self.keyring_containing(config, id).await?;
+        match ring.find_enabled(id)?.unseal_version(number, &self.masters) {
             Err(KeyError::NoSuchKey(_)) => {}
-            found => return found,
+            result => return result,
         }
         Keyring::from_config(&*self.store.latest().await?)
-            .usable(id)?
-            .version(number, &self.masters)
+            .find_enabled(id)?
+            .unseal_version(number, &self.masters)
     }
 
     /// Returns the keyring of `config` or of the store's cache, whichever is newer.
@@ -429,26 +432,30 @@ impl KeyManager {
     }
 
     /// Returns a keyring that contains this key: the cached one if possible, otherwise the latest.
-    async fn ring_with(&self, config: &Config, id: &str) -> Result<Arc<Keyring>, KeyError> {
+    async fn keyring_containing(
+        &self,
+        config: &Config,
+        id: &str,
+    ) -> Result<Arc<Keyring>, KeyError> {
         let ring = self.cached_ring(config);
         match ring.find(id) {
             Err(KeyError::NoSuchKey(_)) => {}
-            found => return found.map(|_| ring.clone()),
+            result => return result.map(|_| ring.clone()),
         }
         let ring = Keyring::from_config(&*self.store.latest().await?);
         ring.find(id)?;
         Ok(ring)
     }
 
-    async fn with_default_key(&self) -> Result<Arc<Keyring>, KeyError> {
+    async fn ensure_default_key(&self) -> Result<Arc<Keyring>, KeyError> {
         let description = "created automatically, for SSE-S3 and for SSE-KMS without a key id";
-        let make = |ring: &Keyring| match ring.find(DEFAULT_KEY) {
+        let create_if_missing = |ring: &Keyring| match ring.find(DEFAULT_KEY) {
             Err(KeyError::NoSuchKey(_)) => {
                 ring.create(&self.masters, DEFAULT_KEY, description, now_s())
             }
-            found => found.map(|_| Vec::new()),
+            result => result.map(|_| Vec::new()),
         };
-        let config = store::change(&*self.store, make).await?;
+        let config = store::change(&*self.store, create_if_missing).await?;
         tracing::info!(
             key = DEFAULT_KEY,
             "created the cluster's default encryption key"
@@ -465,15 +472,16 @@ pub fn now_s() -> u64 {
 }
 
 /// Extracts the key id from a key name, which may be an ARN or an alias.
-pub fn id_of(key_name: &str) -> &str {
-    let last = if key_name.starts_with("arn:") {
+pub fn key_id_from_name(key_name: &str) -> &str {
+    let resource = if key_name.starts_with("arn:") {
         key_name.rsplit(':').next().unwrap_or(key_name)
     } else {
         key_name
     };
-    last.strip_prefix("key/")
-        .or_else(|| last.strip_prefix("alias/"))
-        .unwrap_or(last)
+    resource
+        .strip_prefix("key/")
+        .or_else(|| resource.strip_prefix("alias/"))
+        .unwrap_or(resource)
 }
 
 /// Returns the associated data of a wrapped key, so that it cannot be unwrapped in another context.

@@ -31,7 +31,7 @@ impl KeyManager {
 
     /// Logs a message if this gateway cannot use the keyring.
     pub fn log_master_key_problems(&self) {
-        match self.state() {
+        match self.master_key_state() {
             MasterState::Missing { keys: 0 } => tracing::warn!(
                 "this gateway has no master key; requests for encryption are rejected unless they \
                  provide their own key (SSE-C). Set `master_key_file`"
@@ -51,7 +51,7 @@ impl KeyManager {
         }
     }
 
-    fn state(&self) -> MasterState {
+    fn master_key_state(&self) -> MasterState {
         let ring = Keyring::from_config(&self.store.cached());
         if self.masters.is_empty() {
             return MasterState::Missing {
@@ -59,7 +59,7 @@ impl KeyManager {
             };
         }
         let missing = ring
-            .masters()
+            .master_key_names()
             .into_iter()
             .find(|name| self.masters.find(name).is_none());
         missing.map_or(MasterState::Usable, |name| MasterState::Wrong {
@@ -70,7 +70,7 @@ impl KeyManager {
     /// Returns two 0/1 gauges by name: whether the master key is missing, and whether it is the
     /// wrong one.
     pub fn master_key_metrics(&self) -> [(String, u64); 2] {
-        let state = self.state();
+        let state = self.master_key_state();
         let is_missing = matches!(state, MasterState::Missing { .. });
         let is_wrong = matches!(state, MasterState::Wrong { .. });
         [
@@ -118,11 +118,13 @@ impl KeyManager {
     }
 }
 
-async fn run(keys: Weak<KeyManager>) {
+async fn run(manager: Weak<KeyManager>) {
     loop {
         sleep(MAINTENANCE_INTERVAL.scaled()).await;
-        let Some(keys) = keys.upgrade() else { return };
-        keys.services.sweep();
-        keys.remove_overdue().await;
+        let Some(manager) = manager.upgrade() else {
+            return;
+        };
+        manager.services.sweep();
+        manager.remove_overdue().await;
     }
 }

@@ -19,7 +19,7 @@ const NAME_BYTES: usize = 6;
 pub enum MasterKeyError {
     /// The word at this 1-based position is not a valid key.
     #[error("key {0} is not 64 hexadecimal digits; generate one with `openssl rand -hex 32`")]
-    NotAKey(usize),
+    InvalidKey(usize),
     #[error("it contains no key; generate one with `openssl rand -hex 32`")]
     Empty,
     #[error("it contains more than {MASTER_KEYS_MAX} keys")]
@@ -40,11 +40,13 @@ pub struct MasterKey {
 impl MasterKeys {
     /// Parses keys of 64 hexadecimal digits each, separated by whitespace or commas.
     pub fn parse(text: &str) -> Result<Self, MasterKeyError> {
-        let is_separator = |next: char| next.is_whitespace() || next == ',' || next == '\u{feff}';
+        let is_separator = |ch: char| ch.is_whitespace() || ch == ',' || ch == '\u{feff}';
         let mut keys = Vec::new();
-        for (at, word) in (1..).zip(text.split(is_separator).filter(|word| !word.is_empty())) {
+        for (position, word) in (1..).zip(text.split(is_separator).filter(|word| !word.is_empty()))
+        {
             let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-            hex::decode_to_slice(word, &mut *bytes).map_err(|_| MasterKeyError::NotAKey(at))?;
+            hex::decode_to_slice(word, &mut *bytes)
+                .map_err(|_| MasterKeyError::InvalidKey(position))?;
             keys.push(MasterKey::new(&DataKey::new(*bytes)));
         }
         match keys.len() {
@@ -130,7 +132,7 @@ mod tests {
         assert_eq!(parse(" \n"), MasterKeyError::Empty);
         assert_eq!(
             parse(&format!("{}\n{}", "00".repeat(32), "00".repeat(31))),
-            MasterKeyError::NotAKey(2)
+            MasterKeyError::InvalidKey(2)
         );
         assert_eq!(
             parse(&format!("{}\n", "00".repeat(32)).repeat(17)),

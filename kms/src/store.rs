@@ -38,11 +38,11 @@ pub trait KeyringStore: Send + Sync {
 /// empty change is not submitted.
 pub async fn change(
     store: &dyn KeyringStore,
-    decide: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
+    compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
 ) -> Result<Arc<Config>, KeyError> {
     for _ in 0..ATTEMPTS_MAX {
         let config = store.latest().await?;
-        let documents = decide(&Keyring::from_config(&config))?;
+        let documents = compute_changes(&Keyring::from_config(&config))?;
         if documents.is_empty() || store.change(config.identities.revision, documents).await? {
             return store.latest().await;
         }

@@ -6,8 +6,8 @@ use crate::store::change;
 use crate::*;
 use async_trait::async_trait;
 
-const OLD: &str = "0101010101010101010101010101010101010101010101010101010101010101";
-const NEW: &str = "0202020202020202020202020202020202020202020202020202020202020202";
+const OLD_MASTER: &str = "0101010101010101010101010101010101010101010101010101010101010101";
+const NEW_MASTER: &str = "0202020202020202020202020202020202020202020202020202020202020202";
 
 /// Creates key managers that share one keyring, each with the given master keys.
 fn gateways<const N: usize>(masters: [&str; N]) -> [KeyManager; N] {
@@ -54,7 +54,7 @@ impl KeyManager {
         Keyring::from_config(&self.store.latest().await.unwrap())
     }
 
-    async fn set(&self, id: &str, state: KeyState, delete_at_s: Option<u64>) {
+    async fn set_key_state(&self, id: &str, state: KeyState, delete_at_s: Option<u64>) {
         let set = |ring: &Keyring| {
             let key = ring.find(id)?.clone();
             Ok(ring.put(&keyring::RingKey {
@@ -69,7 +69,8 @@ impl KeyManager {
 
 #[tokio::test]
 async fn first_object_creates_shared_default_key() {
-    let [one, other, no_master, wrong] = gateways([OLD, OLD, "", NEW]);
+    let [first_gateway, second_gateway, no_master, wrong_master] =
+        gateways([OLD_MASTER, OLD_MASTER, "", NEW_MASTER]);
     assert_eq!(
         no_master
             .generate(&EncryptionRequest::S3)
@@ -77,32 +78,56 @@ async fn first_object_creates_shared_default_key() {
             .unwrap_err(),
         KeyError::NoMasterKey
     );
-    let (key, encryption) = one.generate(&EncryptionRequest::S3).await.unwrap();
-    assert_eq!(other.unwrap_key(&encryption).await.unwrap(), *key.bytes());
-    let (second, _) = other.generate(&EncryptionRequest::S3).await.unwrap();
+    let (key, encryption) = first_gateway
+        .generate(&EncryptionRequest::S3)
+        .await
+        .unwrap();
+    assert_eq!(
+        second_gateway.unwrap_key(&encryption).await.unwrap(),
+        *key.bytes()
+    );
+    let (second, _) = second_gateway
+        .generate(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     assert_ne!(second.bytes(), key.bytes());
     assert_eq!(
-        other.ring().await.find(DEFAULT_KEY).unwrap().versions.len(),
+        second_gateway
+            .ring()
+            .await
+            .find(DEFAULT_KEY)
+            .unwrap()
+            .versions
+            .len(),
         1
     );
     assert_eq!(
         no_master.unwrap_key(&encryption).await,
         Err(KeyError::NoMasterKey)
     );
-    let name = one.masters.iter().next().unwrap().name().to_owned();
+    let name = first_gateway
+        .masters
+        .iter()
+        .next()
+        .unwrap()
+        .name()
+        .to_owned();
     assert_eq!(
-        wrong.unwrap_key(&encryption).await,
+        wrong_master.unwrap_key(&encryption).await,
         Err(KeyError::WrongMasterKey(name.clone()))
     );
     assert_eq!(
-        wrong.generate(&EncryptionRequest::S3).await.unwrap_err(),
+        wrong_master
+            .generate(&EncryptionRequest::S3)
+            .await
+            .unwrap_err(),
         KeyError::WrongMasterKey(name)
     );
 }
 
 #[tokio::test]
 async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
-    let [keys] = gateways([OLD]);
+    let [keys] = gateways([OLD_MASTER]);
     let missing = keys.generate(&kms(Some("orders"), None)).await.unwrap_err();
     assert_eq!(missing, KeyError::NoSuchKey("orders".to_owned()));
     change(&*keys.store, |ring| {
@@ -140,7 +165,7 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
 
 #[tokio::test]
 async fn old_data_keys_unwrap_after_rotation() {
-    let [keys] = gateways([OLD]);
+    let [keys] = gateways([OLD_MASTER]);
     let (key, before) = keys.generate(&EncryptionRequest::S3).await.unwrap();
     change(&*keys.store, |ring| {
         ring.rotate(&keys.masters, DEFAULT_KEY, 2)
@@ -158,14 +183,14 @@ async fn old_data_keys_unwrap_after_rotation() {
 
 #[tokio::test]
 async fn disabled_pending_and_deleted_keys_are_rejected() {
-    let [keys] = gateways([OLD]);
+    let [keys] = gateways([OLD_MASTER]);
     let (key, encryption) = keys.generate(&EncryptionRequest::S3).await.unwrap();
     let disabled = KeyError::Disabled(DEFAULT_KEY.to_owned());
-    for (state, at) in [
+    for (state, delete_at_s) in [
         (KeyState::Disabled, None),
         (KeyState::PendingDeletion, Some(now_s() + 60)),
     ] {
-        keys.set(DEFAULT_KEY, state, at).await;
+        keys.set_key_state(DEFAULT_KEY, state, delete_at_s).await;
         keys.remove_overdue().await;
         assert_eq!(keys.unwrap_key(&encryption).await, Err(disabled.clone()));
         assert_eq!(
@@ -177,9 +202,10 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
             Err(disabled.clone())
         );
     }
-    keys.set(DEFAULT_KEY, KeyState::Enabled, None).await;
+    keys.set_key_state(DEFAULT_KEY, KeyState::Enabled, None)
+        .await;
     assert_eq!(keys.unwrap_key(&encryption).await.unwrap(), *key.bytes());
-    keys.set(DEFAULT_KEY, KeyState::PendingDeletion, Some(now_s()))
+    keys.set_key_state(DEFAULT_KEY, KeyState::PendingDeletion, Some(now_s()))
         .await;
     keys.remove_overdue().await;
     let no_such_key = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
@@ -224,9 +250,9 @@ impl KeyringStore for StaleStore {
 
 #[tokio::test]
 async fn key_deletion_uses_only_cluster_time() {
-    let [keys] = gateways([OLD]);
+    let [keys] = gateways([OLD_MASTER]);
     keys.generate(&EncryptionRequest::S3).await.unwrap();
-    keys.set(DEFAULT_KEY, KeyState::PendingDeletion, Some(1000))
+    keys.set_key_state(DEFAULT_KEY, KeyState::PendingDeletion, Some(1000))
         .await;
     for (time_s, survives) in [(None, true), (Some(999), true), (Some(1000), false)] {
         let store = Arc::new(StaleStore {
@@ -250,7 +276,7 @@ async fn key_deletion_uses_only_cluster_time() {
 
 #[tokio::test]
 async fn key_material_newer_than_cache_is_fetched() {
-    let [keys] = gateways([OLD]);
+    let [keys] = gateways([OLD_MASTER]);
     keys.generate(&EncryptionRequest::S3).await.unwrap();
     let cached = keys.store.cached();
     change(&*keys.store, |ring| {
@@ -264,27 +290,33 @@ async fn key_material_newer_than_cache_is_fetched() {
         cached,
         time_s: None,
     });
-    let lagging = KeyManager {
+    let stale_manager = KeyManager {
         masters: keys.masters.clone(),
         store,
         ..KeyManager::default()
     };
-    assert_eq!(lagging.unwrap_key(&encryption).await.unwrap(), *key.bytes());
+    assert_eq!(
+        stale_manager.unwrap_key(&encryption).await.unwrap(),
+        *key.bytes()
+    );
 
     let store = Arc::new(StaleStore {
         inner: keys.store.clone(),
         cached: Arc::default(),
         time_s: None,
     });
-    let without_any = KeyManager {
+    let empty_cache_manager = KeyManager {
         store,
         ..KeyManager::default()
     };
     let config = Config::default();
     let unknown = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
-    assert_eq!(without_any.check_cached(&config, &encryption), Err(unknown));
     assert_eq!(
-        without_any.check(&config, &encryption).await,
+        empty_cache_manager.check_cached(&config, &encryption),
+        Err(unknown)
+    );
+    assert_eq!(
+        empty_cache_manager.check(&config, &encryption).await,
         Ok(()),
         "the check should not need a master key"
     );
@@ -292,23 +324,23 @@ async fn key_material_newer_than_cache_is_fetched() {
 
 #[tokio::test]
 async fn master_key_rotates_during_rolling_restart() {
-    let both = format!("{OLD}\n{NEW}");
-    let [old, changing, new] = gateways([OLD, &both, NEW]);
+    let both = format!("{OLD_MASTER}\n{NEW_MASTER}");
+    let [old, with_both_masters, new] = gateways([OLD_MASTER, &both, NEW_MASTER]);
     let (_, first) = old.generate(&EncryptionRequest::S3).await.unwrap();
     // A gateway that has both master keys still seals with the old one, which all gateways have.
-    change(&*changing.store, |ring| {
-        ring.create(&changing.masters, "b", "", 2)
+    change(&*with_both_masters.store, |ring| {
+        ring.create(&with_both_masters.masters, "b", "", 2)
     })
     .await
     .unwrap();
     let (_, second) = old.generate(&kms(Some("b"), None)).await.unwrap();
-    let new_master = changing.masters.iter().next_back().unwrap();
-    let reseal = |ring: &Keyring| ring.reseal(&changing.masters, new_master);
-    change(&*changing.store, reseal).await.unwrap();
+    let new_master = with_both_masters.masters.iter().next_back().unwrap();
+    let reseal = |ring: &Keyring| ring.reseal(&with_both_masters.masters, new_master);
+    change(&*with_both_masters.store, reseal).await.unwrap();
     for encryption in [&first, &second] {
         assert_eq!(
             new.unwrap_key(encryption).await.unwrap(),
-            changing.unwrap_key(encryption).await.unwrap()
+            with_both_masters.unwrap_key(encryption).await.unwrap()
         );
         assert!(matches!(
             old.unwrap_key(encryption).await,
@@ -316,10 +348,10 @@ async fn master_key_rotates_during_rolling_restart() {
         ));
     }
     assert!(
-        changing
+        with_both_masters
             .ring()
             .await
-            .reseal(&changing.masters, new_master)
+            .reseal(&with_both_masters.masters, new_master)
             .unwrap()
             .is_empty(),
         "a second reseal should change nothing"
@@ -353,7 +385,7 @@ async fn customer_key_needs_no_master_key() {
 
 #[tokio::test]
 async fn unparsable_key_documents_are_preserved() {
-    let [keys] = gateways([OLD]);
+    let [keys] = gateways([OLD_MASTER]);
     let newer = (
         "key/default".to_owned(),
         Some("[\"of a newer version\"]".to_owned()),
@@ -374,7 +406,7 @@ async fn unparsable_key_documents_are_preserved() {
 }
 
 #[test]
-fn ids_are_found_in_arns() {
+fn key_id_is_extracted_from_arn_or_alias() {
     for (key_name, id) in [
         ("orders", "orders"),
         ("alias/orders", "orders"),
@@ -382,6 +414,6 @@ fn ids_are_found_in_arns() {
         ("arn:aws:kms:us-east-1:000000000000:alias/orders", "orders"),
         ("arn:aws:kms:orders", "orders"),
     ] {
-        assert_eq!(id_of(key_name), id);
+        assert_eq!(key_id_from_name(key_name), id);
     }
 }

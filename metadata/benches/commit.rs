@@ -92,12 +92,12 @@ async fn run() {
         .expect("failed to acquire a lease");
 
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (cpu, idle) = (cpu_time(), Duration::from_secs(3));
-    tokio::time::sleep(idle).await;
-    let busy = (cpu_time() - cpu).as_secs_f64() / idle.as_secs_f64();
+    let (cpu, idle_period) = (cpu_time(), Duration::from_secs(3));
+    tokio::time::sleep(idle_period).await;
+    let cpu_fraction = (cpu_time() - cpu).as_secs_f64() / idle_period.as_secs_f64();
     println!(
         "idle: 3 replicas, 3 groups and a client use {:.2} % of a core",
-        busy * 100.0
+        cpu_fraction * 100.0
     );
 
     println!(
@@ -172,8 +172,8 @@ impl Caller {
             .await
             .expect("the metadata service should respond")
             .expect("the commit should succeed");
-        ticket.decided();
-        stripe.committed();
+        ticket.mark_decided();
+        stripe.mark_committed();
     }
 
     async fn read(self: Arc<Self>, caller: usize, round: u64) {

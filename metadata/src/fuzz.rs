@@ -36,10 +36,10 @@ pub fn frames(bytes: &[u8]) -> bool {
     let Some((&split_at, stream)) = bytes.split_first() else {
         return false;
     };
-    let (whole, taken) = take_frames(stream, stream.len());
-    let (again, _) = take_frames(stream, usize::from(split_at) % (stream.len() + 1));
-    assert_eq!(whole, again, "split at {split_at}");
-    assert_eq!(whole.concat(), stream.get(..taken).unwrap_or_default());
+    let (whole, consumed) = take_frames(stream, stream.len());
+    let (split_frames, _) = take_frames(stream, usize::from(split_at) % (stream.len() + 1));
+    assert_eq!(whole, split_frames, "split at {split_at}");
+    assert_eq!(whole.concat(), stream.get(..consumed).unwrap_or_default());
     !whole.is_empty()
 }
 
@@ -73,8 +73,8 @@ fn take_frames(stream: &[u8], split_at: usize) -> (Vec<Vec<u8>>, usize) {
             }
         }
     }
-    let taken = frames.iter().map(Vec::len).sum();
-    (frames, taken)
+    let consumed = frames.iter().map(Vec::len).sum();
+    (frames, consumed)
 }
 
 /// The hello that a peer sends during the handshake.
@@ -133,8 +133,8 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
         |value: &T| postcard::to_stdvec(value).unwrap_or_else(|error| panic!("{name}: {error}"));
     let encoded = encode(&value);
     assert!(encoded.len() <= bytes.len(), "{name} grew");
-    let again = postcard::from_bytes(&encoded).map(|value| encode(&value));
-    assert_eq!(again.as_ref(), Ok(&encoded), "{name}");
+    let reencoded = postcard::from_bytes(&encoded).map(|value| encode(&value));
+    assert_eq!(reencoded.as_ref(), Ok(&encoded), "{name}");
     true
 }
 
@@ -173,39 +173,46 @@ pub fn journal(bytes: &[u8]) -> bool {
             .ok()
             .and_then(|intact| usize::try_from(intact).ok())
     };
-    let kept = intact(bytes).unwrap_or(usize::MAX);
-    assert!(kept <= bytes.len());
-    assert_eq!(intact(bytes.get(..kept).unwrap_or_default()), Some(kept));
-    kept > 0
+    let intact_len = intact(bytes).unwrap_or(usize::MAX);
+    assert!(intact_len <= bytes.len());
+    assert_eq!(
+        intact(bytes.get(..intact_len).unwrap_or_default()),
+        Some(intact_len)
+    );
+    intact_len > 0
 }
 
 /// An incoming snapshot: the raw input, and the input as the rows of an otherwise valid stream.
 pub fn snapshot(bytes: &[u8]) -> bool {
-    installs(&snapshot_of_rows(bytes)) | installs(bytes)
+    check_snapshot_install(&snapshot_of_rows(bytes)) | check_snapshot_install(bytes)
 }
 
-fn installs(stream: &[u8]) -> bool {
+fn check_snapshot_install(stream: &[u8]) -> bool {
     let store = MemoryStore::new();
     let Ok(summary) = store.install(&mut &stream[..]) else {
-        assert_eq!(count(&store), 0, "a rejected snapshot left rows behind");
+        assert_eq!(
+            count_rows(&store),
+            0,
+            "a rejected snapshot left rows behind"
+        );
         return false;
     };
     assert_eq!(
         (summary.rows, summary.bytes),
-        (count(&store), stream_bytes(stream))
+        (count_rows(&store), stream_bytes(stream))
     );
-    let again = MemoryStore::new();
+    let second_store = MemoryStore::new();
     let mut written = Vec::new();
     let copied = store.read(|table| write_snapshot(table, &mut written));
-    let installed = again.install(&mut &written[..]);
+    let installed = second_store.install(&mut &written[..]);
     assert!(installed.is_ok_and(|installed| copied.is_ok_and(|copied| copied == installed)));
-    let mut twice = Vec::new();
+    let mut rewritten = Vec::new();
     assert!(
-        again
-            .read(|table| write_snapshot(table, &mut twice))
+        second_store
+            .read(|table| write_snapshot(table, &mut rewritten))
             .is_ok()
     );
-    assert_eq!(written, twice);
+    assert_eq!(written, rewritten);
     true
 }
 
@@ -248,24 +255,24 @@ pub fn increments(bytes: &[u8]) -> bool {
 
 /// Returns the length of a snapshot stream, ignoring trailing bytes.
 fn stream_bytes(stream: &[u8]) -> u64 {
-    let mut at = 16;
+    let mut offset = 16;
     loop {
         let length = stream
-            .get(at..at + 4)
+            .get(offset..offset + 4)
             .and_then(|length| length.try_into().ok())
             .map_or(0, u32::from_le_bytes);
-        at += if length == 0 {
+        offset += if length == 0 {
             4 + 8 + 16
         } else {
             4 + length as usize + 16
         };
         if length == 0 {
-            return at as u64;
+            return offset as u64;
         }
     }
 }
 
-fn count(store: &MemoryStore) -> u64 {
+fn count_rows(store: &MemoryStore) -> u64 {
     let mut rows = 0;
     let counted = store.read(|table: &dyn Table| {
         Space::ALL.into_iter().try_for_each(|space| {
@@ -283,10 +290,10 @@ fn count(store: &MemoryStore) -> u64 {
 fn snapshot_of_rows(chunk: &[u8]) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     let mut out = Vec::new();
-    let mut emit = |out: &mut Vec<u8>, bytes: &[u8], ends: bool| {
+    let mut emit = |out: &mut Vec<u8>, bytes: &[u8], appends_checksum: bool| {
         hasher.update(bytes);
         out.extend_from_slice(bytes);
-        if ends {
+        if appends_checksum {
             out.extend_from_slice(&hasher.finalize().as_bytes()[..16]);
         }
     };
@@ -296,15 +303,15 @@ fn snapshot_of_rows(chunk: &[u8]) -> Vec<u8> {
         emit(&mut out, chunk, true);
     }
     emit(&mut out, &[0; 4], false);
-    emit(&mut out, &rows_in(chunk).to_le_bytes(), true);
+    emit(&mut out, &count_chunk_rows(chunk).to_le_bytes(), true);
     out
 }
 
 /// Counts the rows of a chunk, up to the first invalid length.
-fn rows_in(mut chunk: &[u8]) -> u64 {
+fn count_chunk_rows(mut chunk: &[u8]) -> u64 {
     let mut rows = 0;
-    while let Some((head, rest)) = chunk.split_first_chunk::<9>() {
-        let [_, k0, k1, k2, k3, v0, v1, v2, v3] = *head;
+    while let Some((header, rest)) = chunk.split_first_chunk::<9>() {
+        let [_, k0, k1, k2, k3, v0, v1, v2, v3] = *header;
         let bytes = u64::from(u32::from_le_bytes([k0, k1, k2, k3]))
             + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
         let Some(next) = usize::try_from(bytes)
@@ -401,9 +408,13 @@ mod tests {
         let mut stream = vec![20];
         Frame::write(&mut stream, 300, Kind::Commit, 1, &envelope()).unwrap();
         Frame::write(&mut stream, u64::MAX, Kind::Busy, 0, &()).unwrap();
-        let mut one = vec![0];
-        Frame::write(&mut one, 1, Kind::Rejected, u16::MAX, &"why").unwrap();
-        replay("metadata_frames", frames, &[("two", stream), ("one", one)]);
+        let mut single_frame = vec![0];
+        Frame::write(&mut single_frame, 1, Kind::Rejected, u16::MAX, &"why").unwrap();
+        replay(
+            "metadata_frames",
+            frames,
+            &[("two", stream), ("one", single_frame)],
+        );
     }
 
     #[test]

@@ -150,13 +150,13 @@ impl Restored {
 
     /// Returns the target directories whose contents must be moved away first.
     pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
-        let mut found = Vec::new();
+        let mut occupied = Vec::new();
         for ReplicaLocation { dir, .. } in self.unpublished()? {
             if ReplicaDir::new(dir).is_occupied()? {
-                found.push(&**dir);
+                occupied.push(&**dir);
             }
         }
-        Ok(found)
+        Ok(occupied)
     }
 
     /// Moves the contents of `dir` aside under a name that includes `seconds`, and returns the new
@@ -215,7 +215,7 @@ pub fn restore(
         .map(|location| staging_dir(&location.dir))
         .collect();
     for (ReplicaLocation { dir, .. }, staged) in locations.values().zip(&staging_dirs) {
-        remove(staged)?;
+        remove_dir_if_exists(staged)?;
         let parent = staged.parent().unwrap_or(dir);
         tenfour_metadata_client::dir::create(parent).map_err(|error| dir_error(parent, error))?;
     }
@@ -235,22 +235,22 @@ pub fn restore(
             (*id, replica)
         })
         .collect();
-    let (mut first, mut comparison, mut shards): (Option<StagedReplica>, _, _) =
+    let (mut first_replica, mut comparison, mut shards): (Option<StagedReplica>, _, _) =
         (None, Comparison::default(), shards);
     for (id, dir) in locations.keys().zip(&staging_dirs) {
         let mut staged = StagedReplica::create(dir, *id, &members, &state)?;
-        match &first {
+        match &first_replica {
             None => {
                 staged.load(&mut state)?;
                 staged.prepare_state(&state, in_use, locations, &members)?;
                 comparison = staged.compare(shards.take(), on_mismatch)?;
             }
-            Some(first) => staged.copy_from(first)?,
+            Some(first_replica) => staged.copy_from(first_replica)?,
         }
         staged.init_logs()?;
-        first.get_or_insert(staged);
+        first_replica.get_or_insert(staged);
     }
-    drop(first);
+    drop(first_replica);
     let origin = if matches!(state, RestoreFrom::Replica(_)) {
         FROM_REPLICA_SUFFIX
     } else {
@@ -316,7 +316,7 @@ pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     Ok(database.is_unused()?)
 }
 
-fn remove(dir: &Path) -> Result<(), RestoreError> {
+fn remove_dir_if_exists(dir: &Path) -> Result<(), RestoreError> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(dir_error(dir, error)),
         _ => Ok(()),

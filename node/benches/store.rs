@@ -41,7 +41,7 @@ fn main() {
         (1 << 20, 1_000, 8),
         (1 << 20, 1_000, 16),
     ] {
-        let home = tempfile::tempdir_in(&dir).unwrap();
+        let temp_dir = tempfile::tempdir_in(&dir).unwrap();
         let settings = TargetSettings {
             cluster: ClusterId([1; 16]),
             node: NodeId(1),
@@ -49,13 +49,13 @@ fn main() {
             capacity_bytes: 8 << 30,
             segment_bytes: 64 << 20,
         };
-        let disk = RealDisk::open(home.path()).unwrap();
+        let disk = RealDisk::open(temp_dir.path()).unwrap();
         let target: Target<AlignedBuffer> =
             Target::create(disk, settings, Arc::new(|_| {})).unwrap();
         std::thread::sleep(Duration::from_millis(300));
-        let keys = appends(&target, payload_bytes, count, depth);
+        let keys = bench_appends(&target, payload_bytes, count, depth);
         if depth > 1 {
-            reads(&target, &keys, payload_bytes, depth);
+            bench_reads(&target, &keys, payload_bytes, depth);
         }
         if payload_bytes < 10_000 && depth == 64 {
             println!(
@@ -67,29 +67,38 @@ fn main() {
     }
 }
 
-fn appends(
+fn bench_appends(
     target: &Target<AlignedBuffer>,
     payload_bytes: usize,
     count: u64,
     depth: usize,
 ) -> Vec<ShardKey> {
-    let payload: Vec<u8> = (0..payload_bytes).map(|at| (at * 31 % 251) as u8).collect();
-    let sums = block_sums(&payload);
+    let payload: Vec<u8> = (0..payload_bytes)
+        .map(|index| (index * 31 % 251) as u8)
+        .collect();
+    let checksums = block_sums(&payload);
     let mut keys = Vec::new();
-    let (done, finished) = channel();
+    let (completion_sender, completion_receiver) = channel();
     for _ in 0..depth {
         let mut memory = AlignedBuffer::zeroed(record_bytes(payload_bytes));
         memory[header_bytes(payload_bytes)..header_bytes(payload_bytes) + payload_bytes]
             .copy_from_slice(&payload);
-        done.send(FreeBuffer(memory)).unwrap();
+        completion_sender.send(FreeBuffer(memory)).unwrap();
     }
     let (flushes, cpu, start) = (target.status().flushes, cpu_time(), Instant::now());
     for number in 0..count {
-        let FreeBuffer(memory) = finished.recv().unwrap();
-        keys.push(append(target, memory, number, &sums, payload_bytes, &done));
+        let FreeBuffer(memory) = completion_receiver.recv().unwrap();
+        keys.push(append(
+            target,
+            memory,
+            number,
+            &checksums,
+            payload_bytes,
+            &completion_sender,
+        ));
     }
     for _ in 0..depth {
-        finished.recv().unwrap();
+        completion_receiver.recv().unwrap();
     }
     let flushes = target.status().flushes - flushes;
     report(
@@ -111,9 +120,9 @@ fn append(
     target: &Target<AlignedBuffer>,
     mut memory: AlignedBuffer,
     number: u64,
-    sums: &[u64],
+    checksums: &[u64],
     bytes: usize,
-    done: &Sender<FreeBuffer>,
+    completion_sender: &Sender<FreeBuffer>,
 ) -> ShardKey {
     let stripe = StripeId {
         meta_group: MetaGroupId(1),
@@ -121,7 +130,7 @@ fn append(
         counter: number,
     };
     let index = ShardIndex::new(0).unwrap();
-    let digest = shard_digest(stripe, index, bytes as u32, sums);
+    let digest = shard_digest(stripe, index, bytes as u32, checksums);
     let header = ShardHeader {
         stripe,
         index,
@@ -130,32 +139,33 @@ fn append(
         target: TARGET,
         digest,
     };
-    assert!(header.write(sums, crc64, &mut memory[..header_bytes(bytes)]));
+    assert!(header.write(checksums, crc64, &mut memory[..header_bytes(bytes)]));
     let Ok(record) = Verified::verify(memory, header_bytes(bytes) + bytes) else {
         panic!("the record failed verification")
     };
-    let done = done.clone();
+    let completion_sender = completion_sender.clone();
     target.store(
         record,
         Box::new(move |StoreOutcome { memory, result }| {
             result.unwrap();
-            let _ = done.send(FreeBuffer(memory));
+            let _ = completion_sender.send(FreeBuffer(memory));
         }),
     );
     ShardKey::from(&header)
 }
 
-fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth: usize) {
-    let (done, finished) = channel();
+fn bench_reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth: usize) {
+    let (completion_sender, completion_receiver) = channel();
     for _ in 0..depth {
-        done.send(AlignedBuffer::zeroed(fetch_buffer_bytes(bytes)))
+        completion_sender
+            .send(AlignedBuffer::zeroed(fetch_buffer_bytes(bytes)))
             .unwrap();
     }
     let count = keys.len().min(20_000) as u64;
     let (cpu, start) = (cpu_time(), Instant::now());
     for number in 0..count {
-        let memory = finished.recv().unwrap();
-        let done = done.clone();
+        let memory = completion_receiver.recv().unwrap();
+        let completion_sender = completion_sender.clone();
         // Use a stride coprime to every count, so that reads are not in write order.
         let key = keys[(number as usize * 7919) % keys.len()];
         target.fetch(
@@ -169,12 +179,12 @@ fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth:
                 let Ok(fetched) = result else {
                     panic!("failed to read a stored shard")
                 };
-                let _ = done.send(fetched.memory);
+                let _ = completion_sender.send(fetched.memory);
             }),
         );
     }
     for _ in 0..depth {
-        finished.recv().unwrap();
+        completion_receiver.recv().unwrap();
     }
     report(
         "read",
@@ -188,7 +198,7 @@ fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth:
 }
 
 fn report(
-    what: &str,
+    label: &str,
     bytes: usize,
     depth: usize,
     count: u64,
@@ -198,7 +208,7 @@ fn report(
 ) {
     let (seconds, ops) = (elapsed.as_secs_f64(), count as f64);
     let total = ops * bytes as f64;
-    let per_flush = flushes.map_or(what.to_owned(), |flushes| {
+    let per_flush = flushes.map_or(label.to_owned(), |flushes| {
         format!("{:.1}", ops / flushes as f64)
     });
     println!(

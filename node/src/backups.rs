@@ -30,7 +30,7 @@ pub struct BackupRetention {
 }
 
 impl BackupRetention {
-    pub(crate) fn start(opened: watch::Receiver<Targets>, metadata: Metadata) -> Self {
+    pub(crate) fn start(open_disks: watch::Receiver<Targets>, metadata: Metadata) -> Self {
         let _task = BackgroundTask::spawn(async move {
             let mut removals = Removals::new();
             loop {
@@ -46,7 +46,7 @@ impl BackupRetention {
                     metadata.cluster_query(ClusterQuery::StateMark).await
                 {
                     start_removals(
-                        &opened.borrow(),
+                        &open_disks.borrow(),
                         &mut removals,
                         backups,
                         state_mark.mark,
@@ -108,8 +108,8 @@ async fn remove_obsolete<M: RecordMemory>(
     mark: u128,
     before: Option<u64>,
 ) -> usize {
-    let known = target.run_blocking(Target::metadata_incarnation).await;
-    let is_known = matches!(known, Ok(Ok(Some(known))) if known.mark == mark);
+    let incarnation = target.run_blocking(Target::metadata_incarnation).await;
+    let is_known = matches!(incarnation, Ok(Ok(Some(incarnation))) if incarnation.mark == mark);
     let Some(keep_up_to) = (if is_known { Some(0) } else { before }) else {
         return 0;
     };
@@ -165,8 +165,8 @@ mod tests {
     /// Builds a shard of a backup's catalogue.
     fn record(backup: u64) -> Verified<AlignedBuffer> {
         let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup, 0));
-        let (sums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
-        let digest = shard_digest(stripe, index, 4096, &sums);
+        let (checksums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
+        let digest = shard_digest(stripe, index, 4096, &checksums);
         let header = ShardHeader {
             stripe,
             index,
@@ -177,7 +177,7 @@ mod tests {
         };
         let mut memory = AlignedBuffer::zeroed(record_bytes(4096));
         let start = header_bytes(4096);
-        assert!(header.write(&sums, crc64, &mut memory[..start]));
+        assert!(header.write(&checksums, crc64, &mut memory[..start]));
         memory[start..start + 4096].copy_from_slice(&payload);
         Verified::verify(memory, start + 4096).unwrap_or_else(|(_, error)| panic!("{error}"))
     }
@@ -218,13 +218,14 @@ mod tests {
     #[tokio::test]
     async fn hung_disk_does_not_block_removal_on_others() {
         let dir = tempfile::tempdir().unwrap();
-        let [hangs, free] = ["hangs", "free"].map(|name| FaultyDisk::new(&dir.path().join(name)));
+        let [hung_disk, healthy_disk] =
+            ["hangs", "free"].map(|name| FaultyDisk::new(&dir.path().join(name)));
         let targets: HashMap<_, _> = [
-            (TargetId(1), target(hangs.clone()).await),
-            (TargetId(2), target(free).await),
+            (TargetId(1), target(hung_disk.clone()).await),
+            (TargetId(2), target(healthy_disk).await),
         ]
         .into();
-        hangs.set_faults(Faults {
+        hung_disk.set_faults(Faults {
             flush_delay: Duration::from_secs(100),
             ..Faults::default()
         });
@@ -235,12 +236,12 @@ mod tests {
                 sleep(Duration::from_millis(10)).await;
             }
         }
-        let left = [1, 2].map(|id| targets[&TargetId(id)].status().shards);
+        let remaining_shards = [1, 2].map(|id| targets[&TargetId(id)].status().shards);
         assert_eq!(
-            (left, removals[&TargetId(1)].is_finished()),
+            (remaining_shards, removals[&TargetId(1)].is_finished()),
             ([4, 1], false)
         );
-        hangs.set_faults(Faults::default());
+        hung_disk.set_faults(Faults::default());
         assert_eq!(
             removals
                 .get_mut(&TargetId(1))

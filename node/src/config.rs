@@ -53,7 +53,7 @@ impl RepairConfig {
             0 => disks
                 .saturating_mul(REPAIR_BYTES_MIN)
                 .clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_AUTO_MAX),
-            set => set,
+            configured => configured,
         }
     }
 }
@@ -136,7 +136,7 @@ pub struct NodeConfig {
     pub segment_bytes: u32,
     /// How long an existing target's disk may be missing after startup before the target is lost.
     /// By default, the time after which a silent node is marked out.
-    pub missing_for: Duration,
+    pub missing_disk_timeout: Duration,
     /// How long a disk may be unresponsive while being opened before its target is lost. A disk
     /// that makes progress has no time limit.
     pub hung_after: Duration,
@@ -177,7 +177,7 @@ impl NodeConfig {
             staging_bytes: STAGING_BYTES_DEFAULT,
             slots_per_peer: SLOTS_PER_PEER,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
-            missing_for: Duration::from_millis(NODE_OUT_AFTER_MS),
+            missing_disk_timeout: Duration::from_millis(NODE_OUT_AFTER_MS),
             hung_after: HUNG_AFTER_DEFAULT,
             backups_only: false,
             tunables: Tunables::default(),

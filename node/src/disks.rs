@@ -50,8 +50,11 @@ const REASON_CHARS_MAX: usize = 300;
 type OpenFn = dyn Fn(&TargetConfig, &Progress) -> Result<Target<Buffer>, OpenError> + Send + Sync;
 
 /// Returns the configured disks that are not fully in service, with the reasons.
-pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<OfflineDisk> {
-    let (targets, disk_states) = (inner.targets(), inner.disk_states.borrow().clone());
+pub(crate) fn offline_disks(config: &NodeConfig, node_state: &NodeState) -> Vec<OfflineDisk> {
+    let (targets, disk_states) = (
+        node_state.targets(),
+        node_state.disk_states.borrow().clone(),
+    );
     let describe_closed = |target: &TargetConfig| {
         let (is_opening, reason) = match (targets.get(&target.id), disk_states.get(&target.id)?) {
             (None, DiskState::Opening(progress)) => (true, describe_progress("opening", progress)),
@@ -69,11 +72,12 @@ pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<Offli
         match (open.poison_reason(), open.rebuild_progress()) {
             (Some(reason), _) => Some(offline_disk(target, false, reason.to_owned())),
             (None, Some(progress)) => {
-                let what = "rebuilding its index, and serving only some of its shards meanwhile";
+                let activity =
+                    "rebuilding its index, and serving only some of its shards meanwhile";
                 Some(offline_disk(
                     target,
                     true,
-                    describe_progress(what, progress),
+                    describe_progress(activity, progress),
                 ))
             }
             (None, None) => None,
@@ -92,10 +96,10 @@ fn offline_disk(target: &TargetConfig, is_opening: bool, reason: String) -> Offl
     }
 }
 
-fn describe_progress(what: &str, progress: &Progress) -> String {
+fn describe_progress(activity: &str, progress: &Progress) -> String {
     match progress.segments() {
-        (_, 0) => what.to_owned(),
-        (read, all) => format!("{what}: {read} of {all} segments read"),
+        (_, 0) => activity.to_owned(),
+        (read, total) => format!("{activity}: {read} of {total} segments read"),
     }
 }
 
@@ -106,7 +110,7 @@ pub(crate) struct DiskOpener {
 }
 
 struct Shared {
-    inner: Arc<NodeState>,
+    node_state: Arc<NodeState>,
     /// Open errors by position in the configuration; reported if no target opens.
     errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
     open: Box<OpenFn>,
@@ -119,7 +123,7 @@ impl DiskOpener {
     /// Starts opening all targets concurrently.
     pub(crate) fn open<D: Disk>(
         config: &NodeConfig,
-        inner: &Arc<NodeState>,
+        node_state: &Arc<NodeState>,
         disk: impl Fn(&TargetConfig) -> io::Result<D> + Send + Sync + 'static,
         on_poison: OnPoison,
     ) -> Self {
@@ -128,11 +132,11 @@ impl DiskOpener {
             open_one(&settings, target, &disk, &poison, progress)
         };
         let shared = Arc::new(Shared {
-            inner: Arc::clone(inner),
+            node_state: Arc::clone(node_state),
             errors: parking_lot::Mutex::default(),
             open: Box::new(open),
             on_poison,
-            missing_for: config.missing_for.scaled(),
+            missing_for: config.missing_disk_timeout.scaled(),
             hung_after: config.hung_after.scaled(),
         });
         let mut tasks = JoinSet::new();
@@ -146,7 +150,7 @@ impl DiskOpener {
     /// others are slow, or none is open after `first_disk_timeout`.
     pub(crate) async fn ready(&self, first_disk_timeout: Duration) -> Result<(), StartError> {
         let first_target_open = async {
-            self.shared.inner.wait_for_any_target().await;
+            self.shared.node_state.wait_for_any_target().await;
             sleep(STRAGGLER_TIMEOUT.scaled()).await;
         };
         tokio::select! {
@@ -173,7 +177,7 @@ impl DiskOpener {
     }
 
     fn opening(&self) -> Vec<TargetId> {
-        let disk_states = self.shared.inner.disk_states.borrow();
+        let disk_states = self.shared.node_state.disk_states.borrow();
         let opening = disk_states.iter().filter(|(_, state)| state.is_opening());
         opening.map(|(id, _)| *id).collect()
     }
@@ -187,7 +191,7 @@ impl DiskOpener {
 impl Shared {
     /// Returns the error to report if no target is open.
     fn startup_error(&self) -> Option<StartError> {
-        if !self.inner.targets().is_empty() {
+        if !self.node_state.targets().is_empty() {
             return None;
         }
         let mut errors = self.errors.lock();
@@ -200,10 +204,10 @@ impl Shared {
 
     /// Resolves when no disk is being opened.
     async fn wait_until_settled(&self) {
-        let is_settled = |all: &DiskStates| !all.values().any(DiskState::is_opening);
+        let is_settled = |states: &DiskStates| !states.values().any(DiskState::is_opening);
         // Cannot fail: `self` holds the sender.
         let _ = self
-            .inner
+            .node_state
             .disk_states
             .subscribe()
             .wait_for(is_settled)
@@ -216,7 +220,7 @@ impl Shared {
         loop {
             let error = match self.open_in_thread(&target, is_transient).await {
                 Ok(opened) => {
-                    return self.inner.add_target(opened);
+                    return self.node_state.add_target(opened);
                 }
                 Err(error) => error,
             };
@@ -263,9 +267,9 @@ impl Shared {
     }
 
     fn set_state(&self, target: &TargetConfig, state: DiskState) {
-        self.inner
+        self.node_state
             .disk_states
-            .send_modify(|all| drop(all.insert(target.id, state)));
+            .send_modify(|states| drop(states.insert(target.id, state)));
     }
 
     /// Returns whether a missing disk appears in time. If not, marks the target as lost, unless it
@@ -286,7 +290,13 @@ impl Shared {
     async fn mark_lost(&self, target: &TargetConfig) {
         let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
         let is_misplaced = |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
-        if !self.inner.disk_states.borrow().values().any(is_misplaced) {
+        if !self
+            .node_state
+            .disk_states
+            .borrow()
+            .values()
+            .any(is_misplaced)
+        {
             tracing::error!(
                 target_id = %target.id,
                 folder = %target.dir.display(),
@@ -324,13 +334,13 @@ impl Shared {
             .map_err(|error| start_error(error.into()))?;
         // A disk that was in use stays reported as out of service, not as opening, until it
         // responds. Otherwise each retry would reset the alert.
-        let until = Instant::now()
+        let deadline = Instant::now()
             + if was_in_use {
                 REOPEN_INTERVAL.scaled()
             } else {
                 Duration::ZERO
             };
-        while progress.steps() == 0 && Instant::now() < until {
+        while progress.steps() == 0 && Instant::now() < deadline {
             if let Ok(opened) = timeout(RETRY_INTERVAL, &mut receiver).await {
                 return opened
                     .map_err(|_| StartError::Panicked)?
@@ -447,23 +457,23 @@ mod tests {
             capacity_bytes: 256 << 20,
             create: true,
         }];
-        let inner = Arc::new(NodeState::new(&config));
-        let (open, held) = mpsc::channel::<()>();
-        let held = parking_lot::Mutex::new(held);
+        let node_state = Arc::new(NodeState::new(&config));
+        let (open, gate) = mpsc::channel::<()>();
+        let gate = parking_lot::Mutex::new(gate);
         let disk = move |target: &TargetConfig| {
-            held.lock().recv().map_err(io::Error::other)?;
+            gate.lock().recv().map_err(io::Error::other)?;
             RealDisk::open(&target.dir)
         };
-        let disks = DiskOpener::open(&config, &inner, disk, Arc::new(|_| {}));
+        let disks = DiskOpener::open(&config, &node_state, disk, Arc::new(|_| {}));
         disks.ready(Duration::from_millis(50)).await.unwrap();
-        let offline = offline_disks(&config, &inner);
+        let offline = offline_disks(&config, &node_state);
         assert!(
             offline.len() == 1 && offline[0].is_late && offline[0].target == id,
             "{offline:?}"
         );
         open.send(()).unwrap();
-        inner.wait_for_any_target().await;
-        assert_eq!(offline_disks(&config, &inner), []);
+        node_state.wait_for_any_target().await;
+        assert_eq!(offline_disks(&config, &node_state), []);
         disks.stop().await;
     }
 }

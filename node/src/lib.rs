@@ -59,7 +59,7 @@ use tokio::sync::watch;
 
 /// A running node.
 pub struct Node {
-    inner: Arc<NodeState>,
+    state: Arc<NodeState>,
     listeners: Listeners,
     disks: DiskOpener,
     poisoned: watch::Receiver<Vec<TargetId>>,
@@ -89,7 +89,7 @@ impl Node {
         disks.ready(FIRST_DISK_TIMEOUT.scaled()).await?;
         let listeners = Listeners::start(&config, &inner).await?;
         Ok(Self {
-            inner,
+            state: inner,
             listeners,
             disks,
             poisoned,
@@ -104,13 +104,13 @@ impl Node {
 
     /// Returns the status of the node's targets.
     pub fn targets(&self) -> Vec<TargetStatus> {
-        self.inner.statuses()
+        self.state.statuses()
     }
 
     /// Returns the latency metrics of the open disks.
     pub fn metrics(&self) -> Vec<DiskMetrics> {
         let mut metrics: Vec<_> = self
-            .inner
+            .state
             .targets()
             .values()
             .map(|target| target.metrics())
@@ -121,7 +121,7 @@ impl Node {
 
     /// Returns why a target is out of service, or `None` if it is in service.
     pub fn poison_reason(&self, target: TargetId) -> Option<String> {
-        match self.inner.target(target) {
+        match self.state.target(target) {
             Some(open) => open.poison_reason().map(str::to_owned),
             None => self
                 .unopened_targets()
@@ -139,7 +139,7 @@ impl Node {
             .offline_disks()
             .into_iter()
             .filter(|disk| !disk.is_late);
-        let closed = unopened_targets.filter(|disk| self.inner.target(disk.target).is_none());
+        let closed = unopened_targets.filter(|disk| self.state.target(disk.target).is_none());
         let describe =
             |OfflineDisk {
                  target,
@@ -153,7 +153,7 @@ impl Node {
     /// Returns targets found in directories that are configured for other targets. They are neither
     /// served nor lost.
     pub fn misplaced(&self) -> Vec<TargetId> {
-        let disk_states = self.inner.disk_states.borrow();
+        let disk_states = self.state.disk_states.borrow();
         let misplaced = disk_states.values().filter_map(|state| match state {
             DiskState::Misplaced(found, _) => Some(*found),
             _ => None,
@@ -163,14 +163,14 @@ impl Node {
 
     /// Returns the configured disks that are not served, with their directories and the reasons.
     pub fn offline_disks(&self) -> Vec<OfflineDisk> {
-        disks::offline_disks(&self.config, &self.inner)
+        disks::offline_disks(&self.config, &self.state)
     }
 
     /// Returns whether no disk is served yet but some are opening, so that requests to this node
     /// are pointless for now.
     pub fn is_opening(&self) -> bool {
         let is_any_served = self
-            .inner
+            .state
             .targets()
             .values()
             .any(|target| target.is_available());
@@ -184,11 +184,11 @@ impl Node {
 
     /// Watches the set of open targets.
     pub fn open_targets(&self) -> watch::Receiver<HashMap<TargetId, Arc<Target<Buffer>>>> {
-        self.inner.watch_targets()
+        self.state.watch_targets()
     }
 
     /// Watches the targets that were lost at startup or poisoned since. A target whose disk is
-    /// missing is lost only after [`NodeConfig::missing_for`].
+    /// missing is lost only after [`NodeConfig::missing_disk_timeout`].
     pub fn poisoned(&self) -> watch::Receiver<Vec<TargetId>> {
         self.poisoned.clone()
     }
@@ -196,12 +196,12 @@ impl Node {
     /// Applies a newer map; older ones are ignored. Requests based on older maps are then rejected
     /// where that saves work, and targets that were marked out stop serving.
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
-        self.inner.epoch_check.set_map(map);
+        self.state.epoch_check.set_map(map);
     }
 
     /// Sets the cluster's level, which allows that level's storage formats from now on.
     pub fn set_level(&self, level: Level) {
-        self.inner
+        self.state
             .targets()
             .values()
             .for_each(|target| target.set_level(level));
@@ -214,42 +214,42 @@ impl Node {
         &self,
         metadata: &Metadata,
     ) -> Result<Option<TargetId>, MetadataError> {
-        collect::unknown_to_metadata(&self.inner.targets(), metadata).await
+        collect::unknown_to_metadata(&self.state.targets(), metadata).await
     }
 
     /// Returns an open target, for scrub, repair and garbage collection.
     pub fn target(&self, id: TargetId) -> Option<Arc<Target<Buffer>>> {
-        self.inner.target(id)
+        self.state.target(id)
     }
 
     /// Starts repairing this node's shards, and reconstructing shards for other nodes, until the
     /// result is dropped.
     pub fn repair(&self, metadata: Metadata) -> Repair {
-        let repair = Repair::start(&self.config, self.inner.watch_targets(), metadata);
-        self.inner.set_helper(repair.helper());
+        let repair = Repair::start(&self.config, self.state.watch_targets(), metadata);
+        self.state.set_helper(repair.helper());
         repair
     }
 
     /// Runs garbage collection until the result is dropped.
     pub fn collect(&self, metadata: Metadata) -> Collector {
-        Collector::start(&self.config, self.inner.watch_targets(), metadata)
+        Collector::start(&self.config, self.state.watch_targets(), metadata)
     }
 
     /// Removes old metadata backups from its targets, until the result is dropped.
     pub fn retain_backups(&self, metadata: Metadata) -> BackupRetention {
-        BackupRetention::start(self.inner.watch_targets(), metadata)
+        BackupRetention::start(self.state.watch_targets(), metadata)
     }
 
     /// Keeps the addresses of all nodes and metadata replicas on its targets, until the result is
     /// dropped.
     pub fn record_topology(&self, metadata: Metadata) -> TopologyRecorder {
-        TopologyRecorder::start(Arc::clone(&self.inner), metadata)
+        TopologyRecorder::start(Arc::clone(&self.state), metadata)
     }
 
     /// Periodically verifies all shards, until the result is dropped. [`Node::repair`] rebuilds the
     /// bad ones.
     pub fn scrub(&self, metadata: &Metadata) -> Scrub {
-        Scrub::start(&self.config, self.inner.watch_targets(), metadata)
+        Scrub::start(&self.config, self.state.watch_targets(), metadata)
     }
 
     /// Stops listening, closes the connections, commits pending writes, and closes the targets.
@@ -260,7 +260,7 @@ impl Node {
     async fn stop(self) {
         self.disks.stop().await;
         self.listeners.stop().await;
-        let inner = self.inner;
+        let inner = self.state;
         let closed = tokio::task::spawn_blocking(move || {
             inner.targets().values().for_each(|target| target.close());
         });

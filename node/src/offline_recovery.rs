@@ -224,17 +224,17 @@ impl RecoveryDisks {
     /// Iterates over all shards except backups, in stripe order. Index errors are logged and
     /// skipped.
     pub fn shards(&self) -> impl Iterator<Item = StoredShard> + '_ {
-        let mut lists: Vec<_> = self
+        let mut iterators: Vec<_> = self
             .targets
             .iter()
             .map(|target| copy(&**target).peekable())
             .collect();
         std::iter::from_fn(move || {
-            let first = lists
+            let first = iterators
                 .iter_mut()
                 .filter_map(|list| list.peek().map(|shard| shard.stripe))
                 .min()?;
-            lists
+            iterators
                 .iter_mut()
                 .find_map(|list| list.next_if(|shard| shard.stripe == first))
         })

@@ -117,16 +117,16 @@ impl Peer {
         &self,
         buffer: Buffer,
         range: Range<usize>,
-        deadline: Duration,
+        max_wait: Duration,
         message: impl FnOnce(u32, Remote) -> ToNode,
     ) -> Result<(Buffer, ShardTable), FetchError> {
         let grant = self
             .connection
             .grant_write(buffer, range, GRANT_TTL.scaled());
         let grant = grant.map_err(|_| FetchError::ConnectionLost)?;
-        let into = grant.remote();
+        let destination = grant.remote();
         match self
-            .request(deadline, |request| message(request, into))
+            .request(max_wait, |request| message(request, destination))
             .await?
         {
             FromNode::Fetched { result, .. } => Ok((grant.seal().await.into_buffer(), result?)),
@@ -138,7 +138,7 @@ impl Peer {
     /// abandons the connection.
     pub(crate) async fn request(
         &self,
-        deadline: Duration,
+        max_wait: Duration,
         message: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, FetchError> {
         let (sender, receiver) = oneshot::channel();
@@ -151,7 +151,7 @@ impl Peer {
             drop(sent.map_err(|_| FetchError::ConnectionLost)?);
             receiver.await.map_err(|_| FetchError::ConnectionLost)
         };
-        timeout(deadline.scaled(), exchange)
+        timeout(max_wait.scaled(), exchange)
             .await
             .unwrap_or_else(|_| {
                 self.pending.lock().responses = None;

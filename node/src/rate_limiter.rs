@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 /// A rate limiter without bursts: unused capacity is not saved up.
 pub(crate) struct RateLimiter {
     per_second: AtomicU64,
-    next: Mutex<Instant>,
+    next_start: Mutex<Instant>,
 }
 
 impl RateLimiter {
@@ -16,7 +16,7 @@ impl RateLimiter {
     pub(crate) fn new(per_second: u64) -> Self {
         Self {
             per_second: AtomicU64::new(per_second),
-            next: Mutex::new(Instant::now()),
+            next_start: Mutex::new(Instant::now()),
         }
     }
 
@@ -37,7 +37,10 @@ impl RateLimiter {
         let nanoseconds = (count as u64)
             .saturating_mul(1_000_000_000)
             .checked_div(rate);
-        let backlog = self.next.lock().saturating_duration_since(Instant::now());
+        let backlog = self
+            .next_start
+            .lock()
+            .saturating_duration_since(Instant::now());
         nanoseconds.is_none_or(|duration_ns| backlog + Duration::from_nanos(duration_ns) <= within)
     }
 
@@ -48,7 +51,7 @@ impl RateLimiter {
         let nanoseconds = (count as u64)
             .saturating_mul(1_000_000_000)
             .checked_div(rate)?;
-        let mut next = self.next.lock();
+        let mut next = self.next_start.lock();
         let start = (*next).max(now);
         *next = start + Duration::from_nanos(nanoseconds);
         Some(start)
@@ -69,7 +72,7 @@ mod tests {
         assert_eq!(
             start_times,
             (0..5)
-                .map(|before| started + half * before)
+                .map(|position| started + half * position)
                 .collect::<Vec<_>>()
         );
         let later = started + Duration::from_secs(60);
@@ -79,7 +82,7 @@ mod tests {
         assert_eq!(
             start_times,
             (0..3)
-                .map(|before| later + 2 * half * before)
+                .map(|position| later + 2 * half * position)
                 .collect::<Vec<_>>()
         );
         assert_eq!(RateLimiter::new(0).reserve(usize::MAX, started), None);

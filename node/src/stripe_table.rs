@@ -22,8 +22,8 @@ pub(crate) enum RowsError {
 
 /// Returns the `after` cursor with which a scan starts at `stripe`.
 pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
-    let before = u128::from_be_bytes(stripe.to_bytes()).checked_sub(1);
-    before.map(|id| StripeId::from_bytes(id.to_be_bytes()))
+    let previous_id = u128::from_be_bytes(stripe.to_bytes()).checked_sub(1);
+    previous_id.map(|id| StripeId::from_bytes(id.to_be_bytes()))
 }
 
 /// Returns the stripe's row, if it still exists.
@@ -84,18 +84,18 @@ impl RowScan {
         selectors: Vec<StripeSelector>,
         fallback: Fallback,
     ) -> Self {
-        let all = if selectors.is_empty() {
+        let all_groups = if selectors.is_empty() {
             Vec::new()
         } else {
             metadata.index_groups()
         };
-        let groups = all.iter().rev().copied().collect();
+        let groups = all_groups.iter().rev().copied().collect();
         Self {
             metadata: metadata.clone(),
             selectors,
             fallback,
             groups,
-            known_groups: all,
+            known_groups: all_groups,
             after: None,
         }
     }
@@ -168,18 +168,14 @@ impl RowScan {
             Fallback::All => IndexQuery::Stripes { after, limit },
             Fallback::Overridden => IndexQuery::StripesWithOverrides { after, limit },
         };
-        let IndexResponse::Stripes(found) = self.metadata.query(group, query).await?.response
-        else {
+        let IndexResponse::Stripes(rows) = self.metadata.query(group, query).await?.response else {
             return Err(RowsError::UnexpectedResponse);
         };
-        let upto = found
+        let up_to = rows
             .last()
             .map(|row| row.id)
-            .filter(|_| found.len() == PAGE_ROWS as usize);
-        Ok(StripePage {
-            items: found,
-            up_to: upto,
-        })
+            .filter(|_| rows.len() == PAGE_ROWS as usize);
+        Ok(StripePage { items: rows, up_to })
     }
 }
 
@@ -234,7 +230,7 @@ mod tests {
 
     /// Puts a single-stripe object into each placement group. In every second one, shard 3 is on
     /// target 77.
-    async fn put_into(metadata: &Metadata, groups: u32) {
+    async fn put_object_per_group(metadata: &Metadata, groups: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create = ClusterCommand::CreateBucket {
             name,
@@ -302,8 +298,8 @@ mod tests {
                 .await
                 .unwrap()
                 .unwrap();
-            command.decided();
-            ticket.committed();
+            command.mark_decided();
+            ticket.mark_committed();
         }
     }
 
@@ -311,7 +307,7 @@ mod tests {
     async fn scan_returns_only_selected_rows() {
         let dir = tempfile::tempdir().unwrap();
         let (server, metadata) = start_metadata(dir.path()).await;
-        put_into(&metadata, 40).await;
+        put_object_per_group(&metadata, 40).await;
         let groups_at = async |selectors: &[StripeSelector]| {
             let mut rows = RowScan::new(&metadata, selectors.to_vec(), Fallback::All);
             let mut groups = Vec::new();

@@ -25,15 +25,15 @@ pub struct TopologyRecorder {
 }
 
 impl TopologyRecorder {
-    pub(crate) fn start(inner: Arc<NodeState>, metadata: Metadata) -> Self {
+    pub(crate) fn start(node: Arc<NodeState>, metadata: Metadata) -> Self {
         let _task = BackgroundTask::spawn(async move {
             // One task per disk, so that a hung disk does not delay the others.
             let mut writes: HashMap<_, BackgroundTask> = HashMap::new();
             loop {
-                let current = current(&metadata, inner.topology());
-                inner.set_topology(Arc::clone(&current));
+                let current = current(&metadata, node.topology());
+                node.set_topology(Arc::clone(&current));
                 writes.retain(|_, write| !write.is_finished());
-                for (id, target) in inner.targets() {
+                for (id, target) in node.targets() {
                     let is_stale = target.topology().as_ref() != Some(&current);
                     if is_stale && !target.is_poisoned() && metadata.level() >= STORED_TOPOLOGY {
                         let start = || BackgroundTask::spawn(store(target, Arc::clone(&current)));
@@ -49,8 +49,8 @@ impl TopologyRecorder {
 }
 
 /// Returns the topology from the metadata client's caches, or `known` if it is unchanged.
-fn current(metadata: &Metadata, known: Option<Arc<Topology>>) -> Arc<Topology> {
-    let known = known.unwrap_or_default();
+fn current(metadata: &Metadata, previous: Option<Arc<Topology>>) -> Arc<Topology> {
+    let previous = previous.unwrap_or_default();
     let nodes: BTreeMap<_, _> = metadata
         .map()
         .nodes
@@ -59,18 +59,18 @@ fn current(metadata: &Metadata, known: Option<Arc<Topology>>) -> Arc<Topology> {
         .collect();
     // The client knows no replicas just after it has connected, or while the membership is still
     // the initial one.
-    let learned = metadata.replicas().borrow().addresses.clone();
-    let replicas = if learned.is_empty() {
-        known.replicas.clone()
+    let cached_replicas = metadata.replicas().borrow().addresses.clone();
+    let replicas = if cached_replicas.is_empty() {
+        previous.replicas.clone()
     } else {
-        learned
+        cached_replicas
     };
-    if known.nodes == nodes && known.replicas == replicas {
-        return known;
+    if previous.nodes == nodes && previous.replicas == replicas {
+        return previous;
     }
     let now_ms = UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
     Arc::new(Topology {
-        changed_ms: now_ms.max(known.changed_ms.saturating_add(1)),
+        changed_ms: now_ms.max(previous.changed_ms.saturating_add(1)),
         nodes,
         replicas,
     })

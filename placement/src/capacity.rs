@@ -5,7 +5,7 @@
 //! down to the minimum tolerance ([`min_node_tolerance`]). After that, PUTs are rejected even if
 //! other nodes have space.
 
-use crate::redundancy::{even_node_tolerance, min_node_tolerance};
+use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
 use tenfour_types::limits::TOTAL_SHARDS;
 
@@ -16,14 +16,14 @@ pub struct FreeCapacity {
     pub shard_bytes: u64,
     /// The part of `shard_bytes` that can be stored with the same node tolerance as when no node is
     /// full.
-    pub widest_bytes: u64,
+    pub full_tolerance_bytes: u64,
 }
 
 /// Returns the usable capacity, given the free bytes of each node, including full ones.
 pub fn free_capacity(free: &[u64]) -> FreeCapacity {
     capacity_for_tolerances(
         free,
-        even_node_tolerance(free.len()),
+        tolerance_with_even_spread(free.len()),
         min_node_tolerance(free.len()),
     )
 }
@@ -34,12 +34,12 @@ pub fn free_capacity(free: &[u64]) -> FreeCapacity {
 pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     let sum = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
     let by_nodes = free_capacity(&free.iter().map(sum).collect::<Vec<_>>());
-    let widest = Tolerance::for_layout(&free.iter().map(Vec::len).collect::<Vec<_>>());
-    if widest.disks == widest.nodes {
+    let max_tolerance = Tolerance::for_layout(&free.iter().map(Vec::len).collect::<Vec<_>>());
+    if max_tolerance.disks == max_tolerance.nodes {
         return by_nodes;
     }
-    let floor = widest.floor();
-    let by_disks = capacity_for_tolerances(&free.concat(), widest.disks, floor.disks);
+    let floor = max_tolerance.floor();
+    let by_disks = capacity_for_tolerances(&free.concat(), max_tolerance.disks, floor.disks);
     // Each estimate ignores the other's limit, and the disks with free space may all be in one
     // node.
     let fits = |shard_bytes: u64| {
@@ -58,73 +58,80 @@ pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     let shard_bytes = max_satisfying(estimate / TOTAL_SHARDS as u64, fits) * TOTAL_SHARDS as u64;
     FreeCapacity {
         shard_bytes,
-        widest_bytes: shard_bytes
-            .min(by_nodes.widest_bytes)
-            .min(by_disks.widest_bytes),
+        full_tolerance_bytes: shard_bytes
+            .min(by_nodes.full_tolerance_bytes)
+            .min(by_disks.full_tolerance_bytes),
     }
 }
 
-/// Returns the capacity of one kind of failure domain: `widest_bytes` while stripes survive
+/// Returns the capacity of one kind of failure domain: `full_tolerance_bytes` while stripes survive
 /// `widest` losses, and `shard_bytes` while they survive `min_tolerance`.
-fn capacity_for_tolerances(free: &[u64], widest: usize, min_tolerance: usize) -> FreeCapacity {
-    let mut left = free.to_vec();
-    left.sort_unstable_by(|a, b| b.cmp(a));
+fn capacity_for_tolerances(
+    free: &[u64],
+    max_tolerance: usize,
+    min_tolerance: usize,
+) -> FreeCapacity {
+    let mut remaining = free.to_vec();
+    remaining.sort_unstable_by(|a, b| b.cmp(a));
     let mut free_capacity = FreeCapacity::default();
-    while !left.is_empty() && even_node_tolerance(left.len()) >= min_tolerance {
-        free_capacity.shard_bytes = free_capacity.shard_bytes.saturating_add(fill(&mut left));
-        if even_node_tolerance(left.len()) >= widest {
-            free_capacity.widest_bytes = free_capacity.shard_bytes;
+    while !remaining.is_empty() && tolerance_with_even_spread(remaining.len()) >= min_tolerance {
+        free_capacity.shard_bytes = free_capacity
+            .shard_bytes
+            .saturating_add(fill(&mut remaining));
+        if tolerance_with_even_spread(remaining.len()) >= max_tolerance {
+            free_capacity.full_tolerance_bytes = free_capacity.shard_bytes;
         }
         // The last domain is now full. With 14 or more, `fill` stops only when at most 13 have
         // space left.
-        left.truncate((left.len() - 1).min(TOTAL_SHARDS - 1));
+        remaining.truncate((remaining.len() - 1).min(TOTAL_SHARDS - 1));
     }
     free_capacity
 }
 
 /// Returns the number of shards of a stripe that each node gets, and how many nodes get one more.
-fn shares(nodes: usize) -> (u64, u64) {
+fn shards_per_node(nodes: usize) -> (u64, u64) {
     ((TOTAL_SHARDS / nodes) as u64, (TOTAL_SHARDS % nodes) as u64)
 }
 
 /// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes
 /// used. `left` holds each node's free bytes, sorted in descending order before and after.
-fn fill(left: &mut [u64]) -> u64 {
-    let (base_shards, nodes_with_extra) = shares(left.len());
+fn fill(remaining: &mut [u64]) -> u64 {
+    let (base_shards, nodes_with_extra) = shards_per_node(remaining.len());
     let (max, min) = (
-        left.first().copied().unwrap_or(0),
-        left.last().copied().unwrap_or(0),
+        remaining.first().copied().unwrap_or(0),
+        remaining.last().copied().unwrap_or(0),
     );
-    let total = left
+    let total = remaining
         .iter()
         .fold(0, |sum: u64, free| sum.saturating_add(*free));
     // A node's space beyond its base share, capped at one extra shard per stripe.
-    let excess = |free: u64, stripes: u64, level: u64| {
+    let excess = |free: u64, bytes_per_shard: u64, level: u64| {
         u128::from(
-            free.saturating_sub(stripes.saturating_mul(base_shards))
+            free.saturating_sub(bytes_per_shard.saturating_mul(base_shards))
                 .saturating_sub(level)
-                .min(stripes),
+                .min(bytes_per_shard),
         )
     };
-    let fits = |stripes: u64, level: u64| {
-        left.iter()
-            .map(|free| excess(*free, stripes, level))
+    let fits = |bytes_per_shard: u64, level: u64| {
+        remaining
+            .iter()
+            .map(|free| excess(*free, bytes_per_shard, level))
             .sum::<u128>()
-            >= u128::from(stripes) * u128::from(nodes_with_extra)
+            >= u128::from(bytes_per_shard) * u128::from(nodes_with_extra)
     };
     let stripes_max =
         (total / TOTAL_SHARDS as u64).min(min.checked_div(base_shards).unwrap_or(u64::MAX));
-    let stripes = max_satisfying(stripes_max, |stripes| fits(stripes, 0));
+    let bytes_per_shard = max_satisfying(stripes_max, |bytes_per_shard| fits(bytes_per_shard, 0));
     // The extra shards go to the emptiest nodes, which levels their free space.
-    let level = max_satisfying(max, |level| fits(stripes, level));
-    for free in left.iter_mut() {
-        let used = stripes
+    let level = max_satisfying(max, |level| fits(bytes_per_shard, level));
+    for free in remaining.iter_mut() {
+        let used = bytes_per_shard
             .saturating_mul(base_shards)
-            .saturating_add(excess(*free, stripes, level) as u64);
+            .saturating_add(excess(*free, bytes_per_shard, level) as u64);
         *free = free.saturating_sub(used);
     }
-    left.sort_unstable_by(|a, b| b.cmp(a));
-    stripes.saturating_mul(TOTAL_SHARDS as u64)
+    remaining.sort_unstable_by(|a, b| b.cmp(a));
+    bytes_per_shard.saturating_mul(TOTAL_SHARDS as u64)
 }
 
 /// Binary search for the highest number up to `max` that satisfies a monotonic predicate, which
@@ -154,26 +161,26 @@ mod tests {
             free_capacity(&nodes(11, 3)),
             FreeCapacity {
                 shard_bytes: 640 * 14,
-                widest_bytes: 640 * 14
+                full_tolerance_bytes: 640 * 14
             }
         );
         assert_eq!(
             free_capacity(&[vec![0; 11], vec![3072; 3]].concat()),
             FreeCapacity::default()
         );
-        assert_eq!(free_capacity(&nodes(14, 0)).widest_bytes, 640 * 14);
+        assert_eq!(free_capacity(&nodes(14, 0)).full_tolerance_bytes, 640 * 14);
         // Once the small nodes are full, the seven large ones take two shards of each stripe.
         let half = free_capacity(&nodes(7, 7));
         assert_eq!(
             half,
             FreeCapacity {
                 shard_bytes: 640 * 14 + (3072 - 640) * 7,
-                widest_bytes: 640 * 14
+                full_tolerance_bytes: 640 * 14
             }
         );
         // With more than fourteen nodes, some stripes skip the small ones.
         assert_eq!(
-            free_capacity(&nodes(13, 3)).widest_bytes,
+            free_capacity(&nodes(13, 3)).full_tolerance_bytes,
             13 * 640 / 11 * 14
         );
         // Small clusters have a lower minimum tolerance.
@@ -208,15 +215,16 @@ mod tests {
     /// Writes stripes one at a time over all nodes with space, emptiest first, and returns their
     /// number.
     fn simulate_fill(free: &[u64]) -> u64 {
-        let (mut left, mut stripes) = (free.to_vec(), 0);
+        let (mut remaining, mut stripes) = (free.to_vec(), 0);
         loop {
-            left.sort_unstable_by(|a, b| b.cmp(a));
-            let nodes = left.iter().filter(|free| **free > 0).count();
-            if nodes == 0 || even_node_tolerance(nodes) < min_node_tolerance(free.len()) {
+            remaining.sort_unstable_by(|a, b| b.cmp(a));
+            let nodes = remaining.iter().filter(|free| **free > 0).count();
+            if nodes == 0 || tolerance_with_even_spread(nodes) < min_node_tolerance(free.len()) {
                 return stripes;
             }
-            (0..TOTAL_SHARDS)
-                .for_each(|shard| left[shard % nodes] = left[shard % nodes].saturating_sub(1));
+            (0..TOTAL_SHARDS).for_each(|shard| {
+                remaining[shard % nodes] = remaining[shard % nodes].saturating_sub(1)
+            });
             stripes += 1;
         }
     }

@@ -68,11 +68,11 @@ impl ClusterMap {
             .collect::<BTreeSet<_>>()
             .len()
             .clamp(1, TOTAL_SHARDS);
-        let mut fullest: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
-        fullest.sort_by_key(|shards| Reverse(shards.len()));
+        let mut by_shard_count: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
+        by_shard_count.sort_by_key(|shards| Reverse(shards.len()));
         let fair_share =
             |rank: usize| TOTAL_SHARDS / nodes + usize::from(rank < TOTAL_SHARDS % nodes);
-        fullest
+        by_shard_count
             .into_iter()
             .enumerate()
             .flat_map(|(rank, shards)| shards.into_iter().skip(fair_share(rank)))
@@ -157,14 +157,14 @@ fn pick_least_crowded<'a>(
     salt: u64,
 ) -> Option<Location<'a>> {
     let mut tied: Vec<(Location<'a>, u64)> = Vec::new();
-    let mut least = None;
+    let mut min_crowding = None;
     for &(location, share) in shares {
         let crowding = location.crowding(used);
-        if least.is_some_and(|least| crowding > least) {
+        if min_crowding.is_some_and(|min_crowding| crowding > min_crowding) {
             continue;
         }
-        if least != Some(crowding) {
-            least = Some(crowding);
+        if min_crowding != Some(crowding) {
+            min_crowding = Some(crowding);
             tied.clear();
         }
         tied.push((location, share));

@@ -21,7 +21,7 @@ pub struct MapDelta {
     /// Added or changed targets; `None` for removed ones.
     targets: BTreeMap<TargetId, Option<Target>>,
     /// Number of placement groups in the later map.
-    groups: u32,
+    group_count: u32,
     /// Slots that are new or changed, in order.
     slots: Vec<ChangedSlot>,
     /// Checksum of the later map.
@@ -50,13 +50,13 @@ impl MapDelta {
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();
         for (position, row) in new.groups.iter().enumerate() {
-            let before: Option<&PlacementGroup> = old.groups.get(position);
-            if before == Some(row) {
+            let old_row: Option<&PlacementGroup> = old.groups.get(position);
+            if old_row == Some(row) {
                 continue;
             }
             for index in ShardIndex::all() {
                 let slot: &Slot = row.slot(index);
-                if before.map(|row| row.slot(index)) != Some(slot) {
+                if old_row.map(|row| row.slot(index)) != Some(slot) {
                     slots.push(ChangedSlot {
                         group: GroupId(position as u32),
                         index,
@@ -70,7 +70,7 @@ impl MapDelta {
             to_epoch: new.epoch,
             nodes: diff_entries(&old.nodes, &new.nodes),
             targets: diff_entries(&old.targets, &new.targets),
-            groups: new.groups.len() as u32,
+            group_count: new.groups.len() as u32,
             slots,
             checksum: checksum(new),
         }
@@ -94,13 +94,13 @@ impl MapDelta {
     /// Applies consecutive deltas. Only the final checksum is verified, since any earlier error
     /// carries through to it.
     pub fn apply_all<'a>(
-        steps: impl IntoIterator<Item = &'a Self>,
+        deltas: impl IntoIterator<Item = &'a Self>,
         old: &ClusterMap,
     ) -> Result<ClusterMap, DeltaError> {
         let (mut map, mut expected): (ClusterMap, Option<u64>) = (old.clone(), None);
-        for step in steps {
-            step.apply_changes(&mut map)?;
-            expected = Some(step.checksum);
+        for delta in deltas {
+            delta.apply_changes(&mut map)?;
+            expected = Some(delta.checksum);
         }
         match expected {
             Some(expected) if checksum(&map) != expected => Err(DeltaError::ChecksumMismatch),
@@ -114,7 +114,7 @@ impl MapDelta {
         }
         // A delta lists every slot of a new group, so a bogus count alone cannot cause a large
         // allocation.
-        let groups: usize = self.groups as usize;
+        let groups: usize = self.group_count as usize;
         if groups.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
             return Err(DeltaError::ChecksumMismatch);
         }
@@ -168,7 +168,7 @@ fn apply_changes<K: Ord + Copy, V: Clone>(
 fn checksum(map: &ClusterMap) -> u64 {
     let bytes: Vec<u8> = map.to_bytes();
     let (words, rest) = bytes.as_chunks::<8>();
-    let last: [u8; 8] = std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0));
+    let last: [u8; 8] = std::array::from_fn(|index| rest.get(index).copied().unwrap_or(0));
     let words = words
         .iter()
         .chain([&last])
@@ -225,9 +225,9 @@ mod tests {
             ..old.clone()
         };
         new.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
-        let step = MapDelta::between(&old, &new);
-        assert_eq!(step.apply(&old).as_ref(), Ok(&new));
-        assert!(step.slots.is_empty() && step.targets.is_empty() && step.nodes.len() == 1);
+        let delta = MapDelta::between(&old, &new);
+        assert_eq!(delta.apply(&old).as_ref(), Ok(&new));
+        assert!(delta.slots.is_empty() && delta.targets.is_empty() && delta.nodes.len() == 1);
         let mut later = ClusterMap {
             epoch: Epoch(9),
             ..new.clone()
@@ -238,7 +238,7 @@ mod tests {
         };
         let next = MapDelta::between(&new, &later);
         assert_eq!(next.slots.len(), 1);
-        assert_eq!(MapDelta::apply_all([&step, &next], &old), Ok(later));
+        assert_eq!(MapDelta::apply_all([&delta, &next], &old), Ok(later));
         assert_eq!((next.from_epoch(), next.to_epoch()), (Epoch(6), Epoch(9)));
     }
 
@@ -250,18 +250,18 @@ mod tests {
             ..old.clone()
         };
         new.nodes.remove(&NodeId(3));
-        let step = MapDelta::between(&old, &new);
-        assert_eq!(step.apply(&new), Err(DeltaError::EpochMismatch));
+        let delta = MapDelta::between(&old, &new);
+        assert_eq!(delta.apply(&new), Err(DeltaError::EpochMismatch));
         let mut other = old.clone();
         other.targets.get_mut(&TargetId(4)).unwrap().weight += 1;
-        assert_eq!(step.apply(&other), Err(DeltaError::ChecksumMismatch));
+        assert_eq!(delta.apply(&other), Err(DeltaError::ChecksumMismatch));
         let mut other = old.clone();
         other.groups.truncate(10);
-        assert_eq!(step.apply(&other), Err(DeltaError::ChecksumMismatch));
-        let endless = MapDelta {
-            groups: u32::MAX,
-            ..step
+        assert_eq!(delta.apply(&other), Err(DeltaError::ChecksumMismatch));
+        let oversized = MapDelta {
+            group_count: u32::MAX,
+            ..delta
         };
-        assert_eq!(endless.apply(&old), Err(DeltaError::ChecksumMismatch));
+        assert_eq!(oversized.apply(&old), Err(DeltaError::ChecksumMismatch));
     }
 }

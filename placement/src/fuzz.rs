@@ -97,7 +97,7 @@ fn check_replan(map: &ClusterMap) {
     let rows = rebalance(&map.groups, map);
     assert_eq!(rows.len(), map.groups.len());
     let moved = crate::diff(&map.groups, &rows);
-    assert_eq!(rebalance_moves(map, &rows), moved.len());
+    assert_eq!(count_changed_slots(map, &rows), moved.len());
     let no_eligible_target = map.targets.values().all(|target| {
         let node = map.nodes.get(&target.node);
         target.state != crate::TargetState::Up
@@ -113,8 +113,10 @@ fn check_replan(map: &ClusterMap) {
         refilled.iter().all(|step| is_eligible(&step.to)),
         "{refilled:?}"
     );
-    let rest = crate::next_moves(map, 5);
-    assert!(rest.remaining == moved.len() && rest.next.iter().all(|step| moved.contains(step)));
+    let pending = crate::next_moves(map, 5);
+    assert!(
+        pending.remaining == moved.len() && pending.next.iter().all(|step| moved.contains(step))
+    );
     assert!(
         no_eligible_target
             || rows
@@ -124,7 +126,7 @@ fn check_replan(map: &ClusterMap) {
     );
 }
 
-fn rebalance_moves(map: &ClusterMap, rows: &[PlacementGroup]) -> usize {
+fn count_changed_slots(map: &ClusterMap, rows: &[PlacementGroup]) -> usize {
     let slots = |rows: &[PlacementGroup]| {
         rows.iter()
             .flat_map(|row| &row.slots)

@@ -66,15 +66,19 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
 /// targets or unreadable stripes. To bound them, they go only to targets with fewer incoming slots
 /// than half of an equal share of `max_concurrent`.
 pub fn extra_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
-    let mut arriving: BTreeMap<TargetId, usize> = BTreeMap::new();
+    let mut incoming_slots: BTreeMap<TargetId, usize> = BTreeMap::new();
     let moving = map
         .groups
         .iter()
         .flat_map(|row| &row.slots)
         .filter(|slot| !slot.sources.is_empty());
-    moving.for_each(|slot| *arriving.entry(slot.target).or_default() += 1);
+    moving.for_each(|slot| *incoming_slots.entry(slot.target).or_default() += 1);
     let share = max_concurrent / 2 / map.targets.len().max(1);
-    let is_idle = |target| arriving.get(&target).is_none_or(|slots| *slots < share);
+    let is_idle = |target| {
+        incoming_slots
+            .get(&target)
+            .is_none_or(|slots| *slots < share)
+    };
     select_moves(map, max_concurrent / EXTRA_MOVES_DIVISOR, is_idle)
 }
 

@@ -41,7 +41,7 @@ pub use growth::{PendingMoves, extra_moves, next_moves, replace_node, return_slo
 pub use map::{ClusterMap, Node, NodeState, PlacementGroup, Slot, Target, TargetState};
 pub use moves::{Move, diff};
 pub use plan::{plan, rebalance, refill};
-pub use redundancy::{Redundancy, even_node_tolerance, min_node_tolerance, node_tolerance};
+pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_with_even_spread};
 pub use tolerance::Tolerance;
 
 /// Hashes a few numbers with the `SplitMix64` finalizer. The result is the same on every machine.

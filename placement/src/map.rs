@@ -160,9 +160,11 @@ impl ClusterMap {
         let at_home = slot
             .into_iter()
             .flat_map(|slot| std::iter::once(slot.target).chain(slot.sources.iter().copied()));
-        let all = overridden.into_iter().chain(at_home);
-        let lost = all.clone().filter(|target| self.is_lost(*target));
-        all.filter(|target| !self.is_lost(*target)).chain(lost)
+        let candidates = overridden.into_iter().chain(at_home);
+        let lost = candidates.clone().filter(|target| self.is_lost(*target));
+        candidates
+            .filter(|target| !self.is_lost(*target))
+            .chain(lost)
     }
 
     /// Returns a shard's home: the target of its slot, ignoring overrides.
@@ -182,9 +184,11 @@ impl ClusterMap {
     /// slot is moving, new shards are only on its target and older ones may be on any source, so
     /// all of these must be usable.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<TargetId> {
-        let mut all = std::iter::once(&slot.target).chain(&slot.sources);
+        let mut candidates = std::iter::once(&slot.target).chain(&slot.sources);
         let first = slot.sources.first().unwrap_or(&slot.target);
-        all.all(|target| self.is_usable(*target)).then_some(*first)
+        candidates
+            .all(|target| self.is_usable(*target))
+            .then_some(*first)
     }
 
     /// The number of groups with all 14 targets usable and no slot moving.
@@ -261,9 +265,9 @@ mod tests {
     fn holders_are_override_or_home_then_sources() {
         let mut map = map();
         map.groups[0].slots[2].sources = vec![TargetId(14), TargetId(9)];
-        let two = ShardIndex::new(2).unwrap();
+        let shard_2 = ShardIndex::new(2).unwrap();
         let holders = |map: &ClusterMap, stripe: &StripeRow| {
-            map.holders(stripe, two)
+            map.holders(stripe, shard_2)
                 .map(|target| target.0)
                 .collect::<Vec<_>>()
         };
@@ -272,7 +276,7 @@ mod tests {
             holders(
                 &map,
                 &stripe(vec![Override {
-                    index: two,
+                    index: shard_2,
                     target: TargetId(7)
                 }])
             ),
@@ -353,8 +357,8 @@ mod tests {
         let map = map();
         let bytes = map.to_bytes();
         assert_eq!(ClusterMap::from_bytes(&bytes), Ok(map));
-        for cut in 0..bytes.len() {
-            assert!(ClusterMap::from_bytes(&bytes[..cut]).is_err());
+        for length in 0..bytes.len() {
+            assert!(ClusterMap::from_bytes(&bytes[..length]).is_err());
         }
     }
 }

@@ -77,14 +77,15 @@ impl ClusterMap {
         let mut row = row.clone();
         let mut moves = BTreeMap::new();
         for _ in 0..TOTAL_SHARDS {
-            let Some((index, to)) = self.next_respread_move(&row, &misplaced, &has_space) else {
+            let Some((index, destination)) = self.next_respread_move(&row, &misplaced, &has_space)
+            else {
                 break;
             };
-            moves.insert(index, to);
+            moves.insert(index, destination);
             row.overrides
                 .iter_mut()
                 .filter(|misplaced| misplaced.index == index)
-                .for_each(|misplaced| misplaced.target = to);
+                .for_each(|misplaced| misplaced.target = destination);
         }
         let after = self.redundancy(&row);
         let is_better = after.missing < before.missing || after.survives > before.survives;
@@ -137,18 +138,18 @@ impl ClusterMap {
             .filter_map(holder)
             .collect();
         let space = |target| u64::from(has_space(target));
-        let (_, to) = self
+        let (_, destination) = self
             .substitutes(&others, &[index], space, row.id.counter)?
             .first()
             .copied()?;
         let on_destination = self
-            .node_of(to)
+            .node_of(destination)
             .and_then(|node| shards_per_node.get(&node))
             .copied()
             .unwrap_or(0);
         colocated_shards(index)
             .is_none_or(|colocated| on_destination + 1 < colocated)
-            .then_some((index, to))
+            .then_some((index, destination))
     }
 }
 
@@ -159,7 +160,7 @@ mod tests {
     use crate::{plan, rebalance};
     use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, StripeId};
 
-    fn add(map: &mut ClusterMap, nodes: std::ops::RangeInclusive<u32>) {
+    fn add_nodes(map: &mut ClusterMap, nodes: std::ops::RangeInclusive<u32>) {
         for id in nodes {
             let node = Node {
                 endpoints: Vec::new(),
@@ -179,7 +180,7 @@ mod tests {
     }
 
     /// Returns a stripe whose shards are placed round-robin on the given nodes.
-    fn stripe(map: &ClusterMap, on: &[u32]) -> StripeRow {
+    fn stripe(map: &ClusterMap, nodes: &[u32]) -> StripeRow {
         let id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
@@ -197,7 +198,7 @@ mod tests {
         };
         let place = |index: ShardIndex| Override {
             index,
-            target: TargetId(on[index.get() % on.len()]),
+            target: TargetId(nodes[index.get() % nodes.len()]),
         };
         row.overrides = ShardIndex::all()
             .map(place)
@@ -209,20 +210,20 @@ mod tests {
     #[test]
     fn misplaced_shards_spread_over_nodes_with_space() {
         let mut map = ClusterMap::default();
-        add(&mut map, 1..=14);
+        add_nodes(&mut map, 1..=14);
         map.groups = plan(&map, 1);
         let narrow = stripe(&map, &[12, 13, 14]);
         assert_eq!(map.redundancy(&narrow).survives, Some(0));
         let spread = |map: &ClusterMap, has_space: &dyn Fn(TargetId) -> bool| {
             let mut row = narrow.clone();
             let moves = map.respread_misplaced(&row, has_space);
-            for (index, to) in &moves {
-                assert!(has_space(*to));
+            for (index, destination) in &moves {
+                assert!(has_space(*destination));
                 let mut misplaced = row.overrides.iter_mut();
                 misplaced
                     .find(|misplaced| misplaced.index == *index)
                     .expect("only misplaced shards may move")
-                    .target = *to;
+                    .target = *destination;
             }
             (moves.len(), map.redundancy(&row).survives)
         };
@@ -236,7 +237,7 @@ mod tests {
             (0, Some(0)),
             "the shards can return home instead"
         );
-        add(&mut map, 15..=18);
+        add_nodes(&mut map, 15..=18);
         let (moves, survives) = spread(&map, &|target| target.0 > 11);
         assert!(moves < 14 && survives == Some(2), "{moves} {survives:?}");
         assert_eq!(spread(&map, &|target| target.0 == 15).1, Some(1));
@@ -245,9 +246,9 @@ mod tests {
     #[test]
     fn lost_misplaced_shard_is_rebuilt_elsewhere_if_home_is_full() {
         let mut map = ClusterMap::default();
-        add(&mut map, 1..=14);
+        add_nodes(&mut map, 1..=14);
         map.groups = plan(&map, 1);
-        add(&mut map, 15..=17);
+        add_nodes(&mut map, 15..=17);
         let id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
@@ -295,9 +296,9 @@ mod tests {
     #[test]
     fn shard_stays_misplaced_if_home_reduces_tolerance() {
         let mut map = ClusterMap::default();
-        add(&mut map, 1..=3);
+        add_nodes(&mut map, 1..=3);
         map.groups = plan(&map, 1);
-        add(&mut map, 4..=14);
+        add_nodes(&mut map, 4..=14);
         let wide = stripe(&map, &(1..=14).collect::<Vec<_>>());
         let misplaced = wide.overrides[0].index;
         assert!(map.should_stay_misplaced(&wide, misplaced));
@@ -316,7 +317,7 @@ mod tests {
     #[test]
     fn slot_move_is_incomplete_while_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
-        add(&mut map, 1..=4);
+        add_nodes(&mut map, 1..=4);
         let zone = |map: &mut ClusterMap, node: u32, zone: &str| {
             zone.clone_into(&mut map.nodes.get_mut(&NodeId(node)).unwrap().rack);
         };

@@ -24,7 +24,7 @@ use tenfour_types::TargetId;
 use tenfour_types::limits::TOTAL_SHARDS;
 
 /// A slot with this many sources is no longer moved just for balance.
-const CHAIN_MAX: usize = 4;
+const SOURCES_MAX: usize = 4;
 /// Loads within a sixteenth of each other count as balanced. Evening out the rest could cause
 /// nearly 50% more moves, where unequal racks restrict which targets can exchange slots.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
@@ -86,7 +86,7 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
         .map(|row| {
             row.slots
                 .each_ref()
-                .map(|slot| slot.sources.len() < CHAIN_MAX)
+                .map(|slot| slot.sources.len() < SOURCES_MAX)
         })
         .collect();
     successors(old, &Table::settled(&domains, rows, movable), map)
@@ -118,10 +118,10 @@ pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
 
 fn successors(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Vec<PlacementGroup> {
     let moved = |(old, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
-        let slot = |at: usize| {
+        let slot = |slot_position: usize| {
             successor(
-                &old.slots[at],
-                table.domains.targets[row[at] as usize].id,
+                &old.slots[slot_position],
+                table.domains.targets[row[slot_position] as usize].id,
                 map,
             )
         };
@@ -152,7 +152,7 @@ struct Table<'a> {
     domains: &'a Domains,
     rows: Vec<[u32; TOTAL_SHARDS]>,
     /// The initial rows. Reassigning a slot that is already moving costs nothing extra.
-    origin: Vec<[u32; TOTAL_SHARDS]>,
+    initial_rows: Vec<[u32; TOTAL_SHARDS]>,
     movable: Vec<[bool; TOTAL_SHARDS]>,
     /// Number of slots per target.
     load: Vec<u64>,
@@ -185,7 +185,7 @@ impl<'a> Table<'a> {
         }
         Self {
             domains,
-            origin: rows.clone(),
+            initial_rows: rows.clone(),
             rows,
             movable,
             load,
@@ -282,10 +282,10 @@ impl<'a> Table<'a> {
         if !most_loaded.is_some_and(|source| self.can_unload(source)) {
             return;
         }
-        let mut slots_of = vec![BTreeSet::new(); self.load.len()];
+        let mut slots_by_target = vec![BTreeSet::new(); self.load.len()];
         for (group, row) in self.rows.iter().enumerate() {
             for (position, &number) in row.iter().enumerate() {
-                slots_of[number as usize].insert((group, position));
+                slots_by_target[number as usize].insert((group, position));
             }
         }
         for _ in 0..BALANCE_ROUNDS_MAX {
@@ -297,13 +297,13 @@ impl<'a> Table<'a> {
                     stuck[source] = true;
                     break;
                 }
-                let path = self.find_unload_path(source, &slots_of);
+                let path = self.find_unload_path(source, &slots_by_target);
                 stuck[source] = path.is_empty();
                 moved |= !path.is_empty();
-                for (at, to) in path {
-                    let from = self.assign(at, to);
-                    slots_of[from].remove(&at);
-                    slots_of[to].insert(at);
+                for (slot_position, to) in path {
+                    let from = self.assign(slot_position, to);
+                    slots_by_target[from].remove(&slot_position);
+                    slots_by_target[to].insert(slot_position);
                 }
             }
             if !moved || !stuck.contains(&true) {
@@ -327,7 +327,7 @@ impl<'a> Table<'a> {
     fn find_unload_path(
         &self,
         source: usize,
-        slots_of: &[BTreeSet<SlotPosition>],
+        slots_by_target: &[BTreeSet<SlotPosition>],
     ) -> Vec<(SlotPosition, usize)> {
         let mut reached: Vec<Option<(usize, SlotPosition)>> = vec![None; self.load.len()];
         let mut others = self.domains.targets_of_racks();
@@ -340,10 +340,16 @@ impl<'a> Table<'a> {
         for _ in 0..PATH_MAX {
             let mut next = Vec::new();
             for &target in &frontier {
-                self.exchanges(target, slots_of, &mut counts, &mut others, |to, at| {
-                    reached[to] = Some((target, at));
-                    next.push(to);
-                });
+                self.exchanges(
+                    target,
+                    slots_by_target,
+                    &mut counts,
+                    &mut others,
+                    |to, slot_position| {
+                        reached[to] = Some((target, slot_position));
+                        next.push(to);
+                    },
+                );
             }
             let by_load = |&&a: &&usize, &&b: &&usize| {
                 self.cmp_load((a, self.load[a]), (b, self.load[b]))
@@ -367,24 +373,24 @@ impl<'a> Table<'a> {
     fn exchanges(
         &self,
         from: usize,
-        slots_of: &[BTreeSet<SlotPosition>],
+        slots_by_target: &[BTreeSet<SlotPosition>],
         counts: &mut Counts<'_>,
         others: &mut Vec<(usize, Vec<usize>)>,
         mut visit: impl FnMut(usize, SlotPosition),
     ) {
-        let mut found = Vec::new();
+        let mut matches = Vec::new();
         for moving in [true, false] {
-            for &at in slots_of[from]
+            for &slot_position in slots_by_target[from]
                 .iter()
-                .filter(|&&at| self.is_moving(at) == moving)
+                .filter(|&&slot_position| self.is_moving(slot_position) == moving)
             {
                 if others.is_empty() {
                     return;
                 }
-                if !self.movable[at.0][at.1] && !moving {
+                if !self.movable[slot_position.0][slot_position.1] && !moving {
                     continue;
                 }
-                let row = self.rows[at.0].map(|number| number as usize);
+                let row = self.rows[slot_position.0].map(|number| number as usize);
                 row.iter().for_each(|&target| counts.add(target));
                 counts.remove(from);
                 let crowding = counts.crowding(from);
@@ -394,13 +400,13 @@ impl<'a> Table<'a> {
                     .iter_mut()
                     .filter(|(rack, _)| counts.in_rack(*rack) == crowding.1)
                 {
-                    found.extend(others.extract_if(.., |to| counts.crowding(*to) == crowding));
+                    matches.extend(others.extract_if(.., |to| counts.crowding(*to) == crowding));
                 }
-                if !found.is_empty() {
+                if !matches.is_empty() {
                     others.retain(|(_, others)| !others.is_empty());
                 }
-                found.sort_unstable();
-                found.drain(..).for_each(|to| visit(to, at));
+                matches.sort_unstable();
+                matches.drain(..).for_each(|to| visit(to, slot_position));
                 counts.add(from);
                 row.iter().for_each(|&target| counts.remove(target));
             }
@@ -429,18 +435,18 @@ impl<'a> Table<'a> {
     }
 
     fn is_moving(&self, (group, position): SlotPosition) -> bool {
-        self.rows[group][position] != self.origin[group][position]
+        self.rows[group][position] != self.initial_rows[group][position]
     }
 
     /// Assigns a slot to `target`. Returns the previous target, or `target` if the slot was vacant.
     fn assign(&mut self, (group, position): SlotPosition, target: usize) -> usize {
-        let before = std::mem::replace(&mut self.rows[group][position], target as u32);
+        let previous = std::mem::replace(&mut self.rows[group][position], target as u32);
         self.load[target] += 1;
-        if before == VACANT {
+        if previous == VACANT {
             return target;
         }
-        self.load[before as usize] -= 1;
-        before as usize
+        self.load[previous as usize] -= 1;
+        previous as usize
     }
 
     /// Adds a row's shards to `counts`.
@@ -459,12 +465,12 @@ impl<'a> Table<'a> {
 
 /// Returns the gain in width when a shard's crowding changes from `now` to `then`, for nodes, racks
 /// and targets.
-fn spread_gain(now: Crowding, then: Crowding) -> (i32, i32, i32) {
-    let decrease = |now: u16, then: u16| i32::from(now) - i32::from(then);
+fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
+    let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (
-        decrease(now.0, then.0),
-        decrease(now.1, then.1),
-        decrease(now.2, then.2),
+        decrease(current.0, candidate.0),
+        decrease(current.1, candidate.1),
+        decrease(current.2, candidate.2),
     )
 }
 
@@ -479,13 +485,13 @@ fn trace_path(
     let mut rows = BTreeSet::new();
     let mut to = end;
     while to != source {
-        let Some((from, at)) = reached[to] else {
+        let Some((from, slot_position)) = reached[to] else {
             return Vec::new();
         };
-        if !rows.insert(at.0) {
+        if !rows.insert(slot_position.0) {
             return Vec::new();
         }
-        path.push((at, to));
+        path.push((slot_position, to));
         to = from;
     }
     path

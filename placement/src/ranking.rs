@@ -33,37 +33,37 @@ impl<'a> Ranking<'a> {
             positions,
             candidates: Vec::with_capacity(2 * CANDIDATES_PER_ROW),
         };
-        for (number, slots) in slots
+        for (target_index, slots) in slots
             .iter()
             .enumerate()
-            .filter(|(number, _)| domains.targets[*number].is_open)
+            .filter(|(target_index, _)| domains.targets[*target_index].is_open)
         {
-            ranking.insert(number, *slots);
+            ranking.insert(target_index, *slots);
         }
         ranking
     }
 
-    fn insert(&mut self, number: usize, slots: u64) {
-        let target = &self.domains.targets[number];
+    fn insert(&mut self, target_index: usize, slots: u64) {
+        let target = &self.domains.targets[target_index];
         let same_load = self.by_load.entry(load(slots, target.weight)).or_default();
-        self.positions[number] = same_load.len();
-        same_load.push((target.id, number as u32));
+        self.positions[target_index] = same_load.len();
+        same_load.push((target.id, target_index as u32));
     }
 
     /// Records that an open target with `slots` slots has gained one.
-    pub(crate) fn add_slot(&mut self, number: usize, slots: u64) {
-        let before = load(slots, self.domains.targets[number].weight);
-        if let Some(same_load) = self.by_load.get_mut(&before) {
-            let position = self.positions[number];
+    pub(crate) fn add_slot(&mut self, target_index: usize, slots: u64) {
+        let old_load = load(slots, self.domains.targets[target_index].weight);
+        if let Some(same_load) = self.by_load.get_mut(&old_load) {
+            let position = self.positions[target_index];
             same_load.swap_remove(position);
             if let Some((_, moved)) = same_load.get(position) {
                 self.positions[*moved as usize] = position;
             }
             if same_load.is_empty() {
-                self.by_load.remove(&before);
+                self.by_load.remove(&old_load);
             }
         }
-        self.insert(number, slots + 1);
+        self.insert(target_index, slots + 1);
     }
 
     /// Draws the candidates for a row.
@@ -79,7 +79,7 @@ impl<'a> Ranking<'a> {
             };
             let drawn = same_load
                 .iter()
-                .map(|&(id, number)| (load, mix_in(row, id.0.into()), number));
+                .map(|&(id, target_index)| (load, mix_in(row, id.0.into()), target_index));
             self.candidates
                 .extend(drawn.filter(|(_, draw, _)| *draw <= max_draw));
             if same_load.len() >= missing {
@@ -96,8 +96,8 @@ impl<'a> Ranking<'a> {
         let mut numbers = self
             .candidates
             .iter()
-            .map(|(_, _, number)| *number as usize);
-        numbers.find(|number| counts.crowding(*number) == least)
+            .map(|(_, _, target_index)| *target_index as usize);
+        numbers.find(|target_index| counts.crowding(*target_index) == least)
     }
 }
 

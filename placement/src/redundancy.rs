@@ -68,19 +68,19 @@ pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Optio
     let mut shards: BTreeMap<D, usize> = BTreeMap::new();
     holders.for_each(|domain| *shards.entry(domain).or_default() += 1);
     let mut spare = shards.values().sum::<usize>().checked_sub(DATA_SHARDS)?;
-    let mut fullest: Vec<usize> = shards.into_values().collect();
-    fullest.sort_unstable_by(|a, b| b.cmp(a));
-    let lost = fullest.into_iter().take_while(|held| {
+    let mut shard_counts: Vec<usize> = shards.into_values().collect();
+    shard_counts.sort_unstable_by(|a, b| b.cmp(a));
+    let lost = shard_counts.into_iter().take_while(|shard_count| {
         spare
-            .checked_sub(*held)
-            .inspect(|left| spare = *left)
+            .checked_sub(*shard_count)
+            .inspect(|remaining| spare = *remaining)
             .is_some()
     });
     Some(lost.count())
 }
 
 /// Returns how many arbitrary nodes a stripe can lose if it is spread evenly over `nodes` nodes.
-pub fn even_node_tolerance(nodes: usize) -> usize {
+pub fn tolerance_with_even_spread(nodes: usize) -> usize {
     let holders = (0..TOTAL_SHARDS).filter_map(|shard| shard.checked_rem(nodes));
     node_tolerance(holders.map(|node| NodeId(node as u32))).unwrap_or(0)
 }
@@ -88,7 +88,7 @@ pub fn even_node_tolerance(nodes: usize) -> usize {
 /// Returns the minimum number of node losses that a new stripe must survive with `nodes_up` nodes
 /// up, full or not. Full disks may narrow a stripe only this far.
 pub fn min_node_tolerance(nodes_up: usize) -> usize {
-    even_node_tolerance(nodes_up).min(MIN_TOLERANCE_WHEN_FULL)
+    tolerance_with_even_spread(nodes_up).min(MIN_TOLERANCE_WHEN_FULL)
 }
 
 #[cfg(test)]
@@ -138,8 +138,8 @@ mod tests {
     }
 
     fn redundancy(map: &ClusterMap) -> (usize, Option<usize>) {
-        let standing = map.redundancy(&stripe());
-        (standing.missing, standing.survives)
+        let redundancy_info = map.redundancy(&stripe());
+        (redundancy_info.missing, redundancy_info.survives)
     }
 
     #[test]
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn tolerance_depends_on_usable_nodes() {
         let survives = |nodes: std::ops::RangeInclusive<usize>| {
-            nodes.map(even_node_tolerance).collect::<Vec<_>>()
+            nodes.map(tolerance_with_even_spread).collect::<Vec<_>>()
         };
         assert_eq!(survives(0..=3), [0; 4]);
         assert_eq!(survives(4..=6), [1; 3]);

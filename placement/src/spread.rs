@@ -20,7 +20,7 @@ pub(crate) struct Domains {
 /// A node's rack and its open targets.
 struct DomainNode {
     rack: usize,
-    open: Vec<usize>,
+    open_targets: Vec<usize>,
 }
 
 /// A target, with the indexes of its node and rack.
@@ -78,14 +78,14 @@ impl Domains {
             let node_number = *node_numbers.entry(target.node).or_insert_with(|| {
                 nodes.push(DomainNode {
                     rack: rack_number,
-                    open: Vec::new(),
+                    open_targets: Vec::new(),
                 });
                 nodes.len() - 1
             });
             let weight = u64::from(target.weight.max(1));
             let is_open = target.state == TargetState::Up;
             if is_open {
-                nodes[node_number].open.push(targets.len());
+                nodes[node_number].open_targets.push(targets.len());
             }
             targets.push(DomainTarget {
                 id,
@@ -96,7 +96,7 @@ impl Domains {
             });
         }
         let mut open_nodes = vec![0; rack_numbers.len()];
-        for node in nodes.iter().filter(|node| !node.open.is_empty()) {
+        for node in nodes.iter().filter(|node| !node.open_targets.is_empty()) {
             open_nodes[node.rack] += 1;
         }
         Self {
@@ -118,7 +118,7 @@ impl Domains {
     }
 
     fn is_open(&self, node: usize) -> bool {
-        !self.nodes[node].open.is_empty()
+        !self.nodes[node].open_targets.is_empty()
     }
 
     /// Returns a target's dense index, if it is included.
@@ -136,7 +136,7 @@ pub(crate) struct Counts<'a> {
     node: Vec<u16>,
     rack: Vec<u16>,
     /// Per rack, the number of nodes that have open targets and no shard of the row.
-    unused: Vec<u32>,
+    unused_nodes: Vec<u32>,
 }
 
 /// The cost of adding a shard to a target: the shards already on its node, in its rack and on the
@@ -151,14 +151,14 @@ impl<'a> Counts<'a> {
             target: zeros(domains.targets.len()),
             node: zeros(domains.nodes.len()),
             rack: zeros(domains.open_nodes.len()),
-            unused: domains.open_nodes.clone(),
+            unused_nodes: domains.open_nodes.clone(),
         }
     }
 
     pub(crate) fn add(&mut self, target: usize) {
         let location = &self.domains.targets[target];
         if self.node[location.node] == 0 && self.domains.is_open(location.node) {
-            self.unused[location.rack] -= 1;
+            self.unused_nodes[location.rack] -= 1;
         }
         self.target[target] += 1;
         self.node[location.node] += 1;
@@ -171,7 +171,7 @@ impl<'a> Counts<'a> {
         self.node[location.node] -= 1;
         self.rack[location.rack] -= 1;
         if self.node[location.node] == 0 && self.domains.is_open(location.node) {
-            self.unused[location.rack] += 1;
+            self.unused_nodes[location.rack] += 1;
         }
     }
 
@@ -202,7 +202,7 @@ impl<'a> Counts<'a> {
         for (&in_rack, _) in self
             .rack
             .iter()
-            .zip(&self.unused)
+            .zip(&self.unused_nodes)
             .filter(|(_, unused)| **unused > 0)
         {
             if in_rack == 0 {
@@ -224,14 +224,15 @@ impl<'a> Counts<'a> {
             .nodes
             .iter()
             .zip(&self.node)
-            .filter(|(node, _)| !node.open.is_empty());
-        let crowds = nodes.map(|(node, &on_node)| (on_node, self.rack[node.rack], &node.open));
-        let (on_node, in_rack, _) = crowds
+            .filter(|(node, _)| !node.open_targets.is_empty());
+        let node_crowding =
+            nodes.map(|(node, &on_node)| (on_node, self.rack[node.rack], &node.open_targets));
+        let (on_node, in_rack, _) = node_crowding
             .clone()
             .min_by_key(|&(on_node, in_rack, _)| (on_node, in_rack))?;
-        let open = crowds
-            .filter(move |crowd| (crowd.0, crowd.1) == (on_node, in_rack))
-            .flat_map(|crowd| crowd.2);
+        let open = node_crowding
+            .filter(move |entry| (entry.0, entry.1) == (on_node, in_rack))
+            .flat_map(|entry| entry.2);
         let on_target = open.clone().map(|&target| self.target[target]).min()?;
         let least = open
             .copied()

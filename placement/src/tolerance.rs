@@ -45,10 +45,10 @@ impl Tolerance {
         let mut nodes: Vec<(usize, usize)> = usable.map(|disks| (0, *disks)).collect();
         let mut place = |_| {
             let numbered = nodes.iter_mut().enumerate();
-            let (node, (held, disks)) =
-                numbered.min_by_key(|(_, (held, disks))| (*held, *held / *disks))?;
-            let disk = *held % *disks;
-            *held += 1;
+            let (node, (shard_count, disks)) = numbered
+                .min_by_key(|(_, (shard_count, disks))| (*shard_count, *shard_count / *disks))?;
+            let disk = *shard_count % *disks;
+            *shard_count += 1;
             Some((NodeId(node as u32), TargetId(disk as u32)))
         };
         let shards: Vec<_> = (0..TOTAL_SHARDS).filter_map(&mut place).collect();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn stripes_written_during_a_drain_count_with_their_narrower_spread() {
+    fn drain_lowers_tolerance_of_new_stripes() {
         let mut map = cluster(&[1; 14]);
         map.targets.get_mut(&TargetId(100)).unwrap().state = TargetState::Draining;
         map.groups = rebalance(&map.groups, &map);

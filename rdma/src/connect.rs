@@ -7,7 +7,7 @@ use crate::link::Link;
 use crate::rails::spread;
 #[cfg(feature = "verbs")]
 use crate::verbs;
-use crate::{Advertised, ConnectError, Endpoint, shm, tcp};
+use crate::{AdvertisedEndpoint, ConnectError, Endpoint, shm, tcp};
 use tenfour_types::Scaled;
 use tokio::time::timeout;
 
@@ -19,7 +19,7 @@ impl Domain {
     pub fn candidate_endpoints(&self, advertised: &[String], rotation: usize) -> Vec<Endpoint> {
         let parsed = advertised
             .iter()
-            .filter_map(|text| text.parse::<Advertised>().ok());
+            .filter_map(|text| text.parse::<AdvertisedEndpoint>().ok());
         let usable = parsed.filter(|candidate| {
             candidate.is_reachable() && self.supports(candidate.endpoint.provider())
         });
@@ -32,47 +32,47 @@ impl Domain {
     /// Connects, authenticates with the cluster key, and waits for the peer to accept or reject.
     pub async fn connect(
         &self,
-        to: &Endpoint,
+        peer_endpoint: &Endpoint,
         options: ConnectOptions,
     ) -> Result<Connection, ConnectError> {
         if options.private_data.len() > PRIVATE_DATA_BYTES_MAX {
             return Err(ConnectError::PrivateDataTooLong);
         }
-        if !self.supports(to.provider()) {
+        if !self.supports(peer_endpoint.provider()) {
             return Err(ConnectError::WrongProvider {
-                endpoint: to.provider(),
+                endpoint: peer_endpoint.provider(),
             });
         }
         let deadline = options.deadline.scaled();
-        let connected = timeout(deadline, async {
-            let endpoints = to.resolved().await?;
+        let result = timeout(deadline, async {
+            let endpoints = peer_endpoint.resolved().await?;
             // Split the deadline among the addresses, so that one that drops packets cannot use all
             // of it.
             let per_address_timeout = deadline / endpoints.len().max(1) as u32;
-            let mut connected = Err(ConnectError::Timeout);
+            let mut result = Err(ConnectError::Timeout);
             for endpoint in &endpoints {
-                connected = timeout(
+                result = timeout(
                     per_address_timeout,
                     self.connect_at(endpoint, options.private_data.clone()),
                 )
                 .await
                 .unwrap_or(Err(ConnectError::Timeout));
-                if matches!(connected, Ok(_) | Err(ConnectError::Rejected)) {
+                if matches!(result, Ok(_) | Err(ConnectError::Rejected)) {
                     break;
                 }
             }
-            connected
+            result
         });
-        connected.await.map_err(|_| ConnectError::Timeout)?
+        result.await.map_err(|_| ConnectError::Timeout)?
     }
 
     async fn connect_at(
         &self,
-        to: &Endpoint,
+        peer_endpoint: &Endpoint,
         private_data: Vec<u8>,
     ) -> Result<Connection, ConnectError> {
-        let (reserved, local) = (self.reserve_connection()?, self.local());
-        let link = match to {
+        let (reservation, local) = (self.reserve_connection()?, self.local());
+        let link = match peer_endpoint {
             Endpoint::Shm(path) => Link::Shm(shm::connect(local, path, private_data).await?),
             Endpoint::Tcp(address) => Link::Tcp(tcp::connect(local, *address, private_data).await?),
             #[cfg(feature = "verbs")]
@@ -84,13 +84,13 @@ impl Domain {
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => {
                 return Err(ConnectError::WrongProvider {
-                    endpoint: to.provider(),
+                    endpoint: peer_endpoint.provider(),
                 });
             }
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {
                 return Err(ConnectError::Io(std::io::ErrorKind::InvalidInput.into()));
             }
         };
-        Ok(Connection::new(reserved.open(link)))
+        Ok(Connection::new(reservation.open(link)))
     }
 }

@@ -186,8 +186,8 @@ impl Connection {
             return Err(OperationError::LocalProtection);
         }
         self.handle.link.prepare(into.host())?;
-        let (done, receiver) = oneshot::channel();
-        let operations = [(Operation::Read { into, from }, Completer::Buffer(done))];
+        let (sender, receiver) = oneshot::channel();
+        let operations = [(Operation::Read { into, from }, Completer::Buffer(sender))];
         let sequence = self.post(operations).await?;
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
@@ -247,10 +247,10 @@ impl Connection {
         let queue_pair = self.queue_pair();
         loop {
             let received = queue_pair.receives.receive().await?;
-            let Some(payloads) = queue_pair.payload_cipher() else {
+            let Some(cipher) = queue_pair.payload_cipher() else {
                 return Ok(received);
             };
-            match sealed::open(queue_pair, payloads, &received) {
+            match sealed::open(queue_pair, cipher, &received) {
                 Ok(Some(received)) => return Ok(received),
                 Ok(None) => {}
                 Err(error) => self
@@ -365,9 +365,9 @@ impl Connection {
         chain: [(Operation, Completer); N],
         last: Operation,
     ) -> Result<Completion<()>, OperationError> {
-        let (done, receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let sequence = self
-            .post(chain.into_iter().chain([(last, Completer::Unit(done))]))
+            .post(chain.into_iter().chain([(last, Completer::Unit(sender))]))
             .await?;
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
@@ -379,27 +379,27 @@ impl Connection {
     ) -> Result<u64, OperationError> {
         let chain = chain.into_iter();
         let (link, sends) = (&self.handle.link, &self.queue_pair().sends);
-        if let Some(payloads) = self.queue_pair().payload_cipher() {
+        if let Some(cipher) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
             let queue_entries = sealed::queue_entries(&chain);
             if !sends.has_capacity(queue_entries) {
                 link.request_completion(u64::MAX);
             }
-            let reserved = sends.reserve(queue_entries).await?;
+            let reservation = sends.reserve(queue_entries).await?;
             // Hold the guard while posting, so that operations are posted in the order they are
             // sealed.
-            let mut sealing = payloads.seal();
+            let mut sealing = cipher.seal();
             let posted = link.post(sealed::seal(&mut sealing, chain)?.into_iter())?;
-            reserved.commit();
+            reservation.commit();
             return Ok(posted);
         }
         let queue_entries = chain.queue_entries();
         if !sends.try_reserve(queue_entries)? {
             // The queue is full, so ask for completions to be processed promptly.
             link.request_completion(u64::MAX);
-            let reserved = sends.reserve(queue_entries).await?;
+            let reservation = sends.reserve(queue_entries).await?;
             let posted = link.post(chain)?;
-            reserved.commit();
+            reservation.commit();
             return Ok(posted);
         }
         link.post(chain)

@@ -37,7 +37,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Links {
-    all: Vec<WeakLink>,
+    entries: Vec<WeakLink>,
     /// Number of connections being established.
     reserved: usize,
     has_watchdog: bool,
@@ -72,7 +72,7 @@ impl Domain {
                 shared
                     .links
                     .lock()
-                    .all
+                    .entries
                     .iter()
                     .flat_map(WeakLink::upgrade)
                     .collect()
@@ -91,17 +91,18 @@ impl Domain {
         config: DomainConfig,
         optional: &[Provider],
     ) -> Result<Domain, OpenError> {
-        let mut rest = config.clone();
-        rest.providers
+        let mut fallback_config = config.clone();
+        fallback_config
+            .providers
             .retain(|provider| !optional.contains(provider));
         match Self::open(config) {
-            Err(error) if !rest.providers.is_empty() => {
+            Err(error) if !fallback_config.providers.is_empty() => {
                 tracing::warn!(
                     %error,
                     without = ?optional,
                     "failed to open an optional fabric provider; continuing without it"
                 );
-                Self::open(rest)
+                Self::open(fallback_config)
             }
             opened => opened,
         }
@@ -138,10 +139,10 @@ impl Domain {
     /// Reserves capacity for one connection, within `CONNECTIONS_MAX`.
     pub(crate) fn reserve_connection(&self) -> Result<Reservation, ConnectError> {
         let mut links = self.shared.links.lock();
-        if links.all.len() + links.reserved >= CONNECTIONS_MAX {
-            links.all.retain(|link| link.upgrade().is_some());
+        if links.entries.len() + links.reserved >= CONNECTIONS_MAX {
+            links.entries.retain(|link| link.upgrade().is_some());
         }
-        if links.all.len() + links.reserved >= CONNECTIONS_MAX {
+        if links.entries.len() + links.reserved >= CONNECTIONS_MAX {
             return Err(ConnectError::TooMany);
         }
         links.reserved += 1;
@@ -156,10 +157,10 @@ fn pool(config: &DomainConfig) -> std::io::Result<Pool> {
     let name = format!("tenfour-{}", config.name);
     #[cfg(feature = "verbs")]
     if config.providers.contains(&Provider::Verbs) {
-        let nodes = Rails::discover().numa_nodes();
+        let numa_nodes = Rails::discover().numa_nodes();
         return match config.providers.contains(&Provider::Shm) {
-            true => Pool::create_near(&name, config.pool_bytes, nodes),
-            false => Pool::create_for_devices(&name, config.pool_bytes, nodes),
+            true => Pool::create_near(&name, config.pool_bytes, numa_nodes),
+            false => Pool::create_for_devices(&name, config.pool_bytes, numa_nodes),
         };
     }
     Pool::create(&name, config.pool_bytes)
@@ -188,7 +189,7 @@ impl Reservation {
     pub(crate) fn open(self, link: Link) -> OpenLink {
         let shared = &self.domain.shared;
         let mut links = shared.links.lock();
-        links.all.push(link.downgrade());
+        links.entries.push(link.downgrade());
         if !std::mem::replace(&mut links.has_watchdog, true) {
             let interval = WATCH_INTERVAL.min(shared.local.config.tunables.operation_timeout / 2);
             tokio::spawn(watchdog(
@@ -240,7 +241,7 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
         let mut timed_out = Vec::new();
         {
             let mut links = shared.links.lock();
-            links.all.retain(|weak| {
+            links.entries.retain(|weak| {
                 let Some(link) = weak.upgrade() else {
                     return false;
                 };
@@ -253,7 +254,7 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
                 }
                 true
             });
-            if links.all.is_empty() {
+            if links.entries.is_empty() {
                 links.has_watchdog = false;
                 return;
             }

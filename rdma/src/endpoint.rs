@@ -98,16 +98,16 @@ impl EndpointError {
 
 impl Endpoint {
     /// Creates a `tcp` endpoint.
-    pub fn tcp(at: HostPort) -> Self {
-        match at {
+    pub fn tcp(host_port: HostPort) -> Self {
+        match host_port {
             HostPort::Ip(address) => Self::Tcp(address),
             HostPort::Name(name) => Self::TcpHost(name),
         }
     }
 
     /// Creates a `verbs` endpoint.
-    pub fn verbs(at: HostPort) -> Self {
-        match at {
+    pub fn verbs(host_port: HostPort) -> Self {
+        match host_port {
             HostPort::Ip(address) => Self::Verbs(address),
             HostPort::Name(name) => Self::VerbsHost(name),
         }
@@ -135,16 +135,16 @@ impl Endpoint {
     /// to the device's address.
     pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
         let endpoints = self.resolved().await?;
-        let found = endpoints.iter().filter_map(Self::ip).collect();
+        let addresses = endpoints.iter().filter_map(Self::ip).collect();
         Ok(match self {
             Self::TcpHost(name) => {
-                let endpoints = listen_addresses_for_name(name.name(), found)?.into_iter();
+                let endpoints = listen_addresses_for_name(name.name(), addresses)?.into_iter();
                 endpoints
                     .map(|address| Self::Tcp(SocketAddr::new(address, name.port())))
                     .collect()
             }
             Self::VerbsHost(name) => {
-                let endpoints = reachable_addresses(name.name(), found)?.into_iter();
+                let endpoints = reachable_addresses(name.name(), addresses)?.into_iter();
                 endpoints
                     .map(|address| Self::Verbs(SocketAddr::new(address, name.port())))
                     .collect()

@@ -5,11 +5,11 @@
 //! they could be decoded. Input protected by a MAC is also tried with a valid one, since a peer
 //! with the key must not be able to cause harm either.
 
-use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_opening};
+use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_first_message};
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
 use crate::shm::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::tcp::frame::{Frame, HEADER_BYTES};
-use crate::{Advertised, ClusterKey, Endpoint};
+use crate::{AdvertisedEndpoint, ClusterKey, Endpoint};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
@@ -21,26 +21,30 @@ mod message;
 
 /// Checks that `verbs` message headers and greetings have a canonical encoding.
 pub fn message(bytes: &[u8]) -> bool {
-    let head = message::Header::decode(bytes).is_some_and(|(head, payload)| {
-        assert_eq!([&head.encode()[..], payload].concat(), bytes, "{head:?}");
+    let header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
+        assert_eq!(
+            [&header.encode()[..], payload].concat(),
+            bytes,
+            "{header:?}"
+        );
         true
     });
     let greeting = message::Greeting::decode(bytes).is_some_and(|greeting| {
         assert!(bytes.starts_with(&greeting.encode()));
         true
     });
-    head | greeting
+    header | greeting
 }
 
 /// Checks that TCP frame headers have a canonical encoding.
 pub fn frame(bytes: &[u8]) -> bool {
-    let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else {
+    let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return false;
     };
-    let Some(frame) = Frame::decode(head) else {
+    let Some(frame) = Frame::decode(header) else {
         return false;
     };
-    assert_eq!(frame.encode(), *head, "{frame:?}");
+    assert_eq!(frame.encode(), *header, "{frame:?}");
     true
 }
 
@@ -69,16 +73,16 @@ pub fn setup(bytes: &[u8]) -> bool {
         return false;
     };
     let key = ClusterKey::from_bytes([3; 32]);
-    let as_sent = bytes
+    let decodes_unmodified = bytes
         .first_chunk::<SETUP_BYTES>()
         .is_some_and(|whole| decodes(whole, &key));
-    let mut sealed = [0; SETUP_BYTES];
+    let mut with_valid_mac = [0; SETUP_BYTES];
     let mac = mac(&key, Role::Initiator, signed);
-    sealed
+    with_valid_mac
         .iter_mut()
         .zip(signed.iter().chain(mac.as_bytes()))
         .for_each(|(slot, byte)| *slot = *byte);
-    decodes(&sealed, &key) | as_sent
+    decodes(&with_valid_mac, &key) | decodes_unmodified
 }
 
 fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
@@ -102,7 +106,7 @@ fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;
-    let opening = poll_once(read_opening(&mut input)).is_some_and(|opened| match opened {
+    let opening = poll_once(read_first_message(&mut input)).is_some_and(|opened| match opened {
         Ok((opening, hello)) => {
             assert!(hello.len() <= HELLO_BYTES_MAX && opening.ends_with(&hello));
             assert_eq!(
@@ -145,7 +149,7 @@ pub fn endpoint(bytes: &[u8]) -> bool {
         assert_eq!(endpoint.to_string().parse().as_ref(), Ok(&endpoint));
         true
     });
-    let advertised = text.parse::<Advertised>().is_ok_and(|advertised| {
+    let advertised = text.parse::<AdvertisedEndpoint>().is_ok_and(|advertised| {
         assert_eq!(advertised.to_string().parse().as_ref(), Ok(&advertised));
         true
     });
@@ -278,7 +282,7 @@ mod tests {
         replay(
             "rdma_descriptor",
             descriptor,
-            &descriptors.map(|(name, one)| (name, one.encode().to_vec())),
+            &descriptors.map(|(name, descriptor_value)| (name, descriptor_value.encode().to_vec())),
         );
     }
 

@@ -145,16 +145,16 @@ impl Session {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let is_requested = offer >= EncryptionOffer::Preferred;
+        let prefers_encryption = offer >= EncryptionOffer::Preferred;
         if !encrypts {
             return Ok(Protection {
-                is_preferred: is_requested,
+                is_preferred: prefers_encryption,
                 ..Protection::default()
             });
         }
         let is_initiator = self.is_initiator;
         let exchange = self.exchange_keys(stream).await?;
-        let payloads = PayloadCipher::derive(exchange.secret(), is_initiator)
+        let payload_cipher = PayloadCipher::derive(exchange.secret(), is_initiator)
             .map_err(|_| HandshakeError::Protocol)?;
         let binding = exchange
             .secret()
@@ -162,8 +162,8 @@ impl Session {
             .map_err(|_| HandshakeError::Protocol)?;
         Ok(Protection {
             binding: Some(binding),
-            is_preferred: is_requested,
-            payloads: Some(payloads),
+            is_preferred: prefers_encryption,
+            payload_cipher: Some(payload_cipher),
         })
     }
 
@@ -179,8 +179,8 @@ impl Session {
             )));
         }
         // Boxed, since the state of rustls would add kilobytes to the future of every caller.
-        let established = Box::pin(Tls::establish(stream, self.key.expose(), self.is_initiator));
-        let tls = timeout(TLS_TIMEOUT.scaled(), established)
+        let tls_handshake = Box::pin(Tls::establish(stream, self.key.expose(), self.is_initiator));
+        let tls = timeout(TLS_TIMEOUT.scaled(), tls_handshake)
             .await
             .map_err(io::Error::from)??;
         Ok(KeyExchange::Tls(Box::new(
@@ -198,10 +198,10 @@ pub async fn initiate_session<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (ours, ephemeral) = opening(hello)?;
-    stream.write_all(&ours).await?;
-    let (theirs, peer_hello) = read_opening(stream).await?;
-    let proofs = Proofs::new(key, &ours, &theirs);
+    let (local_message, ephemeral) = opening(hello)?;
+    stream.write_all(&local_message).await?;
+    let (peer_message, peer_hello) = read_first_message(stream).await?;
+    let proofs = Proofs::new(key, &local_message, &peer_message);
     let mut proof = [0; 32];
     stream.read_exact(&mut proof).await?;
     if blake3::Hash::from_bytes(proof) != proofs.derive("acceptor") {
@@ -210,7 +210,7 @@ where
     stream
         .write_all(proofs.derive("initiator").as_bytes())
         .await?;
-    let peer_nonce = nonce_of(&theirs)?;
+    let peer_nonce = nonce_of(&peer_message)?;
     Ok(Session {
         peer_hello,
         key: proofs.session_key(),
@@ -241,17 +241,17 @@ pub async fn accept_session_with<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut ours, ephemeral) = opening(hello)?;
-    let (theirs, peer_hello) = read_opening(stream).await?;
-    let proofs = Proofs::new(&key_for(&peer_hello), &theirs, &ours);
-    ours.extend_from_slice(proofs.derive("acceptor").as_bytes());
-    stream.write_all(&ours).await?;
+    let (mut local_message, ephemeral) = opening(hello)?;
+    let (peer_message, peer_hello) = read_first_message(stream).await?;
+    let proofs = Proofs::new(&key_for(&peer_hello), &peer_message, &local_message);
+    local_message.extend_from_slice(proofs.derive("acceptor").as_bytes());
+    stream.write_all(&local_message).await?;
     let mut proof = [0; 32];
     stream.read_exact(&mut proof).await?;
     if blake3::Hash::from_bytes(proof) != proofs.derive("initiator") {
         return Err(HandshakeError::WrongKey);
     }
-    let peer_nonce = nonce_of(&theirs)?;
+    let peer_nonce = nonce_of(&peer_message)?;
     Ok(Session {
         peer_hello,
         key: proofs.session_key(),
@@ -285,22 +285,22 @@ fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> 
 }
 
 /// Reads the peer's opening. Returns all its bytes, and the hello within it.
-pub(crate) async fn read_opening<S: AsyncRead + Unpin>(
+pub(crate) async fn read_first_message<S: AsyncRead + Unpin>(
     stream: &mut S,
 ) -> Result<(Vec<u8>, Vec<u8>), HandshakeError> {
-    let mut head = [0; OPENING_BYTES];
-    stream.read_exact(&mut head).await?;
-    if !head.starts_with(&MAGIC) {
+    let mut header = [0; OPENING_BYTES];
+    stream.read_exact(&mut header).await?;
+    if !header.starts_with(&MAGIC) {
         return Err(HandshakeError::Protocol);
     }
-    let [.., low, high] = head;
+    let [.., low, high] = header;
     let hello_bytes = usize::from(u16::from_le_bytes([low, high]));
     if hello_bytes > HELLO_BYTES_MAX {
         return Err(HandshakeError::Protocol);
     }
     let mut hello = vec![0; hello_bytes];
     stream.read_exact(&mut hello).await?;
-    Ok(([&head[..], &hello].concat(), hello))
+    Ok(([&header[..], &hello].concat(), hello))
 }
 
 struct Proofs {
@@ -397,12 +397,12 @@ mod tests {
         is_initiator: bool,
     ) -> Channel {
         let ephemeral = EphemeralKeyPair::generate().unwrap();
-        let ours = [&MAGIC[..], &ephemeral.public, &[0, 0]].concat();
-        stream.write_all(&ours).await.unwrap();
-        let theirs = read_opening(stream).await.unwrap().0;
+        let local_message = [&MAGIC[..], &ephemeral.public, &[0, 0]].concat();
+        stream.write_all(&local_message).await.unwrap();
+        let peer_message = read_first_message(stream).await.unwrap().0;
         let (proofs, role) = match is_initiator {
-            true => (Proofs::new(key, &ours, &theirs), "initiator"),
-            false => (Proofs::new(key, &theirs, &ours), "acceptor"),
+            true => (Proofs::new(key, &local_message, &peer_message), "initiator"),
+            false => (Proofs::new(key, &peer_message, &local_message), "acceptor"),
         };
         stream
             .write_all(proofs.derive(role).as_bytes())
@@ -410,7 +410,10 @@ mod tests {
             .unwrap();
         stream.read_exact(&mut [0; 32]).await.unwrap();
         let secret = ephemeral
-            .agree(&nonce_of(&theirs).unwrap(), proofs.session_key().expose())
+            .agree(
+                &nonce_of(&peer_message).unwrap(),
+                proofs.session_key().expose(),
+            )
             .unwrap();
         KeyExchange::Legacy(Box::new(secret))
             .into_channel(is_initiator)

@@ -56,7 +56,7 @@ pub use config::{
 };
 pub use connection::Connection;
 pub use domain::Domain;
-pub use endpoint::advertised::{Advertised, HostId};
+pub use endpoint::advertised::{AdvertisedEndpoint, HostId};
 pub use endpoint::resolve::{
     connect_stream, listen_addresses_for_name, reachable_addresses, resolve,
 };

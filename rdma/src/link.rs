@@ -76,12 +76,12 @@ impl Link {
         }
     }
 
-    pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
+    pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
         match self {
-            Self::Shm(link) => link.fail(reason, oldest),
-            Self::Tcp(link) => link.fail(reason, oldest, None),
+            Self::Shm(link) => link.fail(reason, oldest_operation_error),
+            Self::Tcp(link) => link.fail(reason, oldest_operation_error, None),
             #[cfg(feature = "verbs")]
-            Self::Verbs(link) => link.fail(reason, oldest),
+            Self::Verbs(link) => link.fail(reason, oldest_operation_error),
         }
     }
 

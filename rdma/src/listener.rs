@@ -270,8 +270,9 @@ async fn accept_all(domain: Domain, mut socket: Socket, sender: mpsc::Sender<Inc
                     Err(_) => Some("authentication timed out".to_owned()),
                 }
             });
-            let too_many = || Some("evicted: too many unauthenticated connections".to_owned());
-            if let Some(reason) = delivered.await.unwrap_or_else(too_many)
+            let eviction_reason =
+                || Some("evicted: too many unauthenticated connections".to_owned());
+            if let Some(reason) = delivered.await.unwrap_or_else(eviction_reason)
                 && let Some(suppressed) = limiter.lock().admit(&reason, Instant::now())
             {
                 tracing::warn!(
@@ -393,8 +394,8 @@ impl Incoming {
         } = self;
         let accepted = timeout(HANDSHAKE_DEADLINE.scaled(), async move {
             let local = domain.local();
-            let reserved = match domain.reserve_connection() {
-                Ok(reserved) => reserved,
+            let reservation = match domain.reserve_connection() {
+                Ok(reservation) => reservation,
                 Err(error) => {
                     stream.reject(local, &session.key).await?;
                     return Err(error);
@@ -414,7 +415,7 @@ impl Incoming {
                     verbs::accept(local, pending, session, request, private_data).await?,
                 ),
             };
-            Ok(Connection::new(reserved.open(link)))
+            Ok(Connection::new(reservation.open(link)))
         });
         accepted.await.map_err(|_| ConnectError::Timeout)?
     }
@@ -471,11 +472,11 @@ mod tests {
             .listen_all(&[first.clone(), unavailable.clone(), second])
             .await
             .unwrap();
-        let found: Vec<_> = listeners
+        let bound_addresses: Vec<_> = listeners
             .iter()
             .map(|listener| listener.endpoint.ip().unwrap().to_string())
             .collect();
-        assert_eq!(found, ["127.0.0.2", "127.0.0.3"]);
+        assert_eq!(bound_addresses, ["127.0.0.2", "127.0.0.3"]);
         assert!(domain.listen_all(&[unavailable]).await.is_err());
         let in_use = ListenEndpoint::from(listeners[0].local_endpoint());
         assert!(matches!(

@@ -72,7 +72,7 @@ impl Numa {
     /// Returns the distance from the process's nearest CPU to a device, or the minimum if the
     /// device's node is unknown.
     pub(crate) fn distance_to(&self, device_node: Option<usize>) -> u32 {
-        let from = |node: &Node| {
+        let distance_from = |node: &Node| {
             node.distances
                 .iter()
                 .find(|(to, _)| Some(*to) == device_node)
@@ -80,7 +80,7 @@ impl Numa {
         };
         self.nodes
             .iter()
-            .filter_map(from)
+            .filter_map(distance_from)
             .min()
             .unwrap_or(LOCAL_DISTANCE)
     }
@@ -135,13 +135,13 @@ mod tests {
             [Some(0), Some(1), None].map(|device_node| near_both.distance_to(device_node)),
             [10, 10, 10]
         );
-        let near_the_second = bound_to(&[3]);
+        let near_second_node = bound_to(&[3]);
         assert_eq!(
-            [Some(0), Some(1)].map(|device_node| near_the_second.distance_to(device_node)),
+            [Some(0), Some(1)].map(|device_node| near_second_node.distance_to(device_node)),
             [21, 10]
         );
         assert_eq!(
-            near_the_second.current(),
+            near_second_node.current(),
             None,
             "a single node offers no choice"
         );

@@ -227,7 +227,7 @@ mod tests {
     fn reads_port_state_interface_and_numa_node() {
         let root = mock_sysfs(TWO_CARDS);
         let found = ports(root.path());
-        let seen: Vec<_> = found
+        let actual: Vec<_> = found
             .iter()
             .map(|port| {
                 (
@@ -256,7 +256,7 @@ mod tests {
             ),
             ("mlx5_1 (eth1)".to_owned(), PortKind::Roce, true, Some(1), 2),
         ];
-        assert_eq!(seen, expected);
+        assert_eq!(actual, expected);
         assert_eq!(
             found[2].addresses().collect::<Vec<_>>(),
             ["10.0.2.4".parse::<IpAddr>().unwrap()]

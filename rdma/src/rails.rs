@@ -202,18 +202,18 @@ fn sort_by_route(
 }
 
 fn addresses_of(interface: &str) -> Vec<IpAddr> {
-    let all = get_if_addrs().unwrap_or_default().into_iter();
-    let own = all.filter(|entry| entry.name == interface && !entry.is_link_local());
-    own.map(|entry| entry.ip()).collect()
+    let interfaces = get_if_addrs().unwrap_or_default().into_iter();
+    let matching = interfaces.filter(|entry| entry.name == interface && !entry.is_link_local());
+    matching.map(|entry| entry.ip()).collect()
 }
 
 /// Looks up the route's source address without sending anything.
 fn source_address_for(address: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = match address {
+    let unspecified: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
     socket.connect((address, ANY_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }

@@ -22,7 +22,7 @@ pub(crate) fn seal(
     let mut sealed = Vec::with_capacity(chain.len() + 1);
     // A WRITE that no message has announced yet.
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
-    for (operation, done) in chain {
+    for (operation, completer) in chain {
         match operation {
             Operation::Write {
                 source,
@@ -33,7 +33,7 @@ pub(crate) fn seal(
                 let mut buffer = source
                     .try_unfreeze()
                     .map_err(|_| OperationError::LocalProtection)?;
-                let written = sealing.seal_write(&mut buffer, to.key, to.address);
+                let write_notice = sealing.seal_write(&mut buffer, to.key, to.address);
                 let write = Operation::Write {
                     source: buffer.freeze(),
                     to,
@@ -41,23 +41,28 @@ pub(crate) fn seal(
                 };
                 sealed.push((write, Completer::ByNext));
                 pending_notice = Some((
-                    written,
+                    write_notice,
                     immediate.map_or(MessageBody::Empty, MessageBody::Immediate),
-                    done,
+                    completer,
                 ));
             }
             Operation::Send { message } => {
-                let written = match pending_notice.take() {
-                    Some((written, MessageBody::Empty, Completer::ByNext)) => Some(written),
+                let write_notice = match pending_notice.take() {
+                    Some((write_notice, MessageBody::Empty, Completer::ByNext)) => {
+                        Some(write_notice)
+                    }
                     other => {
                         push_write_notice(sealing, &mut sealed, other);
                         None
                     }
                 };
                 let message = sealing
-                    .seal_message(written.as_ref(), &MessageBody::Message(message.to_vec()))
+                    .seal_message(
+                        write_notice.as_ref(),
+                        &MessageBody::Message(message.to_vec()),
+                    )
                     .into();
-                sealed.push((Operation::Send { message }, done));
+                sealed.push((Operation::Send { message }, completer));
             }
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
@@ -71,9 +76,9 @@ fn push_write_notice(
     sealed: &mut Vec<(Operation, Completer)>,
     pending_notice: Option<(WriteNotice, MessageBody, Completer)>,
 ) {
-    if let Some((written, notice, done)) = pending_notice {
-        let message = sealing.seal_message(Some(&written), &notice).into();
-        sealed.push((Operation::Send { message }, done));
+    if let Some((write_notice, notice, completer)) = pending_notice {
+        let message = sealing.seal_message(Some(&write_notice), &notice).into();
+        sealed.push((Operation::Send { message }, completer));
     }
 }
 
@@ -87,14 +92,16 @@ pub(crate) fn open(
     let Received::Message(message) = received else {
         return Err(OperationError::RemoteOperation);
     };
-    let (written, notice) = payloads
+    let (write_notice, notice) = payloads
         .open(message)
         .ok_or(OperationError::RemoteOperation)?;
-    let bytes = written.as_ref().map_or(0, |(written, _)| written.bytes);
-    if let Some((written, landing)) = written {
+    let bytes = write_notice
+        .as_ref()
+        .map_or(0, |(write_notice, _)| write_notice.bytes);
+    if let Some((write_notice, landing)) = write_notice {
         queue_pair
             .grants
-            .record_encrypted_write(&written, landing)?;
+            .record_encrypted_write(&write_notice, landing)?;
     }
     Ok(match notice {
         MessageBody::Message(message) => Some(Received::Message(message.into())),

@@ -296,7 +296,7 @@ mod tests {
         let endpoints = fabric.parse::<Fabric>()?.endpoints(&addresses)?;
         Ok(endpoints
             .iter()
-            .map(|at| at.endpoint.to_string())
+            .map(|listen| listen.endpoint.to_string())
             .filter(|text| !text.starts_with("verbs"))
             .collect())
     }
@@ -348,16 +348,16 @@ mod tests {
     fn auto_expands_to_all_active_ports() {
         let addresses = ["/run/a.sock".to_owned(), "auto:7001".to_owned()];
         let rails = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
-        let found = Fabric::Only(Provider::Tcp)
+        let endpoints = Fabric::Only(Provider::Tcp)
             .endpoints_with_rails(&addresses, rails)
             .unwrap();
-        let found: Vec<_> = found
+        let endpoints: Vec<_> = endpoints
             .iter()
-            .map(|at| (at.endpoint.to_string(), at.required))
+            .map(|listen| (listen.endpoint.to_string(), listen.required))
             .collect();
         assert_eq!(
-            found,
-            ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|at| (at.to_owned(), true))
+            endpoints,
+            ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|listen| (listen.to_owned(), true))
         );
         let rejected = Fabric::Auto
             .endpoints_with_rails(&addresses, Vec::new)
@@ -370,15 +370,15 @@ mod tests {
 
     #[test]
     fn provider_is_optional_if_all_its_endpoints_are() {
-        let at = |endpoint: &str, required| ListenEndpoint {
+        let listen = |endpoint: &str, required| ListenEndpoint {
             endpoint: endpoint.parse().unwrap(),
             required,
         };
         let addresses = [
-            at("verbs:10.0.0.1:7001", false),
-            at("tcp:10.0.0.1:7001", false),
-            at("verbs:10.0.0.2:7001", false),
-            at("tcp:10.0.0.2:7001", true),
+            listen("verbs:10.0.0.1:7001", false),
+            listen("tcp:10.0.0.1:7001", false),
+            listen("verbs:10.0.0.2:7001", false),
+            listen("tcp:10.0.0.2:7001", true),
         ];
         let (both, verbs) = (vec![Provider::Verbs, Provider::Tcp], vec![Provider::Verbs]);
         assert_eq!(providers_of(&addresses), (both, verbs));

@@ -16,13 +16,13 @@ pub struct GatewayLease<'a> {
     /// The gateway's name.
     pub name: &'a str,
     /// Time since the gateway's last heartbeat, if known.
-    pub silent: Option<Duration>,
+    pub since_last_heartbeat: Option<Duration>,
 }
 
 impl GatewayLease<'_> {
     /// Returns whether the gateway appears to be down.
     pub fn is_silent(&self) -> bool {
-        self.silent
+        self.since_last_heartbeat
             .is_some_and(|silent| silent > SILENT_AFTER.scaled())
     }
 }
@@ -35,7 +35,11 @@ pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> 
             .get(&id)
             .copied()
             .map(Duration::from_millis);
-        GatewayLease { id, name, silent }
+        GatewayLease {
+            id,
+            name,
+            since_last_heartbeat: silent,
+        }
     })
 }
 
@@ -47,7 +51,7 @@ pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
             "gateway {0:?} has not responded for {1}: the space of deleted objects is not freed \
              until it returns, or until you run `tenfour admin gateway forget {0:?}`",
             lease.name,
-            format_elapsed(lease.silent.unwrap_or_default().as_secs())
+            format_elapsed(lease.since_last_heartbeat.unwrap_or_default().as_secs())
         )
     })
     .collect()

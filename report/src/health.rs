@@ -28,11 +28,11 @@ pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
 
 /// Returns the node's disks that may hold shards.
 fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = TargetId> {
-    let holds = |state| matches!(state, TargetState::Up | TargetState::Draining);
+    let holds_shards = |state| matches!(state, TargetState::Up | TargetState::Draining);
     let targets = map
         .targets
         .iter()
-        .filter(move |(_, target)| target.node == node && holds(target.state));
+        .filter(move |(_, target)| target.node == node && holds_shards(target.state));
     targets.map(|(id, _)| *id)
 }
 
@@ -77,7 +77,7 @@ pub fn is_unreadable(map: &ClusterMap) -> bool {
 /// and all nodes are up.
 pub fn planned_node_tolerance(map: &ClusterMap) -> Option<usize> {
     let groups = rebalance(&map.groups, map);
-    let survives = |group: &PlacementGroup| {
+    let group_tolerance = |group: &PlacementGroup| {
         node_tolerance(
             group
                 .slots
@@ -85,21 +85,21 @@ pub fn planned_node_tolerance(map: &ClusterMap) -> Option<usize> {
                 .filter_map(|slot| map.node_of(slot.target)),
         )
     };
-    groups.iter().map(survives).min().flatten()
+    groups.iter().map(group_tolerance).min().flatten()
 }
 
 /// Returns a node's state as shown to operators.
 pub fn state_of(map: &ClusterMap, id: NodeId) -> &'static str {
     let targets = || map.targets.iter().filter(|(_, target)| target.node == id);
-    let all = |state| {
+    let all_disks_are = |state| {
         let mut alive = targets()
             .filter(|(_, target)| target.state != TargetState::Poisoned)
             .peekable();
         alive.peek().is_some() && alive.all(|(_, target)| target.state == state)
     };
     match map.nodes.get(&id).map(|node| node.state) {
-        Some(NodeState::Up) if all(TargetState::Held) => "waiting",
-        Some(NodeState::Up) if all(TargetState::Draining) => {
+        Some(NodeState::Up) if all_disks_are(TargetState::Held) => "waiting",
+        Some(NodeState::Up) if all_disks_are(TargetState::Draining) => {
             let ids: Vec<_> = targets().map(|(id, _)| *id).collect();
             if map.slots_referencing(&ids) == 0 {
                 "empty"
@@ -166,8 +166,8 @@ mod tests {
             ..ClusterStatus::default()
         };
         let silent = |ms, reports_disks| {
-            let found = silent_nodes(&status, Duration::from_millis(ms), reports_disks);
-            found.into_iter().map(|node| node.0).collect::<Vec<_>>()
+            let nodes = silent_nodes(&status, Duration::from_millis(ms), reports_disks);
+            nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(silent(500, true), [2, 3, 4]);
         assert_eq!(silent(500, false), [2, 4]);

@@ -43,18 +43,18 @@ impl Lifecycle {
 
     /// Returns the number of groups that have finished the latest round.
     pub fn groups_done(&self) -> usize {
-        let last = self.midnight_ms();
+        let latest_midnight_ms = self.midnight_ms();
         self.rounds
             .iter()
-            .filter(|round| round.is_done && Some(round.midnight_ms) == last)
+            .filter(|round| round.is_done && Some(round.midnight_ms) == latest_midnight_ms)
             .count()
     }
 
     fn sum(&self, field: impl Fn(&LifecycleRound) -> u64) -> u64 {
-        let last = self.midnight_ms();
+        let latest_midnight_ms = self.midnight_ms();
         self.rounds
             .iter()
-            .filter(|round| Some(round.midnight_ms) == last)
+            .filter(|round| Some(round.midnight_ms) == latest_midnight_ms)
             .map(field)
             .sum()
     }
@@ -63,11 +63,11 @@ impl Lifecycle {
     /// `date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = date(self.midnight_ms()?);
-        let (done, all) = (self.groups_done(), self.rounds.len());
-        let progress = if done == all {
+        let (done, total_groups) = (self.groups_done(), self.rounds.len());
+        let progress = if done == total_groups {
             "done".to_owned()
         } else {
-            format!("{done} of {all} groups done")
+            format!("{done} of {total_groups} groups done")
         };
         Some(format!(
             "lifecycle: round of {midnight} {progress}, {} versions and uploads scanned, {} \

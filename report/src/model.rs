@@ -6,7 +6,7 @@
 //! linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
-use crate::stripes::{StripeRedundancy, responds};
+use crate::stripes::{StripeRedundancy, is_responsive};
 use crate::{ReportError, cluster_status, events};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ const HEARTBEAT_POLL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
 
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
-pub struct Budget {
+pub struct TimeBudget {
     /// How long before the start of the collection a heartbeat may have arrived and still count.
     pub heartbeat_age: Duration,
     /// How long to wait for such a heartbeat from every node, and for a response from every
@@ -36,7 +36,7 @@ pub struct Budget {
     pub all_stripes: Duration,
 }
 
-impl Budget {
+impl TimeBudget {
     /// For an operator who waits for exact numbers.
     pub fn thorough() -> Self {
         let scan = Duration::from_secs(20).scaled();
@@ -92,7 +92,7 @@ pub struct Health {
 
 impl Health {
     /// Queries the cluster. Fails if group 0 is unavailable.
-    pub async fn collect(metadata: &Metadata, budget: Budget) -> Result<Self, ReportError> {
+    pub async fn collect(metadata: &Metadata, budget: TimeBudget) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
         let (heartbeats, replicas, responding, events) = futures::join!(
             await_heartbeats(metadata, budget),
@@ -100,7 +100,7 @@ impl Health {
             join_all(
                 groups
                     .iter()
-                    .map(|group| responds(metadata, *group, budget.responses))
+                    .map(|group| is_responsive(metadata, *group, budget.responses))
             ),
             timeout(budget.responses, events::backlogs(metadata)),
         );
@@ -191,19 +191,19 @@ impl Health {
 /// have none.
 async fn await_heartbeats(
     metadata: &Metadata,
-    budget: Budget,
+    budget: TimeBudget,
 ) -> Result<(ClusterStatus, BTreeSet<NodeId>), ReportError> {
     let start = Instant::now();
     loop {
         // Measured before the query, so that a slow response cannot make an old heartbeat count.
-        let waited = start.elapsed();
+        let elapsed = start.elapsed();
         let status = cluster_status(metadata).await?;
         let silent = silent_nodes(
             &status,
-            waited + budget.heartbeat_age,
+            elapsed + budget.heartbeat_age,
             metadata.level() > Level::FIRST,
         );
-        if silent.is_empty() || waited > budget.responses {
+        if silent.is_empty() || elapsed > budget.responses {
             return Ok((status, silent));
         }
         sleep(HEARTBEAT_POLL.scaled()).await;

@@ -80,18 +80,21 @@ impl From<MetadataError> for NodeActionError {
     }
 }
 
-async fn change(metadata: &Metadata, command: ClusterCommand) -> Result<(), NodeActionError> {
+async fn commit_cluster_command(
+    metadata: &Metadata,
+    command: ClusterCommand,
+) -> Result<(), NodeActionError> {
     metadata.cluster(command).await??;
     Ok(())
 }
 
 /// Admits waiting nodes, or cancels their drain.
 pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, NodeActionError> {
-    let listed = describe_nodes(&nodes);
-    change(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
+    let node_list = describe_nodes(&nodes);
+    commit_cluster_command(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
     let map = metadata.refresh_map().await?;
     Ok(format!(
-        "{listed} let in: {} of {} slots will move; `tenfour status` shows the progress",
+        "{node_list} let in: {} of {} slots will move; `tenfour status` shows the progress",
         pending_slots(&map),
         slots(&map)
     ))
@@ -110,25 +113,25 @@ pub async fn drain(
     };
     let map = metadata.refresh_map().await?;
     node_state(&map, node)?;
-    let mut without = (*map).clone();
-    let targets = without
+    let mut drained_map = (*map).clone();
+    let targets = drained_map
         .targets
         .values_mut()
         .filter(|target| target.node == node);
     targets.for_each(|target| target.state = TargetState::Draining);
-    let (now, after) = (
+    let (current_tolerance, drained_tolerance) = (
         planned_node_tolerance(&map),
-        planned_node_tolerance(&without),
+        planned_node_tolerance(&drained_map),
     );
-    if after < now && !force {
+    if drained_tolerance < current_tolerance && !force {
         return Err(needs_override(format!(
             "without node {number}, some objects would survive the loss of {} nodes instead of \
              {}: add a node first",
-            after.map_or("no more".to_owned(), |more| more.to_string()),
-            now.unwrap_or(0)
+            drained_tolerance.map_or("no more".to_owned(), |tolerance| tolerance.to_string()),
+            current_tolerance.unwrap_or(0)
         )));
     }
-    let (stored, capacity_bytes) = (stored_bytes(metadata).await?, capacity(&without));
+    let (stored, capacity_bytes) = (stored_bytes(metadata).await?, capacity(&drained_map));
     if stored > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
         return Err(needs_override(format!(
             "the other nodes have a capacity of {}, but {} are stored: add a node first",
@@ -136,7 +139,7 @@ pub async fn drain(
             ByteSize(stored)
         )));
     }
-    change(metadata, ClusterCommand::DrainNode { node }).await?;
+    commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
     let slot_count = map.slots_referencing(&targets_of(&map, node)) as u64;
     Ok(format!(
         "draining node {number}: {slot_count} of {} slots will move, about {}; it keeps serving until \
@@ -175,7 +178,7 @@ pub async fn replace(
             ByteSize(bytes)
         )));
     }
-    change(metadata, ClusterCommand::ReplaceNode { from: old, to: new }).await?;
+    commit_cluster_command(metadata, ClusterCommand::ReplaceNode { from: old, to: new }).await?;
     Ok(format!(
         "node {} is replacing node {}: {slot_count} slots, about {}",
         new.0,
@@ -189,7 +192,7 @@ pub async fn return_to_service(
     metadata: &Metadata,
     node: NodeId,
 ) -> Result<String, NodeActionError> {
-    change(
+    commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
             node,
@@ -226,7 +229,7 @@ pub async fn declare_lost(
     }
     // Mark the node out first, or the slots of one disk could move to another disk of the same
     // node.
-    change(
+    commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
             node,
@@ -235,7 +238,7 @@ pub async fn declare_lost(
     )
     .await?;
     for target in targets_of(&map, node) {
-        change(metadata, ClusterCommand::PoisonTarget { target }).await?;
+        commit_cluster_command(metadata, ClusterCommand::PoisonTarget { target }).await?;
     }
     Ok(format!(
         "node {number} is declared lost: its shards are being rebuilt on the other nodes"
@@ -268,7 +271,7 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, N
             ))
         });
     }
-    change(metadata, ClusterCommand::CloseNode { node }).await?;
+    commit_cluster_command(metadata, ClusterCommand::CloseNode { node }).await?;
     Ok(targets)
 }
 
@@ -297,7 +300,7 @@ pub async fn ensure_no_misplaced_shards(
 
 /// Permanently removes a closed node that holds no needed data.
 pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
-    change(metadata, ClusterCommand::RemoveNode { node }).await?;
+    commit_cluster_command(metadata, ClusterCommand::RemoveNode { node }).await?;
     Ok(format!(
         "node {} is removed: it holds no data that is still needed",
         node.0
@@ -325,8 +328,8 @@ pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
 
 /// Returns a node's state, or an error if the node is unknown.
 pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActionError> {
-    let known = map.nodes.get(&node).map(|node| node.state);
-    known.ok_or_else(|| {
+    let state = map.nodes.get(&node).map(|node| node.state);
+    state.ok_or_else(|| {
         NodeActionError::Impossible(format!(
             "the cluster has no node {}; `tenfour status` lists them",
             node.0

@@ -4,7 +4,7 @@ use crate::disks::offline_disks;
 use crate::health::state_of;
 use crate::lifecycle::Lifecycle;
 use crate::metadata_groups::groups;
-use crate::model::{Budget, Health};
+use crate::model::{Health, TimeBudget};
 use crate::rebalancing::{RemainingMoves, pending_nodes};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
@@ -22,9 +22,9 @@ use tenfour_types::{NodeId, TargetId};
 /// How thoroughly the stripes are scanned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanDepth {
-    /// With [`Budget::thorough`].
+    /// With [`TimeBudget::thorough`].
     Thorough,
-    /// With [`Budget::polling`].
+    /// With [`TimeBudget::polling`].
     Quick,
 }
 
@@ -53,9 +53,9 @@ impl Overview {
     ) -> BoxFuture<'_, Result<Self, ReportError>> {
         Box::pin(async move {
             let budget = if depth == ScanDepth::Thorough {
-                Budget::thorough()
+                TimeBudget::thorough()
             } else {
-                Budget::polling()
+                TimeBudget::polling()
             };
             let (health, level, backups, lifecycle, splits, locations) = futures::join!(
                 Health::collect(metadata, budget),
@@ -165,14 +165,14 @@ impl Overview {
             .into_iter()
             .flatten()
             .find(|reported| reported.target == id);
-        let out = self
+        let offline_disk = self
             .health
             .status
             .disks_out
             .get(&target.node)
             .into_iter()
             .flatten()
-            .find(|out| out.target == id);
+            .find(|offline_disk| offline_disk.target == id);
         let state = match target.state {
             TargetState::Up => "up",
             TargetState::Held => "waiting",
@@ -181,8 +181,8 @@ impl Overview {
             TargetState::Poisoned => "lost",
         };
         json!({
-            "id": id.0, "state": state, "healthy": reported.map(|reported| reported.healthy), "late": out.is_some_and(|out| out.is_late),
-            "folder": out.map(|out| &out.folder).filter(|dir| !dir.is_empty()), "why": out.map(|out| &out.why),
+            "id": id.0, "state": state, "healthy": reported.map(|reported| reported.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_late),
+            "folder": offline_disk.map(|offline_disk| &offline_disk.folder).filter(|dir| !dir.is_empty()), "why": offline_disk.map(|offline_disk| &offline_disk.why),
             "used_bytes": reported.map(|reported| reported.used_bytes), "capacity_bytes": reported.map(|reported| reported.capacity_bytes),
             "shards": reported.map(|reported| reported.shards),
         })

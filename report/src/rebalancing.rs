@@ -114,11 +114,12 @@ pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError
 
 /// Returns the nodes with targets that are waiting for admission.
 pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
-    let held = map
+    let pending_disks = map
         .targets
         .values()
         .filter(|target| target.state == TargetState::Held);
-    held.map(|target| target.node)
+    pending_disks
+        .map(|target| target.node)
         .collect::<BTreeSet<_>>()
         .into_iter()
         .collect()
@@ -147,27 +148,27 @@ mod tests {
             RemainingMoves::default().to_text(),
             "rebalancing: nothing to move"
         );
-        let mut left = RemainingMoves {
+        let mut remaining = RemainingMoves {
             moving: 3,
             waiting: 4,
             bytes: 600 << 20,
             rebalancing: Rebalancing::default(),
         };
         let text = "rebalancing: 3 slots moving, 4 queued, about 600MiB";
-        assert_eq!(left.to_text(), format!("{text}; time left unknown"));
-        left.rebalancing.bytes_per_second = Some(2 << 20);
+        assert_eq!(remaining.to_text(), format!("{text}; time left unknown"));
+        remaining.rebalancing.bytes_per_second = Some(2 << 20);
         assert_eq!(
-            left.to_text(),
+            remaining.to_text(),
             format!("{text} at 2MiB/s; about 5 min left")
         );
-        left.rebalancing.pace = RebalanceRate {
+        remaining.rebalancing.pace = RebalanceRate {
             slots: Some(0),
             bytes_per_second: None,
         };
-        assert!(left.to_text().contains("PAUSED"));
-        left.waiting = 0;
+        assert!(remaining.to_text().contains("PAUSED"));
+        remaining.waiting = 0;
         assert!(
-            left.to_text().ends_with("about 5 min left"),
+            remaining.to_text().ends_with("about 5 min left"),
             "moves in progress continue while paused"
         );
     }

@@ -5,30 +5,30 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
 
 /// Sums the repair progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> RepairProgress {
-    let mut all = RepairProgress::default();
+    let mut total = RepairProgress::default();
     for progress in status.repair.values() {
-        all.shards_left += progress.shards_left;
-        all.shards_rebuilt += progress.shards_rebuilt;
-        all.bytes_rebuilt += progress.bytes_rebuilt;
-        all.bytes_read += progress.bytes_read;
-        all.bytes_per_second += progress.bytes_per_second;
+        total.shards_left += progress.shards_left;
+        total.shards_rebuilt += progress.shards_rebuilt;
+        total.bytes_rebuilt += progress.bytes_rebuilt;
+        total.bytes_read += progress.bytes_read;
+        total.bytes_per_second += progress.bytes_per_second;
     }
-    all
+    total
 }
 
 /// Estimates the remaining repair time as that of the slowest node, at current rates. `None` if no
 /// node is rebuilding, or if no shard has been rebuilt yet from which to estimate the size.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
-    let all = sum(status);
-    if all.shards_left == 0 {
+    let total = sum(status);
+    if total.shards_left == 0 {
         return Some(0);
     }
-    let shard_bytes = all.bytes_rebuilt.checked_div(all.shards_rebuilt)?;
+    let shard_bytes = total.bytes_rebuilt.checked_div(total.shards_rebuilt)?;
     let active = status
         .repair
         .values()
         .filter(|progress| progress.shards_left > 0 && progress.bytes_per_second > 0);
-    let average_rate = all.bytes_per_second.checked_div(active.count() as u64)?;
+    let average_rate = total.bytes_per_second.checked_div(active.count() as u64)?;
     let seconds = |progress: &RepairProgress| {
         // Assume the average rate for a node that is between rounds.
         let rate = if progress.bytes_per_second > 0 {
@@ -51,32 +51,32 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
-    let all = sum(status);
+    let total = sum(status);
     let nodes = status
         .repair
         .values()
         .filter(|progress| progress.shards_left > 0)
         .count();
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
-    let current = match all.shards_left {
+    let current = match total.shards_left {
         0 => "nothing to do".to_owned(),
         left => format!(
             "{left} shards left on {nodes} nodes, {:.1} MiB/s now",
-            mib(all.bytes_per_second)
+            mib(total.bytes_per_second)
         ),
     };
     format!(
         "repair: {current}; rebuilt since the nodes started: {} shards, {:.1} MiB",
-        all.shards_rebuilt,
-        mib(all.bytes_rebuilt)
+        total.shards_rebuilt,
+        mib(total.bytes_rebuilt)
     )
 }
 
 /// Returns the machine-readable form.
-pub fn as_json(all: &RepairProgress) -> Value {
+pub fn as_json(total: &RepairProgress) -> Value {
     json!({
-        "shards_left": all.shards_left, "shards_rebuilt": all.shards_rebuilt, "bytes_rebuilt": all.bytes_rebuilt,
-        "bytes_read": all.bytes_read, "bytes_per_second": all.bytes_per_second,
+        "shards_left": total.shards_left, "shards_rebuilt": total.shards_rebuilt, "bytes_rebuilt": total.bytes_rebuilt,
+        "bytes_read": total.bytes_read, "bytes_per_second": total.bytes_per_second,
     })
 }
 

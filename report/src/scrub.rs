@@ -6,44 +6,44 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 /// Combines the scrub progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {
     let (fulfilled, ended_seconds_ago) = (u64::MAX, Some(0));
-    let mut all = ScrubProgress {
+    let mut total = ScrubProgress {
         fulfilled,
         ended_seconds_ago,
         ..ScrubProgress::default()
     };
     for progress in status.scrub.values() {
-        all.fulfilled = all.fulfilled.min(progress.fulfilled);
-        all.running += progress.running;
-        all.bytes_read += progress.bytes_read;
-        all.bytes_to_read += progress.bytes_to_read;
-        all.ended_seconds_ago = all
+        total.fulfilled = total.fulfilled.min(progress.fulfilled);
+        total.running += progress.running;
+        total.bytes_read += progress.bytes_read;
+        total.bytes_to_read += progress.bytes_to_read;
+        total.ended_seconds_ago = total
             .ended_seconds_ago
             .zip(progress.ended_seconds_ago)
             .map(|(longest, ago)| longest.max(ago));
-        all.whole += progress.whole;
-        all.damaged += progress.damaged;
-        all.unreadable += progress.unreadable;
-        all.missing += progress.missing;
-        all.left += progress.left;
+        total.whole += progress.whole;
+        total.damaged += progress.damaged;
+        total.unreadable += progress.unreadable;
+        total.missing += progress.missing;
+        total.left += progress.left;
     }
-    all
+    total
 }
 
 /// Shards that were damaged, unreadable or missing since the nodes started.
-pub fn bad_shards(all: &ScrubProgress) -> u64 {
-    all.damaged + all.unreadable + all.missing
+pub fn bad_shards(total: &ScrubProgress) -> u64 {
+    total.damaged + total.unreadable + total.missing
 }
 
 /// Returns the line for `tenfour status`.
-pub fn to_text(all: &ScrubProgress) -> String {
-    let current = match all.running {
+pub fn to_text(total: &ScrubProgress) -> String {
+    let current = match total.running {
         0 => "resting".to_owned(),
         disks => {
-            let percent = 100 * all.bytes_read / all.bytes_to_read.max(1);
+            let percent = 100 * total.bytes_read / total.bytes_to_read.max(1);
             format!("scanning {disks} disks, {percent} % done")
         }
     };
-    let last = match all.ended_seconds_ago {
+    let last = match total.ended_seconds_ago {
         None => "not every disk has been scanned yet".to_owned(),
         Some(ago) => format!(
             "every disk was fully scanned within the last {}",
@@ -52,8 +52,8 @@ pub fn to_text(all: &ScrubProgress) -> String {
     };
     format!(
         "scrub: {current}; {last}; bad shards since the nodes started: {}, awaiting repair: {}",
-        bad_shards(all),
-        all.left
+        bad_shards(total),
+        total.left
     )
 }
 
@@ -67,11 +67,11 @@ fn format_age(seconds: u64) -> String {
 }
 
 /// Returns the machine-readable form.
-pub fn as_json(all: &ScrubProgress) -> Value {
+pub fn as_json(total: &ScrubProgress) -> Value {
     json!({
-        "disks_reading": all.running, "bytes_read": all.bytes_read, "bytes_to_read": all.bytes_to_read,
-        "ended_seconds_ago": all.ended_seconds_ago, "shards_whole": all.whole, "shards_damaged": all.damaged,
-        "shards_unreadable": all.unreadable, "shards_missing": all.missing, "shards_left": all.left,
+        "disks_reading": total.running, "bytes_read": total.bytes_read, "bytes_to_read": total.bytes_to_read,
+        "ended_seconds_ago": total.ended_seconds_ago, "shards_whole": total.whole, "shards_damaged": total.damaged,
+        "shards_unreadable": total.unreadable, "shards_missing": total.missing, "shards_left": total.left,
     })
 }
 

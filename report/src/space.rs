@@ -45,26 +45,26 @@ impl<'a> SpaceUsage<'a> {
         let reported = status.targets.iter();
         let targets =
             reported.flat_map(|(node, targets)| targets.iter().map(|target| (*node, target)));
-        let mut all = Self::default();
+        let mut usage = Self::default();
         for (node, target) in
             targets.filter(|(node, target)| target.healthy && include(*node, target.target))
         {
-            all.used_bytes += target.used_bytes;
-            all.capacity_bytes += target.capacity_bytes;
-            if all
+            usage.used_bytes += target.used_bytes;
+            usage.capacity_bytes += target.capacity_bytes;
+            if usage
                 .fullest
                 .is_none_or(|(_, fullest)| fill_ratio(target) > fill_ratio(fullest))
             {
-                all.fullest = Some((node, target));
+                usage.fullest = Some((node, target));
             }
         }
-        all
+        usage
     }
 
     /// Returns the percentage used, or `None` if no target is in service.
     pub fn used_percent(&self) -> Option<f64> {
         self.fullest
-            .map(|_| used_share(self.used_bytes, self.capacity_bytes) * 100.0)
+            .map(|_| used_fraction(self.used_bytes, self.capacity_bytes) * 100.0)
     }
 }
 
@@ -106,7 +106,7 @@ pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
     let objects = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
     ObjectSpace {
         total: objects(space.shard_bytes),
-        at_full_width: objects(space.widest_bytes),
+        at_full_width: objects(space.full_tolerance_bytes),
     }
 }
 
@@ -121,10 +121,10 @@ fn free_bytes(target: &TargetStatus) -> u64 {
 
 /// Returns a target's fill ratio, from 0 to 1. A target with zero capacity counts as full.
 fn fill_ratio(target: &TargetStatus) -> f64 {
-    used_share(target.used_bytes, target.capacity_bytes)
+    used_fraction(target.used_bytes, target.capacity_bytes)
 }
 
-fn used_share(used: u64, capacity: u64) -> f64 {
+fn used_fraction(used: u64, capacity: u64) -> f64 {
     if capacity == 0 {
         1.0
     } else {

@@ -121,7 +121,11 @@ pub async fn page(
 
 /// Whether a metadata group serves a linearizable read in time, which requires a working leader and
 /// a majority.
-pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Duration) -> bool {
+pub(crate) async fn is_responsive(
+    metadata: &Metadata,
+    group: MetaGroupId,
+    time_limit: Duration,
+) -> bool {
     let read = metadata.query(
         group,
         IndexQuery::StripesWithOverrides {
@@ -130,7 +134,7 @@ pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Du
         },
     );
     matches!(
-        timeout(within, read).await,
+        timeout(time_limit, read).await,
         Ok(Ok(_) | Err(MetadataError::GroupSplit))
     )
 }
@@ -180,18 +184,18 @@ impl StripeRedundancy {
             after,
             limit: ROWS_PER_QUERY,
         };
-        let all = Self::count(metadata, map, groups, query, full_scan_timeout).await;
-        if all.complete {
+        let full_scan = Self::count(metadata, map, groups, query, full_scan_timeout).await;
+        if full_scan.complete {
             return Self {
                 counts_exact: true,
-                ..all
+                ..full_scan
             };
         }
         Self {
             stripes: None,
-            below: all.below.max(misplaced.below),
-            unreadable: all.unreadable.max(misplaced.unreadable),
-            worst: all
+            below: full_scan.below.max(misplaced.below),
+            unreadable: full_scan.unreadable.max(misplaced.unreadable),
+            worst: full_scan
                 .worst
                 .into_iter()
                 .chain(misplaced.worst)

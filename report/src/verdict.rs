@@ -96,20 +96,20 @@ impl Verdict {
             .findings
             .iter()
             .chain(&self.details)
-            .map(|line| capitalised(line))
+            .map(|line| capitalize(line))
             .collect();
         json!({ "state": self.state.name(), "sentence": self.sentence, "notes": notes })
     }
 }
 
-fn capitalised(line: &str) -> String {
+fn capitalize(line: &str) -> String {
     let mut rest = line.chars();
     rest.next().map_or_else(String::new, |first| {
         first.to_uppercase().chain(rest).collect()
     })
 }
 
-fn joined<T: ToString>(items: &[T]) -> String {
+fn join_with_commas<T: ToString>(items: &[T]) -> String {
     items
         .iter()
         .map(ToString::to_string)
@@ -118,7 +118,7 @@ fn joined<T: ToString>(items: &[T]) -> String {
 }
 
 /// Returns the nodes that were taken out. Only an operator can return or remove them.
-fn taken_out(map: &ClusterMap) -> Vec<NodeId> {
+fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes
         .iter()
         .filter(|(_, node)| node.state == NodeState::Out)
@@ -134,7 +134,7 @@ fn describe_taken_out(map: &ClusterMap) -> Vec<String> {
              admin node remove {number}`"
         )
     };
-    taken_out(map).into_iter().map(line).collect()
+    out_nodes(map).into_iter().map(line).collect()
 }
 
 fn check_nodes(health: &Health) -> Finding {
@@ -159,7 +159,7 @@ fn check_nodes(health: &Health) -> Finding {
             .is_some_and(|node| node.state == NodeState::Down)
     };
     let down: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
-    let (out, removed) = (offline_disks(status).len(), taken_out(map));
+    let (out, removed) = (offline_disks(status).len(), out_nodes(map));
     let planned = map.planned_tolerance().unwrap_or_default();
     let is_all_up = down.is_empty() && out == 0 && removed.is_empty();
     let state = match tolerance {
@@ -178,7 +178,7 @@ fn check_nodes(health: &Health) -> Finding {
             format!(
                 "{count} nodes are up, and {} are out ({})",
                 several.len(),
-                joined(several)
+                join_with_commas(several)
             )
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
@@ -188,7 +188,7 @@ fn check_nodes(health: &Health) -> Finding {
             format!(
                 "Of {count} nodes, {} are not responding ({})",
                 several.len(),
-                joined(several)
+                join_with_commas(several)
             )
         }
     };
@@ -233,7 +233,7 @@ fn describe_tolerance(current: Tolerance, planned: Tolerance, is_all_up: bool) -
 }
 
 fn check_metadata(health: &Health) -> Option<Finding> {
-    let silent = joined(&health.metadata.unreachable);
+    let silent = join_with_commas(&health.metadata.unreachable);
     Some(
         match (health.metadata.tolerated_failures(), silent.is_empty()) {
             (None, _) => {
@@ -242,7 +242,7 @@ fn check_metadata(health: &Health) -> Option<Finding> {
                 (State::Critical, text.to_owned())
             }
             _ if !health.unavailable_groups.is_empty() => {
-                let groups = joined(&health.unavailable_groups);
+                let groups = join_with_commas(&health.unavailable_groups);
                 (
                     State::Critical,
                     format!(
@@ -472,14 +472,14 @@ mod tests {
         Health::new(reconcile(status), BTreeSet::new(), replicas(3))
     }
 
-    fn rated(status: ClusterStatus) -> (State, String) {
+    fn rate(status: ClusterStatus) -> (State, String) {
         let verdict = Verdict::new(&health(status));
         (verdict.state, verdict.sentence)
     }
 
     #[test]
     fn sentence_names_missing_nodes_and_the_tolerance() {
-        let down = |count| rated(with_nodes(cluster(14, 14, GIB), count, NodeState::Down));
+        let down = |count| rate(with_nodes(cluster(14, 14, GIB), count, NodeState::Down));
         assert_eq!(
             down(0),
             (State::Ok, "All 14 nodes are up; any 4 may be lost.".into())
@@ -497,27 +497,27 @@ mod tests {
         assert!(
             matches!(down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
         );
-        assert!(rated(ClusterStatus::default()).1.contains("lay-groups"));
+        assert!(rate(ClusterStatus::default()).1.contains("lay-groups"));
     }
 
     #[test]
     fn sentence_gives_the_disk_tolerance_where_it_differs() {
         let ok = |text: &str| (State::Ok, text.to_owned());
         assert_eq!(
-            rated(cluster(1, 4, GIB)),
+            rate(cluster(1, 4, GIB)),
             ok("The only node is up; any 1 disk may be lost, but no node.")
         );
         assert_eq!(
-            rated(cluster(3, 3, GIB)),
+            rate(cluster(3, 3, GIB)),
             ok("All 3 nodes are up; no node or disk may be lost.")
         );
         assert_eq!(
-            rated(cluster(4, 16, GIB)),
+            rate(cluster(4, 16, GIB)),
             ok("All 4 nodes are up; any 1 node or any 4 disks may be lost.")
         );
         let mut host = cluster(1, 4, GIB);
         first_disk(&mut host).healthy = false;
-        assert_eq!(rated(host).0, State::Critical);
+        assert_eq!(rate(host).0, State::Critical);
     }
 
     #[test]
@@ -527,7 +527,7 @@ mod tests {
         map.targets.get_mut(&TargetId(1)).unwrap().state = TargetState::Poisoned;
         map.groups = plan(map, 4);
         assert_eq!(
-            rated(status.clone()).0,
+            rate(status.clone()).0,
             State::Warning,
             "a poisoned disk counts even if its node reports it as healthy"
         );
@@ -667,7 +667,7 @@ mod tests {
             bytes_per_second: 2000,
         };
         status.repair.insert(NodeId(2), progress);
-        let (_, sentence) = rated(status);
+        let (_, sentence) = rate(status);
         assert!(
             sentence.ends_with("any 3 more may be lost; repair needs about 5 min more."),
             "{sentence}"
@@ -683,6 +683,6 @@ mod tests {
             verdict.findings,
             ["All 14 nodes are up; any 4 may be lost."]
         );
-        assert_eq!(rated(cluster(14, 14, 85 * GIB)).0, State::Warning);
+        assert_eq!(rate(cluster(14, 14, 85 * GIB)).0, State::Warning);
     }
 }

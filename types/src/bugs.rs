@@ -148,11 +148,11 @@ mod planted {
     pub fn is_planted(bug: Bug) -> bool {
         let mut planted = PLANTED.load(Ordering::Relaxed);
         if planted == NOT_READ {
-            let found = std::env::var(ENV_VAR)
+            let selected = std::env::var(ENV_VAR)
                 .ok()
                 .and_then(|name| Bug::from_name(&name).ok());
-            plant(found);
-            planted = found.map_or(NONE, |bug| bug as u8);
+            plant(selected);
+            planted = selected.map_or(NONE, |bug| bug as u8);
         }
         planted == bug as u8
     }

@@ -79,23 +79,23 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
     let headers: Vec<(&str, String)> = lines
         .map(|(name, value)| (name, value.to_owned()))
         .collect();
-    let connect = Connect::from_headers(&headers[..]).is_ok_and(|read| {
-        assert_eq!(Connect::from_headers(&read.to_headers()[..]), Ok(read));
+    let connect = Connect::from_headers(&headers[..]).is_ok_and(|parsed| {
+        assert_eq!(Connect::from_headers(&parsed.to_headers()[..]), Ok(parsed));
         true
     });
-    let connected = Connected::from_headers(&headers[..]).is_ok_and(|read| {
+    let connected = Connected::from_headers(&headers[..]).is_ok_and(|parsed| {
         assert_eq!(
-            Connected::from_headers(&read.to_prepare_headers()[..]),
-            Ok(read)
+            Connected::from_headers(&parsed.to_prepare_headers()[..]),
+            Ok(parsed)
         );
         true
     });
-    let prepare = Prepare::from_headers(&headers[..]).is_ok_and(|read| {
-        assert_eq!(Prepare::from_headers(&read.to_headers()[..]), Ok(read));
+    let prepare = Prepare::from_headers(&headers[..]).is_ok_and(|parsed| {
+        assert_eq!(Prepare::from_headers(&parsed.to_headers()[..]), Ok(parsed));
         true
     });
-    let ready = Ready::from_headers(&headers[..]).is_ok_and(|read| {
-        assert_eq!(Ready::from_headers(&read.to_headers()[..]), Ok(read));
+    let ready = Ready::from_headers(&headers[..]).is_ok_and(|parsed| {
+        assert_eq!(Ready::from_headers(&parsed.to_headers()[..]), Ok(parsed));
         true
     });
     is_token | connect | connected | prepare | ready

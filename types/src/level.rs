@@ -65,7 +65,7 @@ impl fmt::Debug for Level {
 }
 
 /// From this level on, the addresses of nodes and metadata replicas may be host names.
-pub const HOST_NAMES: Level = Level(3);
+pub const HOST_NAMES_LEVEL: Level = Level(3);
 
 /// From this level on, a reader may ask nodes to skip block verification and do it itself
 /// ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).

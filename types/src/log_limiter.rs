@@ -18,7 +18,7 @@ pub struct LogLimiter(HashMap<String, LastLogged>);
 
 #[derive(Debug)]
 struct LastLogged {
-    at: Instant,
+    time: Instant,
     suppressed: u64,
 }
 
@@ -26,7 +26,8 @@ impl LogLimiter {
     /// Returns `Some` if the line should be logged now, with the number of repeats suppressed since
     /// it was last logged.
     pub fn admit(&mut self, line: &str, now: Instant) -> Option<u64> {
-        let is_old = |last: &LastLogged| now.saturating_duration_since(last.at) >= REPEAT_INTERVAL;
+        let is_old =
+            |last: &LastLogged| now.saturating_duration_since(last.time) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
             self.0.retain(|_, last| !is_old(last));
         }
@@ -45,7 +46,7 @@ impl LogLimiter {
                 self.0.insert(
                     line.to_owned(),
                     LastLogged {
-                        at: now,
+                        time: now,
                         suppressed: 0,
                     },
                 );

@@ -74,16 +74,18 @@ impl HistogramSnapshot {
     /// at the last bound.
     pub fn quantile(&self, fraction: f64) -> Option<f64> {
         let rank = self.count() as f64 * fraction;
-        let (mut below, mut from) = (0.0, 0);
+        let (mut cumulative, mut lower_bound) = (0.0, 0);
         for (count, bound) in self.counts.iter().zip(BOUNDS_MICROS) {
             let in_bucket = *count as f64;
-            if in_bucket > 0.0 && below + in_bucket >= rank {
-                let within = (rank - below) / in_bucket;
-                return Some((from as f64 + (bound - from) as f64 * within) / 1e6);
+            if in_bucket > 0.0 && cumulative + in_bucket >= rank {
+                let bucket_fraction = (rank - cumulative) / in_bucket;
+                return Some(
+                    (lower_bound as f64 + (bound - lower_bound) as f64 * bucket_fraction) / 1e6,
+                );
             }
-            (below, from) = (below + in_bucket, bound);
+            (cumulative, lower_bound) = (cumulative + in_bucket, bound);
         }
-        (self.count() > 0).then_some(from as f64 / 1e6)
+        (self.count() > 0).then_some(lower_bound as f64 / 1e6)
     }
 
     /// Returns the samples recorded since `before`. If the count went down, the process has
@@ -104,8 +106,8 @@ impl HistogramSnapshot {
 
     /// Merges `other` into this snapshot.
     pub fn add(&mut self, other: &Self) {
-        for (count, more) in self.counts.iter_mut().zip(other.counts) {
-            *count = count.saturating_add(more);
+        for (count, other_count) in self.counts.iter_mut().zip(other.counts) {
+            *count = count.saturating_add(other_count);
         }
         self.nanos = self.nanos.saturating_add(other.nanos);
     }

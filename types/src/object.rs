@@ -171,7 +171,7 @@ impl Headers {
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
-            .find(|(known, _)| known == name)
+            .find(|(header_name, _)| header_name == name)
             .map(|(_, value)| value.as_str())
     }
     /// Returns the total bytes of names and values, which `HEADERS_BYTES_MAX` limits.

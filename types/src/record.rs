@@ -254,8 +254,8 @@ impl Stamp {
 
 /// Copies `bytes` to `out[at..]`, truncating if they do not fit. The callers' fixed offsets ensure
 /// that they do.
-fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
-    for (dest, byte) in out.iter_mut().skip(at).zip(bytes) {
+fn put(out: &mut [u8], offset: usize, bytes: &[u8]) {
+    for (dest, byte) in out.iter_mut().skip(offset).zip(bytes) {
         *dest = *byte;
     }
 }

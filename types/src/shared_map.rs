@@ -69,8 +69,8 @@ impl<K, V> Slot<K, V> {
 
     fn is_shared_with(&self, other: &Self) -> bool {
         match (&self.content, &other.content) {
-            (Content::Value(one), Content::Value(other)) => Arc::ptr_eq(one, other),
-            (Content::Node(one), Content::Node(other)) => Arc::ptr_eq(one, other),
+            (Content::Value(left_slot), Content::Value(other)) => Arc::ptr_eq(left_slot, other),
+            (Content::Node(left_slot), Content::Node(other)) => Arc::ptr_eq(left_slot, other),
             _ => false,
         }
     }
@@ -84,11 +84,11 @@ fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> 
 }
 
 /// Restores the invariants after the child at `at` was changed.
-fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, at: usize) {
+fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
     let Slot {
         key,
         content: Content::Node(child),
-    } = &mut slots[at]
+    } = &mut slots[index]
     else {
         return;
     };
@@ -97,8 +97,8 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, at: usize) {
             *key = Arc::clone(&child[0].key);
             return;
         }
-        0..SLOTS_MIN => at.saturating_sub(1)..(at.saturating_sub(1) + 2).min(slots.len()),
-        _ => at..at + 1,
+        0..SLOTS_MIN => index.saturating_sub(1)..(index.saturating_sub(1) + 2).min(slots.len()),
+        _ => index..index + 1,
     };
     let (start, mut merged) = (rebuilt.start, Vec::new());
     for slot in slots.drain(rebuilt) {
@@ -112,20 +112,20 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, at: usize) {
 fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
     let slots = Arc::make_mut(node);
     let end = slots.partition_point(|slot| *slot.key <= key);
-    let at = end.saturating_sub(1);
-    match slots.get_mut(at) {
+    let index = end.saturating_sub(1);
+    match slots.get_mut(index) {
         Some(Slot {
             content: Content::Node(child),
             ..
         }) => {
             let old = insert(child, key, value);
-            rebalance(slots, at);
+            rebalance(slots, index);
             old
         }
         Some(Slot {
-            key: found,
+            key: existing_key,
             content: Content::Value(old),
-        }) if **found == key => Some(std::mem::replace(old, Arc::new(value))),
+        }) if **existing_key == key => Some(std::mem::replace(old, Arc::new(value))),
         _ => {
             slots.insert(
                 end,
@@ -142,16 +142,16 @@ fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> 
 /// Removes `key`, which must be in the subtree, and returns its value.
 fn remove<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> Arc<V> {
     let slots = Arc::make_mut(node);
-    let at = position(slots, key);
-    match &mut slots[at].content {
+    let index = position(slots, key);
+    match &mut slots[index].content {
         Content::Node(child) => {
             let old = remove(child, key);
-            rebalance(slots, at);
+            rebalance(slots, index);
             old
         }
         Content::Value(old) => {
             let old = Arc::clone(old);
-            slots.remove(at);
+            slots.remove(index);
             old
         }
     }
@@ -212,8 +212,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         let mut node = &mut self.root;
         loop {
             let slots = Arc::make_mut(node);
-            let at = position(slots, key);
-            match &mut slots[at].content {
+            let index = position(slots, key);
+            match &mut slots[index].content {
                 Content::Node(child) => node = child,
                 Content::Value(value) => return Some(Arc::make_mut(value)),
             }
@@ -249,12 +249,12 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.len -= 1;
         while let [
             Slot {
-                content: Content::Node(only),
+                content: Content::Node(only_child),
                 ..
             },
         ] = &self.root[..]
         {
-            self.root = Arc::clone(only);
+            self.root = Arc::clone(only_child);
         }
         Some(old)
     }
@@ -317,17 +317,17 @@ impl<K: Ord, V> SharedMap<K, V> {
         let (mut left, mut right) = (self.iter(), other.iter());
         std::iter::from_fn(move || {
             loop {
-                let (one, other) = match (left.peek_slot(), right.peek_slot()) {
+                let (left_slot, other) = match (left.peek_slot(), right.peek_slot()) {
                     (None, None) => return None,
-                    (Some(one), Some(other)) if one.is_shared_with(other) => {
+                    (Some(left_slot), Some(other)) if left_slot.is_shared_with(other) => {
                         left.skip_slot();
                         right.skip_slot();
                         continue;
                     }
                     // Only the side with the smaller key advances.
-                    (Some(one), Some(other)) => match one.key.cmp(&other.key) {
-                        Ordering::Less => (Some(one), None),
-                        Ordering::Equal => (Some(one), Some(other)),
+                    (Some(left_slot), Some(other)) => match left_slot.key.cmp(&other.key) {
+                        Ordering::Less => (Some(left_slot), None),
+                        Ordering::Equal => (Some(left_slot), Some(other)),
                         Ordering::Greater => (None, Some(other)),
                     },
                     only_one => only_one,
@@ -341,17 +341,17 @@ impl<K: Ord, V> SharedMap<K, V> {
                         })
                     )
                 };
-                if is_node(one) {
+                if is_node(left_slot) {
                     left.descend();
                 }
                 if is_node(other) {
                     right.descend();
                 }
-                if is_node(one) || is_node(other) {
+                if is_node(left_slot) || is_node(other) {
                     continue;
                 }
                 let (old, new) = (
-                    one.and_then(|_| left.next()),
+                    left_slot.and_then(|_| left.next()),
                     other.and_then(|_| right.next()),
                 );
                 let (key, _) = old.or(new)?;

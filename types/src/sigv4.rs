@@ -285,8 +285,8 @@ mod tests {
             "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"
         );
         assert!(key.verify(text.as_bytes(), &signature));
-        for wrong in [&[][..], &signature[..31], &[0; 32]] {
-            assert!(!key.verify(text.as_bytes(), wrong));
+        for bad_signature in [&[][..], &signature[..31], &[0; 32]] {
+            assert!(!key.verify(text.as_bytes(), bad_signature));
         }
     }
 

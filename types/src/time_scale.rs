@@ -116,8 +116,8 @@ mod tests {
 
     #[test]
     fn factor_must_be_in_range() {
-        for wrong in ["", "0", "0.05", "-1", "1001", "NaN", "inf", "three"] {
-            assert!(wrong.parse::<TimeScale>().is_err(), "{wrong}");
+        for invalid in ["", "0", "0.05", "-1", "1001", "NaN", "inf", "three"] {
+            assert!(invalid.parse::<TimeScale>().is_err(), "{invalid}");
         }
         let eight: TimeScale = "8".parse().unwrap();
         assert_eq!(

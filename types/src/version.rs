@@ -241,20 +241,20 @@ mod tests {
             retention: Some(Retention { mode, until_ms: 10 }),
             ..Attributes::default()
         };
-        let (governed, compliant) = (
+        let (governance_locked, compliance_locked) = (
             current(RetentionMode::Governance),
             current(RetentionMode::Compliance),
         );
         assert_eq!(
-            [9, 10].map(|now| governed.is_deletable(now, false)),
+            [9, 10].map(|now| governance_locked.is_deletable(now, false)),
             [false, true]
         );
         assert_eq!(
-            [9, 10].map(|now| governed.is_deletable(now, true)),
+            [9, 10].map(|now| governance_locked.is_deletable(now, true)),
             [true, true]
         );
         assert_eq!(
-            [9, 10].map(|now| compliant.is_deletable(now, true)),
+            [9, 10].map(|now| compliance_locked.is_deletable(now, true)),
             [false, true]
         );
         assert!(
@@ -268,44 +268,44 @@ mod tests {
         let retention = |mode, until_ms| Some(Retention { mode, until_ms });
         for (current, new, bypass, allowed) in [
             (
-                &compliant,
+                &compliance_locked,
                 retention(RetentionMode::Compliance, 11),
                 false,
                 true,
             ),
             (
-                &compliant,
+                &compliance_locked,
                 retention(RetentionMode::Compliance, 9),
                 true,
                 false,
             ),
             (
-                &compliant,
+                &compliance_locked,
                 retention(RetentionMode::Governance, 11),
                 true,
                 false,
             ),
-            (&compliant, None, true, false),
+            (&compliance_locked, None, true, false),
             (
-                &governed,
+                &governance_locked,
                 retention(RetentionMode::Compliance, 10),
                 false,
                 true,
             ),
             (
-                &governed,
+                &governance_locked,
                 retention(RetentionMode::Governance, 9),
                 false,
                 false,
             ),
             (
-                &governed,
+                &governance_locked,
                 retention(RetentionMode::Governance, 9),
                 true,
                 true,
             ),
-            (&governed, None, false, false),
-            (&governed, None, true, true),
+            (&governance_locked, None, false, false),
+            (&governance_locked, None, true, true),
         ] {
             assert_eq!(
                 current.can_change_retention(new, 5, bypass),

@@ -38,10 +38,10 @@ impl WireEncryption {
 
     /// Returns this process's mode.
     pub fn of_process() -> Self {
-        let set = PROCESS_MODE.load(Ordering::Relaxed);
+        let stored_mode = PROCESS_MODE.load(Ordering::Relaxed);
         Self::ALL
             .into_iter()
-            .find(|mode| *mode as u8 == set)
+            .find(|mode| *mode as u8 == stored_mode)
             .unwrap_or_default()
     }
 }
@@ -60,8 +60,8 @@ impl FromStr for WireEncryption {
     type Err = WireEncryptionError;
 
     fn from_str(text: &str) -> Result<Self, WireEncryptionError> {
-        let found = Self::ALL.into_iter().find(|mode| mode.to_string() == text);
-        found.ok_or_else(|| WireEncryptionError(text.to_owned()))
+        let matching_mode = Self::ALL.into_iter().find(|mode| mode.to_string() == text);
+        matching_mode.ok_or_else(|| WireEncryptionError(text.to_owned()))
     }
 }
 

@@ -41,19 +41,19 @@ impl Modules {
         );
         let mut rest = String::new();
         for statement in code.split_inclusive(';') {
-            let Some(at) = find_use(statement) else {
+            let Some(use_offset) = find_use(statement) else {
                 rest.push_str(statement);
                 continue;
             };
-            rest.push_str(&statement[..at]);
-            let is_public = statement[..at].trim_end().ends_with("pub")
-                || statement[..at].trim_end().ends_with(')');
-            let tree: String = statement[at + 4..]
+            rest.push_str(&statement[..use_offset]);
+            let is_public = statement[..use_offset].trim_end().ends_with("pub")
+                || statement[..use_offset].trim_end().ends_with(')');
+            let tree: String = statement[use_offset + 4..]
                 .trim_end_matches(';')
                 .split_whitespace()
                 .collect::<Vec<_>>()
                 .join(" ");
-            for (path, name) in leaves(&tree) {
+            for (path, name) in flatten_use_tree(&tree) {
                 if is_public {
                     exports.insert(name, path.clone());
                 }
@@ -70,7 +70,7 @@ impl Modules {
     /// Resolves `path`, as used in `module`, to a module. Returns `None` if it leaves the crate.
     fn resolve(&self, module: &[String], path: &[String], depth: usize) -> Option<Module> {
         let super_count = path.iter().take_while(|part| *part == "super").count();
-        let (mut at, mut rest) = match path.first()?.as_str() {
+        let (mut current_module, mut rest) = match path.first()?.as_str() {
             "crate" => (Vec::new(), &path[1..]),
             "self" => (module.to_vec(), &path[1..]),
             "super" => (
@@ -84,20 +84,20 @@ impl Modules {
             }
         };
         while let Some((next, tail)) = rest.split_first() {
-            at.push(next.clone());
-            if !self.is_module(&at) {
-                at.pop();
+            current_module.push(next.clone());
+            if !self.is_module(&current_module) {
+                current_module.pop();
                 break;
             }
             rest = tail;
         }
         let exported = rest
             .first()
-            .and_then(|name| self.exports.get(&at)?.get(name));
+            .and_then(|name| self.exports.get(&current_module)?.get(name));
         exported
             .filter(|_| depth < 8)
-            .and_then(|path| self.resolve(&at, path, depth + 1))
-            .or(Some(at))
+            .and_then(|path| self.resolve(&current_module, path, depth + 1))
+            .or(Some(current_module))
     }
 
     /// Returns the imports that form cycles between sibling modules.
@@ -119,16 +119,16 @@ impl Modules {
                 }
             }
         }
-        let mut found = Vec::new();
+        let mut cycle_edges = Vec::new();
         for users in graphs.values() {
             for (user, used) in users {
                 let back_edges = used
                     .iter()
                     .filter(|(name, _)| is_reachable(users, name, user));
-                found.extend(back_edges.map(|(_, reason)| reason.clone()));
+                cycle_edges.extend(back_edges.map(|(_, reason)| reason.clone()));
             }
         }
-        found
+        cycle_edges
     }
 }
 
@@ -152,30 +152,30 @@ fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, 
 }
 
 fn without_unit_tests(code: &str) -> &str {
-    let end = code.match_indices("#[cfg(test)]").find(|(at, mark)| {
-        let next = code[at + mark.len()..].trim_start();
+    let end = code.match_indices("#[cfg(test)]").find(|(offset, mark)| {
+        let next = code[offset + mark.len()..].trim_start();
         next.starts_with("mod ")
             && next
                 .split(['{', ';'])
                 .next()
                 .is_some_and(|head| next[head.len()..].starts_with('{'))
     });
-    end.map_or(code, |(at, _)| &code[..at])
+    end.map_or(code, |(offset, _)| &code[..offset])
 }
 
 /// Returns the position of the `use` keyword in a statement.
 fn find_use(statement: &str) -> Option<usize> {
     statement
         .match_indices("use ")
-        .map(|(at, _)| at)
-        .find(|&at| {
-            let before = statement[..at].chars().next_back();
-            before.is_none_or(char::is_whitespace) && !statement[at..].contains("+ use<")
+        .map(|(offset, _)| offset)
+        .find(|&offset| {
+            let before = statement[..offset].chars().next_back();
+            before.is_none_or(char::is_whitespace) && !statement[offset..].contains("+ use<")
         })
 }
 
 /// Flattens a `use` tree into paths, each with the name that it binds.
-fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
+fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
     let tree = tree.trim();
     let Some((head, inner)) = tree.split_once('{') else {
         let (path, name) = tree
@@ -189,8 +189,8 @@ fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
     };
     let inner = inner.rsplit_once('}').map_or(inner, |(inner, _)| inner);
     let (mut depth, mut chunks) = (0, vec![String::new()]);
-    for next in inner.chars() {
-        match next {
+    for ch in inner.chars() {
+        match ch {
             '{' => depth += 1,
             '}' => depth -= 1,
             ',' if depth == 0 => {
@@ -200,18 +200,18 @@ fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
             _ => {}
         }
         if let Some(chunk) = chunks.last_mut() {
-            chunk.push(next);
+            chunk.push(ch);
         }
     }
     let items = chunks.iter().filter(|chunk| !chunk.trim().is_empty());
     items
-        .flat_map(|chunk| leaves(&format!("{}{}", head.trim(), chunk.trim())))
+        .flat_map(|chunk| flatten_use_tree(&format!("{}{}", head.trim(), chunk.trim())))
         .collect()
 }
 
 /// Returns the inline paths that start with `crate`, `self` or `super`.
 fn inline_paths(code: &str) -> Vec<Vec<String>> {
-    let words = code.split(|next: char| !next.is_alphanumeric() && next != '_' && next != ':');
+    let words = code.split(|ch: char| !ch.is_alphanumeric() && ch != '_' && ch != ':');
     let paths = words.filter(|word| {
         ["crate::", "self::", "super::"]
             .iter()

@@ -110,7 +110,7 @@ fn violations(edges: &[Edge]) -> Vec<String> {
             .iter()
             .any(|(is_workspace_crate, _)| *is_workspace_crate == name)
     };
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     for Edge { from, to } in edges {
         let internal = ALLOWED_DEPENDENCIES
             .iter()
@@ -121,25 +121,25 @@ fn violations(edges: &[Edge]) -> Vec<String> {
             .find(|(name, _)| name == to)
             .map(|(_, allowed)| *allowed);
         match (internal, external) {
-            (None, _) => found.push(format!("{from} is not in the table of crates")),
+            (None, _) => messages.push(format!("{from} is not in the table of crates")),
             (Some(allowed), _)
                 if is_workspace_crate(to) && !allowed.split(' ').any(|name| name == to) =>
             {
-                found.push(format!("{from} must not depend on {to}"));
+                messages.push(format!("{from} must not depend on {to}"));
             }
             (_, Some(users)) if !users.contains(&from.as_str()) => {
-                found.push(format!(
+                messages.push(format!(
                     "{from} must not use {to}: only {} may",
                     users.join(", ")
                 ));
             }
             _ if to == "tokio" && WITHOUT_TOKIO.contains(&from.as_str()) => {
-                found.push(format!("{from} must not use tokio"));
+                messages.push(format!("{from} must not use tokio"));
             }
             _ => {}
         }
     }
-    found
+    messages
 }
 
 /// Returns the normal and build dependencies that the workspace's manifests declare, including
@@ -189,11 +189,11 @@ fn workspace_has_only_allowed_dependencies() {
             .any(|edge| edge.from == "node" && edge.to == "types"),
         "no dependencies were read"
     );
-    let found = violations(&edges);
+    let messages = violations(&edges);
     assert!(
-        found.is_empty(),
+        messages.is_empty(),
         "dependencies forbidden by docs/ARCHITECTURE.md:\n  {}",
-        found.join("\n  ")
+        messages.join("\n  ")
     );
 }
 

@@ -13,7 +13,7 @@ pub fn root() -> PathBuf {
 
 /// Returns the root-relative path and the text of every workspace file with this extension.
 pub fn files(extension_name: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut matching_files = Vec::new();
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(&dir)
@@ -43,19 +43,19 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
                     .expect("below the root")
                     .to_string_lossy()
                     .into_owned();
-                found.push((path, fs::read_to_string(&entry).expect("a readable file")));
+                matching_files.push((path, fs::read_to_string(&entry).expect("a readable file")));
             }
         }
     }
-    found.sort();
-    found
+    matching_files.sort();
+    matching_files
 }
 
 /// Splits a file into its code, without comments and literals, and its comments.
 pub fn split(text: &str) -> (String, String) {
     let (mut code, mut comments) = (String::new(), String::new());
     let mut rest = text;
-    while let Some(next) = rest.chars().next() {
+    while let Some(ch) = rest.chars().next() {
         let (length, is_comment) = if rest.starts_with("//") {
             (rest.find('\n').unwrap_or(rest.len()), true)
         } else if rest.starts_with("/*") {
@@ -63,8 +63,8 @@ pub fn split(text: &str) -> (String, String) {
         } else if let Some(length) = literal_len(rest, &code) {
             (length, false)
         } else {
-            code.push(next);
-            rest = &rest[next.len_utf8()..];
+            code.push(ch);
+            rest = &rest[ch.len_utf8()..];
             continue;
         };
         let (chunk, tail) = rest.split_at(length);
@@ -81,8 +81,8 @@ pub fn split(text: &str) -> (String, String) {
 }
 
 /// Returns the length of the string or character literal at the start of `text`, if there is one.
-fn literal_len(text: &str, before: &str) -> Option<usize> {
-    let in_word = before
+fn literal_len(text: &str, preceding_code: &str) -> Option<usize> {
+    let in_word = preceding_code
         .chars()
         .next_back()
         .is_some_and(|last| last.is_alphanumeric() || last == '_');
@@ -92,7 +92,7 @@ fn literal_len(text: &str, before: &str) -> Option<usize> {
     let hashes = text
         .strip_prefix('r')
         .map(|tail| tail.len() - tail.trim_start_matches('#').len());
-    if let Some(hashes) = hashes.filter(|_| !in_word || before.ends_with('b')) {
+    if let Some(hashes) = hashes.filter(|_| !in_word || preceding_code.ends_with('b')) {
         let open = 1 + hashes;
         if text[open..].starts_with('"') {
             let close = format!("\"{}", "#".repeat(hashes));
@@ -113,11 +113,11 @@ fn literal_len(text: &str, before: &str) -> Option<usize> {
 /// Returns the length of a quoted literal that may contain backslash escapes.
 fn quoted_len(text: &str, quote: char) -> usize {
     let mut escaped = false;
-    for (at, next) in text.char_indices().skip(1) {
-        match next {
+    for (offset, ch) in text.char_indices().skip(1) {
+        match ch {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
-            _ if next == quote => return at + next.len_utf8(),
+            _ if ch == quote => return offset + ch.len_utf8(),
             _ => {}
         }
     }

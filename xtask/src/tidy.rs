@@ -31,35 +31,35 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
 const TODO_MARKERS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 
 fn has_word(text: &str, word: &str) -> bool {
-    text.split(|next: char| !next.is_alphanumeric() && next != '_')
-        .any(|found| found == word)
+    text.split(|ch: char| !ch.is_alphanumeric() && ch != '_')
+        .any(|token| token == word)
 }
 
 /// Returns a message for each rule that the file violates.
 fn problems(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split(text);
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     let may_be_unsafe = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
         path.strip_prefix(prefix)
             .is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
     });
     if !may_be_unsafe && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
-        found.push(format!("{path}: unsafe code is not allowed here"));
+        messages.push(format!("{path}: unsafe code is not allowed here"));
     }
     if !text.starts_with("//!") {
-        found.push(format!(
+        messages.push(format!(
             "{path}: missing a leading `//!` comment with the module's purpose and invariants"
         ));
     }
     if code.contains("todo!") || code.contains("unimplemented!") {
-        found.push(format!(
+        messages.push(format!(
             "{path}: contains an unimplemented placeholder macro"
         ));
     }
     for mark in TODO_MARKERS.iter().filter(|mark| has_word(&comments, mark)) {
-        found.push(format!("{path}: {mark} in a comment"));
+        messages.push(format!("{path}: {mark} in a comment"));
     }
-    found
+    messages
 }
 
 /// Returns the paths that a document references: relative link targets, resolved from the
@@ -81,11 +81,11 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
     let is_path = |quoted: &&str| {
         quoted
             .chars()
-            .all(|next| next.is_ascii_alphanumeric() || "/_-.".contains(next))
-            && quoted.starts_with(|next: char| next.is_ascii_lowercase())
+            .all(|ch| ch.is_ascii_alphanumeric() || "/_-.".contains(ch))
+            && quoted.starts_with(|ch: char| ch.is_ascii_lowercase())
             && quoted
                 .match_indices('/')
-                .any(|(at, _)| root().join(&quoted[..at]).join("Cargo.toml").is_file())
+                .any(|(offset, _)| root().join(&quoted[..offset]).join("Cargo.toml").is_file())
     };
     let quoted = text
         .split('`')
@@ -117,7 +117,7 @@ fn paths_in_documents_exist() {
 }
 
 /// Returns the names of a directory's entries, without extensions.
-fn stems(dir: &str) -> BTreeSet<String> {
+fn file_stems(dir: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(root().join(dir)).expect("a readable directory");
     let stem = |path: PathBuf| {
         path.file_stem()
@@ -152,8 +152,8 @@ fn every_fuzz_target_has_program_corpus_and_replay_test() {
         programs.contains("types_messages"),
         "no fuzz targets were read from the manifest"
     );
-    assert_eq!(programs, stems("fuzz/fuzz_targets"));
-    assert_eq!(programs, stems("fuzz/corpus"));
+    assert_eq!(programs, file_stems("fuzz/fuzz_targets"));
+    assert_eq!(programs, file_stems("fuzz/corpus"));
     assert_eq!(programs, replayed);
 }
 
@@ -164,11 +164,11 @@ fn every_file_follows_the_lint_rules() {
         files.iter().any(|(path, _)| path == "types/src/ids.rs"),
         "no source files were found"
     );
-    let found: Vec<String> = files
+    let messages: Vec<String> = files
         .iter()
         .flat_map(|(path, text)| problems(path, text))
         .collect();
-    assert!(found.is_empty(), "\n  {}", found.join("\n  "));
+    assert!(messages.is_empty(), "\n  {}", messages.join("\n  "));
 }
 
 #[test]

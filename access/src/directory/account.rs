@@ -17,27 +17,27 @@ const THUMBPRINTS_MAX: usize = 5;
 const TEXT_MAX: usize = 255;
 
 fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
-    let is_digest =
+    let is_sha1_hex =
         |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_audience = |text: &String| (1..=TEXT_MAX).contains(&text.chars().count());
+    let is_valid_client_id = |text: &String| (1..=TEXT_MAX).contains(&text.chars().count());
     if provider.client_ids.len() > CLIENT_IDS_MAX {
-        return Err(IamError::quota(
+        return Err(IamError::quota_exceeded(
             "ClientIdsPerOpenIdConnectProvider",
             CLIENT_IDS_MAX,
         ));
     }
     if provider.thumbprints.len() > THUMBPRINTS_MAX {
-        return Err(IamError::quota(
+        return Err(IamError::quota_exceeded(
             "ThumbprintsPerOpenIdConnectProvider",
             THUMBPRINTS_MAX,
         ));
     }
-    if !provider.thumbprints.iter().all(is_digest) {
+    if !provider.thumbprints.iter().all(is_sha1_hex) {
         return Err(IamError::InvalidInput(
             "A thumbprint must be 40 hexadecimal digits.".to_owned(),
         ));
     }
-    if !provider.client_ids.iter().all(is_audience) {
+    if !provider.client_ids.iter().all(is_valid_client_id) {
         return Err(IamError::InvalidInput(format!(
             "A client ID must be 1 to {TEXT_MAX} characters long."
         )));
@@ -53,11 +53,11 @@ fn issuer_name(url: &str) -> Result<&str, IamError> {
     let name = name
         .map(|name| name.strip_suffix('/').unwrap_or(name))
         .unwrap_or_default();
-    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
+    let is_allowed_byte = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
     if name.is_empty()
         || name.starts_with('/')
         || url.len() > TEXT_MAX
-        || !name.bytes().all(is_plain)
+        || !name.bytes().all(is_allowed_byte)
     {
         let text = "Invalid Open ID Connect Provider URL: it must be the token issuer, such as \
              https://login.example.org/realms/lab";
@@ -73,11 +73,11 @@ impl Directory {
 
     /// Sets or removes the account alias.
     pub fn set_alias(&self, alias: Option<&str>) -> Result<Changes, IamError> {
-        let is_plain =
+        let is_allowed_byte =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if alias
-            .is_some_and(|alias| !(3..=63).contains(&alias.len()) || !alias.bytes().all(is_plain))
-        {
+        if alias.is_some_and(|alias| {
+            !(3..=63).contains(&alias.len()) || !alias.bytes().all(is_allowed_byte)
+        }) {
             let text = "An account alias must be 3 to 63 lower-case letters, digits or hyphens.";
             return Err(IamError::ValidationError(text.to_owned()));
         }
@@ -88,11 +88,11 @@ impl Directory {
 
     /// Looks up an identity provider by ARN.
     pub fn provider(&self, arn: &str) -> Result<&OidcProvider, IamError> {
-        let missing =
+        let not_found =
             || IamError::NoSuchEntity(format!("OpenIDConnect Provider not found for arn {arn}"));
         self.providers()
             .find(|provider| provider.arn() == arn)
-            .ok_or_else(missing)
+            .ok_or_else(not_found)
     }
 
     /// Registers an identity provider whose tokens the account trusts.
@@ -122,7 +122,7 @@ impl Directory {
             return Err(IamError::EntityAlreadyExists(text));
         }
         if self.providers.len() >= PROVIDERS_MAX {
-            return Err(IamError::quota(
+            return Err(IamError::quota_exceeded(
                 "OpenIdConnectProvidersPerAccount",
                 PROVIDERS_MAX,
             ));

@@ -56,7 +56,7 @@ impl IamError {
     }
 
     /// Returns the error for exceeding the named quota.
-    pub(super) fn quota(quota: &str, limit: usize) -> Self {
+    pub(super) fn quota_exceeded(quota: &str, limit: usize) -> Self {
         Self::LimitExceeded(format!("Cannot exceed quota for {quota}: {limit}"))
     }
 }

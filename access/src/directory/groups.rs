@@ -10,9 +10,9 @@ use super::users::EntitySpec;
 impl Directory {
     pub fn group(&self, name: &str) -> Result<&Group, IamError> {
         let entry = self.groups.get(&name.to_ascii_lowercase());
-        let missing =
+        let not_found =
             || IamError::NoSuchEntity(format!("The group with name {name} cannot be found."));
-        entry.map(|entry| &entry.document).ok_or_else(missing)
+        entry.map(|entry| &entry.document).ok_or_else(not_found)
     }
 
     pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
@@ -66,7 +66,7 @@ impl Directory {
         }
         let old_name = group.entity.name.clone();
         if let Some(new_name) = new_name {
-            names::check("newGroupName", new_name, LONG_NAME_MAX)?;
+            names::check_name("newGroupName", new_name, LONG_NAME_MAX)?;
             new_name.clone_into(&mut group.entity.name);
         }
         let is_renamed = key::<Group>(&old_name) != key::<Group>(&group.entity.name);

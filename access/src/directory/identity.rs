@@ -28,7 +28,7 @@ pub struct Identity {
     /// The permissions boundary.
     pub boundary: Option<Arc<NamedPolicy>>,
     /// The session policies.
-    pub session: Vec<Arc<NamedPolicy>>,
+    pub session_policies: Vec<Arc<NamedPolicy>>,
     /// The access key under which this identity owns buckets. IAM users have none: their buckets
     /// belong to root, as on Amazon S3 they belong to the account.
     pub owner: Option<String>,
@@ -41,7 +41,7 @@ impl Identity {
             principal,
             policies: Vec::new(),
             boundary: None,
-            session: Vec::new(),
+            session_policies: Vec::new(),
             owner,
         }
     }
@@ -159,7 +159,7 @@ impl Directory {
 
     /// Returns the tags of a user or of an assumed role. A federated user inherits its issuer's
     /// tags.
-    pub fn tags_of(&self, principal: &Principal) -> Option<&BTreeMap<String, String>> {
+    pub fn principal_tags(&self, principal: &Principal) -> Option<&BTreeMap<String, String>> {
         let principal = principal.issuer.as_deref().unwrap_or(principal);
         let role = principal
             .role
@@ -198,7 +198,7 @@ impl Directory {
             )?);
         }
         Some(Identity {
-            session: session_policies,
+            session_policies,
             ..subject
         })
     }
@@ -221,7 +221,7 @@ impl Directory {
         })
     }
 
-    fn role_identity(&self, role: &str, id: &str, session: &str) -> Option<Identity> {
+    fn role_identity(&self, role: &str, id: &str, session_name: &str) -> Option<Identity> {
         let Entry { document, compiled } = self.roles.get(&role.to_ascii_lowercase())?;
         // A role recreated with the same name is a different role.
         if document.entity.id != id {
@@ -247,8 +247,8 @@ impl Directory {
             }))
         };
         let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, compile)?);
-        identity.principal.arn = session_arn(document, session);
-        identity.principal.id = format!("{id}:{session}");
+        identity.principal.arn = session_arn(document, session_name);
+        identity.principal.id = format!("{id}:{session_name}");
         Some(identity)
     }
 

@@ -28,18 +28,18 @@ pub(super) struct Indexes {
     /// All access keys.
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// From an access key to the users whose documents list it.
-    pub(super) listed_by: Relation,
+    pub(super) users_by_key: Relation,
     /// From a name to the unlisted keys (those in no user's document) whose display name or access
     /// key equals it.
-    pub(super) claims: Relation,
+    pub(super) unlisted_keys_by_name: Relation,
     /// From an unlisted key to the entry of its implicit user.
     pub(super) implicit_users: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
-    pub(super) unreadable: SharedMap<String, ()>,
+    pub(super) unparsable_users: SharedMap<String, ()>,
     /// From a group to its users.
     pub(super) members: Relation,
     /// Attachment count and boundary count of each managed policy, by ARN.
-    pub(super) uses: SharedMap<String, (usize, usize)>,
+    pub(super) policy_usage: SharedMap<String, (usize, usize)>,
 }
 
 #[derive(Debug)]
@@ -66,19 +66,19 @@ impl Indexes {
 
     /// Whether the key needs an implicit user.
     pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
-        !key.is_root && self.listed_by.get(key.access_key).next().is_none()
+        !key.is_root && self.users_by_key.get(key.access_key).next().is_none()
     }
 
     pub(super) fn set_user(&mut self, name: &str, user: &User, is_present: bool) {
         user.key_records()
-            .for_each(|access_key| self.listed_by.set(access_key, name, is_present));
+            .for_each(|access_key| self.users_by_key.set(access_key, name, is_present));
         user.groups
             .iter()
             .for_each(|group| self.members.set(group, name, is_present));
-        self.count_uses(&user.rights, user.boundary.as_ref(), is_present);
+        self.update_policy_usage(&user.rights, user.boundary.as_ref(), is_present);
     }
 
-    pub(super) fn count_uses(
+    pub(super) fn update_policy_usage(
         &mut self,
         permissions: &PolicySet,
         boundary: Option<&String>,
@@ -86,7 +86,7 @@ impl Indexes {
     ) {
         let attached = permissions.attached.iter().map(|arn| (arn, false));
         for (arn, is_boundary) in attached.chain(boundary.map(|arn| (arn, true))) {
-            let mut uses = self.uses.get(arn).copied().unwrap_or_default();
+            let mut uses = self.policy_usage.get(arn).copied().unwrap_or_default();
             let count = if is_boundary {
                 &mut uses.1
             } else {
@@ -97,7 +97,8 @@ impl Indexes {
             } else {
                 count.saturating_sub(1)
             };
-            self.uses.set(arn.clone(), (uses != (0, 0)).then_some(uses));
+            self.policy_usage
+                .set(arn.clone(), (uses != (0, 0)).then_some(uses));
         }
     }
 }

@@ -27,7 +27,7 @@ pub struct KeyView<'a> {
 
 impl User {
     /// Whether the key was deleted and remains only as this user's owner id.
-    pub fn has_retired(&self, access_key: &str) -> bool {
+    pub fn is_retired_key(&self, access_key: &str) -> bool {
         self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
     }
 
@@ -35,7 +35,7 @@ impl User {
     pub fn key_records(&self) -> impl Iterator<Item = &String> {
         self.keys
             .keys()
-            .chain(self.owner.iter().filter(|owner| self.has_retired(owner)))
+            .chain(self.owner.iter().filter(|owner| self.is_retired_key(owner)))
     }
 }
 
@@ -52,14 +52,14 @@ impl Directory {
         for key in keys {
             let name = key.display_name.to_ascii_lowercase();
             let user = if key.is_root {
-                self.roots.insert(
+                self.root_identities.insert(
                     key.access_key.to_owned(),
                     Arc::new(Identity::root(key.access_key)),
                 );
                 None
-            } else if let Some(name) = indexes.listed_by.get(key.access_key).last() {
+            } else if let Some(name) = indexes.users_by_key.get(key.access_key).last() {
                 Some(name.clone())
-            } else if indexes.unreadable.contains_key(&name) {
+            } else if indexes.unparsable_users.contains_key(&name) {
                 // The user's document is unparsable, so its permissions are unknown.
                 continue;
             } else {
@@ -77,7 +77,7 @@ impl Directory {
             };
             let holder = user.as_ref().and_then(|name| self.users.get(name));
             let is_retired =
-                holder.is_some_and(|holder| holder.document.has_retired(key.access_key));
+                holder.is_some_and(|holder| holder.document.is_retired_key(key.access_key));
             let key_holder = KeyHolder {
                 user,
                 is_enabled: key.is_enabled && !is_retired,
@@ -115,7 +115,7 @@ impl Directory {
     }
 
     /// Returns the user that holds a key, or `None` for root's keys and unknown keys.
-    pub fn holder_of(&self, access_key: &str) -> Option<&User> {
+    pub fn user_for_key(&self, access_key: &str) -> Option<&User> {
         let key_holder = self.keys.get(access_key)?;
         self.users
             .get(key_holder.user.as_ref()?)
@@ -125,18 +125,18 @@ impl Directory {
     /// The id under which the holder of a key owns buckets; `None` for IAM users, whose buckets are
     /// root's.
     pub fn owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
-        self.holder_of(access_key)
+        self.user_for_key(access_key)
             .map_or(Some(access_key), |holder| holder.owner.as_deref())
     }
 
     /// The stored key records of a user, including a retired key.
-    pub(super) fn records_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
+    pub(super) fn stored_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
         user.key_records()
             .map(String::as_str)
             .filter(|key| self.keys.contains_key(*key))
     }
 
-    pub fn keys_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = KeyView<'a>> {
+    pub fn user_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = KeyView<'a>> {
         user.keys.iter().filter_map(|(access_key, created_s)| {
             let is_enabled = self.keys.get(access_key)?.is_enabled;
             Some(KeyView {
@@ -148,7 +148,7 @@ impl Directory {
     }
 
     pub fn root_keys(&self) -> impl Iterator<Item = KeyView<'_>> {
-        self.roots.keys().map(|access_key| KeyView {
+        self.root_identities.keys().map(|access_key| KeyView {
             access_key,
             is_enabled: true,
             created_s: 0,
@@ -163,8 +163,8 @@ impl Directory {
         creation: &CreationInfo,
     ) -> Result<Changes, IamError> {
         let mut user = self.user(user)?.clone();
-        if self.keys_of(&user).count() >= KEYS_MAX {
-            return Err(IamError::quota("AccessKeysPerUser", KEYS_MAX));
+        if self.user_keys(&user).count() >= KEYS_MAX {
+            return Err(IamError::quota_exceeded("AccessKeysPerUser", KEYS_MAX));
         }
         if self.keys.contains_key(access_key) {
             return Err(IamError::EntityAlreadyExists(format!(
@@ -176,7 +176,7 @@ impl Directory {
     }
 
     /// Enables or disables an access key.
-    pub fn enable_key(
+    pub fn set_key_enabled(
         &self,
         user: &str,
         access_key: &str,

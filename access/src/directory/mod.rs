@@ -107,7 +107,7 @@ pub struct Directory {
     providers: SharedMap<String, OidcProvider>,
     account: Account,
     keys: SharedMap<String, KeyHolder>,
-    roots: SharedMap<String, Arc<Identity>>,
+    root_identities: SharedMap<String, Arc<Identity>>,
     indexes: Indexes,
     generation: Generation,
     sessions: SessionCache,
@@ -130,7 +130,7 @@ impl Directory {
             .filter(|key_holder| key_holder.is_enabled)?;
         match &key_holder.user {
             Some(user) => self.identity_by_name(user),
-            None => self.roots.get(access_key).cloned(),
+            None => self.root_identities.get(access_key).cloned(),
         }
     }
 

@@ -45,7 +45,7 @@ pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
 }
 
 /// Validates a name. `parameter` names the request parameter in the error.
-pub fn check(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError> {
+pub fn check_name(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError> {
     if is_valid_name(name, max_len) {
         return Ok(());
     }
@@ -72,16 +72,16 @@ pub fn check_path(path: &str) -> Result<(), IamError> {
 /// Validates the number, length and characters of tags.
 pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     if tags.len() > TAGS_MAX {
-        return Err(IamError::quota("TagsPerResource", TAGS_MAX));
+        return Err(IamError::quota_exceeded("TagsPerResource", TAGS_MAX));
     }
     let is_allowed =
         |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
-    let fits = |text: &str, max_len: usize| {
+    let is_valid = |text: &str, max_len: usize| {
         text.chars().count() <= max_len && text.chars().all(is_allowed)
     };
     match tags
         .iter()
-        .find(|(key, value)| key.is_empty() || !fits(key, 128) || !fits(value, 256))
+        .find(|(key, value)| key.is_empty() || !is_valid(key, 128) || !is_valid(value, 256))
     {
         Some((key, _)) => {
             let text = format!(
@@ -101,10 +101,10 @@ mod tests {
     #[test]
     fn names_and_paths_follow_iam_rules() {
         for name in ["a", "Alice.B+c=d,e@f-g_h", &"x".repeat(64)] {
-            assert!(check("userName", name, NAME_MAX).is_ok(), "{name}");
+            assert!(check_name("userName", name, NAME_MAX).is_ok(), "{name}");
         }
         for name in ["", "a b", "a/b", "ä", "a:b", "a*", &"x".repeat(65)] {
-            assert!(check("userName", name, NAME_MAX).is_err(), "{name}");
+            assert!(check_name("userName", name, NAME_MAX).is_err(), "{name}");
         }
         for path in ["/", "/a/", "/a/b-c/"] {
             assert!(check_path(path).is_ok(), "{path}");
@@ -132,9 +132,12 @@ mod tests {
         assert!(check_tags(&tags("team", "Büro 1/2")).is_ok());
         assert!(check_tags(&tags("", "x")).is_err());
         assert!(check_tags(&tags("a", "<b>")).is_err());
-        let many = (0..51)
+        let too_many_tags = (0..51)
             .map(|number| (number.to_string(), String::new()))
             .collect();
-        assert_eq!(check_tags(&many).unwrap_err().code(), "LimitExceeded");
+        assert_eq!(
+            check_tags(&too_many_tags).unwrap_err().code(),
+            "LimitExceeded"
+        );
     }
 }

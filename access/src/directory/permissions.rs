@@ -46,7 +46,7 @@ impl Directory {
         })
     }
 
-    fn change(
+    fn update_policy_set(
         &self,
         holder: PolicyHolder<'_>,
         change: impl FnOnce(&mut PolicySet) -> Result<(), IamError>,
@@ -80,14 +80,14 @@ impl Directory {
     }
 
     /// Creates or replaces an inline policy.
-    pub fn put_inline(
+    pub fn put_inline_policy(
         &self,
         holder: PolicyHolder<'_>,
         name: &str,
         text: &str,
     ) -> Result<Changes, IamError> {
-        names::check("policyName", name, LONG_NAME_MAX)?;
-        self.change(holder, |permissions| {
+        names::check_name("policyName", name, LONG_NAME_MAX)?;
+        self.update_policy_set(holder, |permissions| {
             Policy::parse_identity(text)?;
             permissions.inline.insert(name.to_owned(), text.to_owned());
             let limit = holder.inline_size_limit();
@@ -108,8 +108,12 @@ impl Directory {
         })
     }
 
-    pub fn delete_inline(&self, holder: PolicyHolder<'_>, name: &str) -> Result<Changes, IamError> {
-        self.change(holder, |permissions| {
+    pub fn delete_inline_policy(
+        &self,
+        holder: PolicyHolder<'_>,
+        name: &str,
+    ) -> Result<Changes, IamError> {
+        self.update_policy_set(holder, |permissions| {
             match permissions.inline.remove(name) {
                 Some(_) => Ok(()),
                 None => Err(no_such_policy(holder, name)),
@@ -117,19 +121,19 @@ impl Directory {
         })
     }
 
-    pub fn attach(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
+    pub fn attach_policy(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
         let arn = self.attachable_arn(arn)?;
-        self.change(holder, |permissions| {
+        self.update_policy_set(holder, |permissions| {
             permissions.attached.insert(arn);
             if permissions.attached.len() > ATTACHED_MAX {
-                return Err(IamError::quota("PoliciesPerEntity", ATTACHED_MAX));
+                return Err(IamError::quota_exceeded("PoliciesPerEntity", ATTACHED_MAX));
             }
             Ok(())
         })
     }
 
-    pub fn detach(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
-        self.change(holder, |permissions| {
+    pub fn detach_policy(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
+        self.update_policy_set(holder, |permissions| {
             if permissions.attached.remove(arn) {
                 return Ok(());
             }

@@ -45,9 +45,9 @@ fn document(policy: &BuiltinPolicy) -> ManagedPolicy {
     }
 }
 
-fn check_text(text: &str) -> Result<(), IamError> {
+fn check_policy_text(text: &str) -> Result<(), IamError> {
     if limits::size(text) > limits::MANAGED {
-        return Err(IamError::quota("PolicySize", limits::MANAGED));
+        return Err(IamError::quota_exceeded("PolicySize", limits::MANAGED));
     }
     Policy::parse_identity(text)?;
     Ok(())
@@ -77,12 +77,12 @@ impl Directory {
     }
 
     /// Returns the customer managed and built-in policies.
-    pub fn all_managed(&self) -> impl Iterator<Item = &ManagedPolicy> {
+    pub fn all_managed_policies(&self) -> impl Iterator<Item = &ManagedPolicy> {
         self.customer_policies()
             .chain(BUILTINS.iter().map(|entry| &entry.document))
     }
 
-    pub fn managed(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
+    pub fn managed_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         self.policy_entry(arn)
             .map(|entry| &entry.document)
             .ok_or_else(|| not_found(arn))
@@ -100,7 +100,11 @@ impl Directory {
     /// Returns how many entities have the policy attached, and how many use it as their permissions
     /// boundary.
     pub fn usage_counts(&self, arn: &str) -> (usize, usize) {
-        self.indexes.uses.get(arn).copied().unwrap_or_default()
+        self.indexes
+            .policy_usage
+            .get(arn)
+            .copied()
+            .unwrap_or_default()
     }
 
     pub fn create_policy(
@@ -112,7 +116,7 @@ impl Directory {
     ) -> Result<(Changes, ManagedPolicy), IamError> {
         let entity = spec.entity("policyName", LONG_NAME_MAX, "ANPA", creation)?;
         check_description(description.unwrap_or_default())?;
-        check_text(text)?;
+        check_policy_text(text)?;
         if self
             .policies
             .contains_key(&entity.name.to_ascii_lowercase())
@@ -123,7 +127,7 @@ impl Directory {
             );
             return Err(IamError::EntityAlreadyExists(text));
         }
-        let first = PolicyVersion {
+        let first_version = PolicyVersion {
             text: text.to_owned(),
             created_s: creation.now_s,
         };
@@ -131,7 +135,7 @@ impl Directory {
             entity,
             description: description.map(str::to_owned),
             updated_s: creation.now_s,
-            versions: BTreeMap::from([(1, first)]),
+            versions: BTreeMap::from([(1, first_version)]),
             default: 1,
             next: 2,
             is_builtin: false,
@@ -148,7 +152,7 @@ impl Directory {
         creation: &CreationInfo,
     ) -> Result<(Changes, u32), IamError> {
         let mut policy = self.mutable_policy(arn)?.clone();
-        check_text(text)?;
+        check_policy_text(text)?;
         if policy.versions.len() >= VERSIONS_MAX {
             let text = "A managed policy can have up to 5 versions. Before you create a new version, you \
                  must delete an existing version.";
@@ -227,7 +231,7 @@ impl Directory {
 
     /// Looks up a customer managed policy. Fails for built-in policies, which are immutable.
     fn mutable_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
-        let policy = self.managed(arn)?;
+        let policy = self.managed_policy(arn)?;
         if policy.is_builtin {
             let text = format!("Policy {arn} is built in and cannot be changed.");
             return Err(IamError::AccessDenied(text));

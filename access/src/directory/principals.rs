@@ -10,7 +10,7 @@ use crate::{ACCOUNT, Policy, PolicyError, principal};
 use serde_json::Value;
 
 /// The result of resolving an ARN in a `Principal` element.
-enum Resolved {
+enum ResolvedPrincipal {
     /// A user, role or role session, identified by its `aws:userid`.
     Id(String),
     /// A federated user. It has no record: its name is chosen when its token is issued.
@@ -21,10 +21,10 @@ enum Resolved {
 }
 
 impl Directory {
-    fn resolve(&self, arn: &str) -> Resolved {
+    fn resolve_principal(&self, arn: &str) -> ResolvedPrincipal {
         let mut parts = arn.splitn(6, ':').skip(4);
         let (Some(ACCOUNT), Some(resource)) = (parts.next(), parts.next()) else {
-            return Resolved::OtherAccount;
+            return ResolvedPrincipal::OtherAccount;
         };
         let (kind, path) = resource.split_once('/').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
@@ -47,23 +47,23 @@ impl Directory {
                 })
             }
             _ if arn == format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}") => {
-                return Resolved::FederatedUser;
+                return ResolvedPrincipal::FederatedUser;
             }
             _ => None,
         };
         match candidate {
-            Some((actual, id)) if actual == arn => Resolved::Id(id),
+            Some((actual, id)) if actual == arn => ResolvedPrincipal::Id(id),
             Some((actual, _)) => {
-                Resolved::Missing(format!("{arn} does not exist; did you mean {actual}?"))
+                ResolvedPrincipal::Missing(format!("{arn} does not exist; did you mean {actual}?"))
             }
-            None => Resolved::Missing(format!("{arn} does not exist")),
+            None => ResolvedPrincipal::Missing(format!("{arn} does not exist")),
         }
     }
 
     /// Returns the current ARN of the principal that `arn` named when it was bound to `id`, or
     /// `None` if that principal was deleted.
     fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
-        if matches!(self.resolve(arn), Resolved::Id(current) if current == id) {
+        if matches!(self.resolve_principal(arn), ResolvedPrincipal::Id(current) if current == id) {
             return Some(arn.to_owned());
         }
         // Roles cannot be renamed.
@@ -74,8 +74,8 @@ impl Directory {
 
     fn is_canonical_id(&self, id: &str) -> bool {
         let has_id = |user: &super::User| user.owner.as_deref() == Some(id);
-        self.roots.contains_key(id)
-            || self.holder_of(id).is_some_and(has_id)
+        self.root_identities.contains_key(id)
+            || self.user_for_key(id).is_some_and(has_id)
             || self.users().any(has_id)
     }
 
@@ -83,10 +83,12 @@ impl Directory {
     fn missing_reason(&self, principal: &PolicyPrincipal) -> Option<String> {
         match principal {
             PolicyPrincipal::Wildcard | PolicyPrincipal::Account => None,
-            PolicyPrincipal::Arn(arn) => match self.resolve(arn) {
-                Resolved::Id(_) | Resolved::FederatedUser => None,
-                Resolved::OtherAccount => Some(format!("{arn} belongs to another account")),
-                Resolved::Missing(text) => Some(text),
+            PolicyPrincipal::Arn(arn) => match self.resolve_principal(arn) {
+                ResolvedPrincipal::Id(_) | ResolvedPrincipal::FederatedUser => None,
+                ResolvedPrincipal::OtherAccount => {
+                    Some(format!("{arn} belongs to another account"))
+                }
+                ResolvedPrincipal::Missing(text) => Some(text),
             },
             PolicyPrincipal::Bound { arn, id } => self
                 .current_arn(arn, id)
@@ -109,25 +111,25 @@ impl Directory {
 
     /// Returns the ids to store with a new policy. Fails if the policy names a user or role of this
     /// account that does not exist with exactly that ARN.
-    pub fn bind(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
+    pub fn bind_principals(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids = PrincipalIds::new();
         for principal in policy.principals() {
             match principal {
-                PolicyPrincipal::Arn(arn) => match self.resolve(arn) {
-                    Resolved::Id(id) => drop(ids.insert(arn.to_string(), id)),
-                    Resolved::Missing(text) => return Err(invalid(&text)),
-                    Resolved::FederatedUser | Resolved::OtherAccount => {}
+                PolicyPrincipal::Arn(arn) => match self.resolve_principal(arn) {
+                    ResolvedPrincipal::Id(id) => drop(ids.insert(arn.to_string(), id)),
+                    ResolvedPrincipal::Missing(text) => return Err(invalid_principal_error(&text)),
+                    ResolvedPrincipal::FederatedUser | ResolvedPrincipal::OtherAccount => {}
                 },
                 PolicyPrincipal::Canonical(_) => self
                     .missing_reason(principal)
-                    .map_or(Ok(()), |text| Err(invalid(&text)))?,
+                    .map_or(Ok(()), |text| Err(invalid_principal_error(&text)))?,
                 _ => {}
             }
         }
         Ok(ids)
     }
 
-    /// Like [`Self::bind`], but also rejects other accounts, as S3 rejects accounts that do not
+    /// Like [`Self::bind_principals`], but also rejects other accounts, as S3 rejects accounts that do not
     /// exist.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut accounts = policy.principals().filter(|principal| {
@@ -137,8 +139,8 @@ impl Directory {
             )
         });
         match accounts.find_map(|principal| self.missing_reason(principal)) {
-            Some(text) => Err(invalid(&text)),
-            None => self.bind(policy),
+            Some(text) => Err(invalid_principal_error(&text)),
+            None => self.bind_principals(policy),
         }
     }
 
@@ -163,13 +165,13 @@ impl Directory {
         };
         for statement in json
             .get_mut("Statement")
-            .map(one_or_many)
+            .map(as_mut_slice)
             .unwrap_or_default()
         {
             for element in ["/Principal/AWS", "/NotPrincipal/AWS"] {
                 for name in statement
                     .pointer_mut(element)
-                    .map(one_or_many)
+                    .map(as_mut_slice)
                     .unwrap_or_default()
                 {
                     if let Some(new) = name.as_str().and_then(|old| changed.get(old)) {
@@ -251,11 +253,11 @@ pub(super) fn session_arn(role: &Role, session: &str) -> String {
     )
 }
 
-fn invalid(text: &str) -> PolicyError {
+fn invalid_principal_error(text: &str) -> PolicyError {
     PolicyError(format!("Invalid principal in policy: {text}"))
 }
 
-fn one_or_many(value: &mut Value) -> &mut [Value] {
+fn as_mut_slice(value: &mut Value) -> &mut [Value] {
     match value {
         Value::Array(values) => values,
         value => std::slice::from_mut(value),

@@ -10,7 +10,7 @@ use crate::policy::limits;
 use crate::{NamedPolicy, Policy};
 
 /// Valid range of a role's maximum session duration, in seconds.
-const SESSION_S: std::ops::RangeInclusive<u32> = 3_600..=43_200;
+const SESSION_DURATION_RANGE_S: std::ops::RangeInclusive<u32> = 3_600..=43_200;
 /// Maximum length of a description, in characters.
 const DESCRIPTION_MAX: usize = 1_000;
 
@@ -28,9 +28,9 @@ impl RoleUpdate<'_> {
     fn apply(self, directory: &Directory, role: &mut Role) -> Result<(), IamError> {
         if let Some(trust) = self.trust {
             if limits::size(trust) > limits::TRUST {
-                return Err(IamError::quota("ACLSizePerRole", limits::TRUST));
+                return Err(IamError::quota_exceeded("ACLSizePerRole", limits::TRUST));
             }
-            role.trust_ids = directory.bind(&Policy::parse_trust(trust)?)?;
+            role.trust_ids = directory.bind_principals(&Policy::parse_trust(trust)?)?;
             trust.clone_into(&mut role.trust);
         }
         if let Some(description) = self.description {
@@ -38,11 +38,11 @@ impl RoleUpdate<'_> {
             role.description = Some(description.to_owned()).filter(|text| !text.is_empty());
         }
         if let Some(seconds) = self.session_s_max {
-            if !SESSION_S.contains(&seconds) {
+            if !SESSION_DURATION_RANGE_S.contains(&seconds) {
                 let text = format!(
                     "maxSessionDuration must be between {} and {} seconds.",
-                    SESSION_S.start(),
-                    SESSION_S.end()
+                    SESSION_DURATION_RANGE_S.start(),
+                    SESSION_DURATION_RANGE_S.end()
                 );
                 return Err(IamError::ValidationError(text));
             }
@@ -64,14 +64,14 @@ pub fn check_description(text: &str) -> Result<(), IamError> {
 impl Directory {
     pub fn role(&self, name: &str) -> Result<&Role, IamError> {
         let entry = self.roles.get(&name.to_ascii_lowercase());
-        let missing =
+        let not_found =
             || IamError::NoSuchEntity(format!("The role with name {name} cannot be found."));
-        entry.map(|entry| &entry.document).ok_or_else(missing)
+        entry.map(|entry| &entry.document).ok_or_else(not_found)
     }
 
     /// Returns the role's parsed trust policy, or `None` if it is unparsable, in which case the
     /// role cannot be assumed.
-    pub fn trust(&self, role: &Role) -> Option<NamedPolicy> {
+    pub fn named_trust_policy(&self, role: &Role) -> Option<NamedPolicy> {
         let name = format!("the trust policy of the role {}", role.entity.name);
         Some(NamedPolicy {
             name,
@@ -95,7 +95,7 @@ impl Directory {
         let mut role = Role {
             entity,
             boundary,
-            session_s_max: *SESSION_S.start(),
+            session_s_max: *SESSION_DURATION_RANGE_S.start(),
             ..Role::default()
         };
         update.apply(self, &mut role)?;

@@ -15,7 +15,7 @@ struct MockStore {
     /// Display name and enabled flag, by access key.
     keys: BTreeMap<String, (String, bool)>,
     documents: BTreeMap<String, String>,
-    created: u32,
+    created_count: u32,
 }
 
 impl MockStore {
@@ -42,11 +42,11 @@ impl MockStore {
         Directory::load(keys, &self.documents)
     }
 
-    fn creation(&mut self) -> CreationInfo {
-        self.created += 1;
+    fn next_creation_info(&mut self) -> CreationInfo {
+        self.created_count += 1;
         CreationInfo {
             now_s: 7,
-            id: format!("{:017}", self.created),
+            id: format!("{:017}", self.created_count),
         }
     }
 
@@ -68,19 +68,19 @@ impl MockStore {
         }
     }
 
-    fn change(&mut self, change: impl FnOnce(&Directory) -> Result<Changes, IamError>) {
+    fn commit(&mut self, change: impl FnOnce(&Directory) -> Result<Changes, IamError>) {
         let changes = change(&self.directory()).unwrap();
         self.apply(changes);
     }
 
-    fn user(&mut self, name: &str, access_key: &str) {
-        let creation = self.creation();
+    fn create_user(&mut self, name: &str, access_key: &str) {
+        let creation = self.next_creation_info();
         let spec = EntitySpec {
             name,
             ..EntitySpec::default()
         };
-        self.change(|directory| Ok(directory.create_user(spec, None, &creation)?.0));
-        self.change(|directory| directory.create_key(name, access_key, &creation));
+        self.commit(|directory| Ok(directory.create_user(spec, None, &creation)?.0));
+        self.commit(|directory| directory.create_key(name, access_key, &creation));
     }
 
     fn may_read(&self, access_key: &str) -> bool {
@@ -95,11 +95,11 @@ fn may_read(identity: &Identity) -> bool {
     let Identity {
         policies,
         boundary,
-        session,
+        session_policies: session,
         principal,
         ..
     } = identity;
-    let rules = ApplicablePolicies {
+    let applicable_policies = ApplicablePolicies {
         identity: policies,
         boundary: boundary.as_deref(),
         session,
@@ -112,7 +112,7 @@ fn may_read(identity: &Identity) -> bool {
         resource: "arn:aws:s3:::b/k",
         context: &context,
     };
-    decide(&rules, &request).is_allowed
+    decide(&applicable_policies, &request).is_allowed
 }
 
 #[test]
@@ -143,9 +143,9 @@ fn implicit_users_use_display_name_if_unique() {
 }
 
 #[test]
-fn user_with_document_keeps_its_name() {
+fn persisted_user_keeps_its_name_on_collision() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("A", "ann")]);
-    store.change(|directory| directory.persist_user("ann"));
+    store.commit(|directory| directory.persist_user("ann"));
     store.keys.insert("B".to_owned(), ("ann".to_owned(), true));
     let directory = store.directory();
     let (first, second) = (
@@ -163,34 +163,35 @@ fn user_with_document_keeps_its_name() {
 #[test]
 fn user_and_group_policies_apply() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
-    store.user("ann", "A");
+    store.create_user("ann", "A");
     assert!(!store.may_read("A"));
     assert_eq!(store.directory().identity_for_key("A").unwrap().owner, None);
-    let creation = store.creation();
+    let creation = store.next_creation_info();
     let spec = EntitySpec {
         name: "Readers",
         ..EntitySpec::default()
     };
-    store.change(|directory| Ok(directory.create_group(spec, &creation)?.0));
-    store.change(|directory| directory.put_inline(PolicyHolder::Group("readers"), "p", READ));
-    store.change(|directory| directory.set_membership("ANN", "READERS", true));
+    store.commit(|directory| Ok(directory.create_group(spec, &creation)?.0));
+    store
+        .commit(|directory| directory.put_inline_policy(PolicyHolder::Group("readers"), "p", READ));
+    store.commit(|directory| directory.set_membership("ANN", "READERS", true));
     assert!(store.may_read("A"));
-    store.change(|directory| directory.update_group("readers", Some("others"), None));
+    store.commit(|directory| directory.update_group("readers", Some("others"), None));
     assert!(store.may_read("A") && store.directory().group("readers").is_err());
-    store.change(|directory| directory.put_inline(PolicyHolder::User("ann"), "p", DENY));
+    store.commit(|directory| directory.put_inline_policy(PolicyHolder::User("ann"), "p", DENY));
     assert!(!store.may_read("A"));
-    store.change(|directory| directory.delete_inline(PolicyHolder::User("ann"), "p"));
-    store.change(|directory| directory.enable_key("ann", "A", false));
+    store.commit(|directory| directory.delete_inline_policy(PolicyHolder::User("ann"), "p"));
+    store.commit(|directory| directory.set_key_enabled("ann", "A", false));
     assert!(!store.may_read("A"));
-    let rejected = store.directory().delete_group("others").unwrap_err();
-    assert_eq!(rejected.code(), "DeleteConflict");
+    let error = store.directory().delete_group("others").unwrap_err();
+    assert_eq!(error.code(), "DeleteConflict");
 }
 
 #[test]
 fn unparsable_policy_denies() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("B", "bob")]);
-    store.user("ann", "A");
-    store.change(|directory| directory.put_inline(PolicyHolder::User("ann"), "read", READ));
+    store.create_user("ann", "A");
+    store.commit(|directory| directory.put_inline_policy(PolicyHolder::User("ann"), "read", READ));
     assert!(store.may_read("A"));
     let document = store.documents["user/ann"].clone();
     // A policy in a future format, which might contain a deny.
@@ -217,31 +218,35 @@ fn unparsable_policy_denies() {
 #[test]
 fn boundary_applies_and_blocks_policy_deletion() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
-    store.user("ann", "A");
-    let creation = store.creation();
+    store.create_user("ann", "A");
+    let creation = store.next_creation_info();
     let spec = EntitySpec {
         name: "deny",
         path: Some("/x/"),
         ..EntitySpec::default()
     };
-    store.change(|directory| Ok(directory.create_policy(spec, None, DENY, &creation)?.0));
+    store.commit(|directory| Ok(directory.create_policy(spec, None, DENY, &creation)?.0));
     let arn = "arn:aws:iam::000000000000:policy/x/deny";
-    let read = "arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess";
-    store.change(|directory| directory.attach(PolicyHolder::User("ann"), read));
+    let read_only_arn = "arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess";
+    store.commit(|directory| directory.attach_policy(PolicyHolder::User("ann"), read_only_arn));
     assert!(store.may_read("A"));
-    store.change(|directory| directory.set_user_boundary("ann", Some(arn)));
+    store.commit(|directory| directory.set_user_boundary("ann", Some(arn)));
     assert!(!store.may_read("A"));
     assert_eq!(
         store.directory().delete_policy(arn).unwrap_err().code(),
         "DeleteConflict"
     );
-    store.change(|directory| Ok(directory.add_version(arn, READ, true, &creation)?.0));
+    store.commit(|directory| Ok(directory.add_version(arn, READ, true, &creation)?.0));
     assert!(store.may_read("A"));
-    store.change(|directory| directory.set_user_boundary("ann", None));
-    store.change(|directory| directory.delete_version(arn, 1));
-    store.change(|directory| directory.delete_policy(arn));
+    store.commit(|directory| directory.set_user_boundary("ann", None));
+    store.commit(|directory| directory.delete_version(arn, 1));
+    store.commit(|directory| directory.delete_policy(arn));
     assert_eq!(
-        store.directory().delete_policy(read).unwrap_err().code(),
+        store
+            .directory()
+            .delete_policy(read_only_arn)
+            .unwrap_err()
+            .code(),
         "AccessDenied"
     );
 }
@@ -249,8 +254,8 @@ fn boundary_applies_and_blocks_policy_deletion() {
 #[test]
 fn owner_keeps_buckets_after_key_rotation() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("A", "ann")]);
-    let creation = store.creation();
-    store.change(|directory| directory.create_key("ann", "A2", &creation));
+    let creation = store.next_creation_info();
+    store.commit(|directory| directory.create_key("ann", "A2", &creation));
     assert_eq!(
         store
             .directory()
@@ -260,11 +265,11 @@ fn owner_keeps_buckets_after_key_rotation() {
             .as_deref(),
         Some("A")
     );
-    let full = store
+    let error = store
         .directory()
         .create_key("ann", "A3", &creation)
         .unwrap_err();
-    assert_eq!(full.code(), "LimitExceeded");
+    assert_eq!(error.code(), "LimitExceeded");
     assert_eq!(
         store
             .directory()
@@ -273,7 +278,7 @@ fn owner_keeps_buckets_after_key_rotation() {
             .code(),
         "DeleteConflict"
     );
-    store.change(|directory| directory.remove_key("ann", "A", true));
+    store.commit(|directory| directory.remove_key("ann", "A", true));
     assert_eq!(
         store
             .directory()
@@ -288,13 +293,13 @@ fn owner_keeps_buckets_after_key_rotation() {
         store.directory().identity_for_key("A").is_none(),
         "a retired key cannot be enabled again"
     );
-    store.change(|directory| directory.update_user("ann", Some("anna"), None));
+    store.commit(|directory| directory.update_user("ann", Some("anna"), None));
     assert_eq!(store.keys["A2"].0, "anna");
     assert_eq!(
         store.directory().delete_user("anna").unwrap_err().code(),
         "DeleteConflict"
     );
-    store.change(|directory| directory.force_delete_user("anna"));
+    store.commit(|directory| directory.force_delete_user("anna"));
     assert!(
         store.documents.is_empty()
             && !store.keys.contains_key("A2")
@@ -306,7 +311,7 @@ fn owner_keeps_buckets_after_key_rotation() {
 fn deleting_role_ends_its_sessions() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
     let create = |store: &mut MockStore| {
-        let creation = store.creation();
+        let creation = store.next_creation_info();
         let update = RoleUpdate {
             trust: Some(TRUST),
             ..RoleUpdate::default()
@@ -315,8 +320,8 @@ fn deleting_role_ends_its_sessions() {
             name: "Job",
             ..EntitySpec::default()
         };
-        store.change(|directory| Ok(directory.create_role(spec, None, update, &creation)?.0));
-        store.change(|directory| directory.put_inline(PolicyHolder::Role("job"), "p", READ));
+        store.commit(|directory| Ok(directory.create_role(spec, None, update, &creation)?.0));
+        store.commit(|directory| directory.put_inline_policy(PolicyHolder::Role("job"), "p", READ));
     };
     create(&mut store);
     let id = store.directory().role("job").unwrap().entity.id.clone();
@@ -348,8 +353,8 @@ fn deleting_role_ends_its_sessions() {
         directory.delete_role("job").unwrap_err().code(),
         "DeleteConflict"
     );
-    store.change(|directory| directory.delete_inline(PolicyHolder::Role("job"), "p"));
-    store.change(|directory| directory.delete_role("job"));
+    store.commit(|directory| directory.delete_inline_policy(PolicyHolder::Role("job"), "p"));
+    store.commit(|directory| directory.delete_role("job"));
     create(&mut store);
     assert!(
         store
@@ -363,7 +368,7 @@ fn deleting_role_ends_its_sessions() {
 #[test]
 fn federated_user_is_limited_by_issuer_and_session() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("alice", "alice")]);
-    store.change(|directory| directory.put_inline(PolicyHolder::User("alice"), "p", READ));
+    store.commit(|directory| directory.put_inline_policy(PolicyHolder::User("alice"), "p", READ));
     let directory = store.directory();
     let session = |access_key: &str, policies: &[&str]| {
         let (access_key, secret_digest, name) =
@@ -395,7 +400,7 @@ fn federated_user_is_limited_by_issuer_and_session() {
         ("000000000000:page", None)
     );
     assert_eq!(
-        directory.tags_of(&federated.principal),
+        directory.principal_tags(&federated.principal),
         Some(&directory.user("alice").unwrap().entity.tags)
     );
     assert!(may_read(&federated) && !may_read(&session("alice", &[]).unwrap()));
@@ -408,7 +413,7 @@ fn federated_user_is_limited_by_issuer_and_session() {
 #[test]
 fn identity_providers_are_named_by_their_issuer() {
     let mut store = MockStore::default();
-    let creation = store.creation();
+    let creation = store.next_creation_info();
     let create = |directory: &Directory, url: &str| {
         directory.create_provider(
             url,
@@ -418,7 +423,7 @@ fn identity_providers_are_named_by_their_issuer() {
             &creation,
         )
     };
-    store.change(|directory| Ok(create(directory, "https://login.example.org/realms/lab/")?.0));
+    store.commit(|directory| Ok(create(directory, "https://login.example.org/realms/lab/")?.0));
     let directory = store.directory();
     let arn = "arn:aws:iam::000000000000:oidc-provider/login.example.org/realms/lab";
     assert_eq!(

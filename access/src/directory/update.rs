@@ -28,12 +28,12 @@ impl Directory {
         let documents = documents
             .into_iter()
             .map(|(name, text)| (name.as_str(), Some(text.as_str())));
-        Self::default().updated(keys.map(|key| (key.access_key, Some(key))), documents)
+        Self::default().with_updates(keys.map(|key| (key.access_key, Some(key))), documents)
     }
 
     /// Returns a copy with the given access keys and documents replaced, or removed where they are
     /// `None`. Each may occur only once.
-    pub fn updated<'a>(
+    pub fn with_updates<'a>(
         &self,
         keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
         documents: impl Iterator<Item = (&'a str, Option<&'a str>)>,
@@ -46,7 +46,7 @@ impl Directory {
             providers: self.providers.clone(),
             account: self.account.clone(),
             keys: self.keys.clone(),
-            roots: self.roots.clone(),
+            root_identities: self.root_identities.clone(),
             indexes: self.indexes.clone(),
             ..Self::default()
         };
@@ -96,7 +96,7 @@ impl Directory {
             .for_each(|access_key| next.release_key(access_key));
         for (name, user, exists) in users {
             next.indexes
-                .unreadable
+                .unparsable_users
                 .set(name.to_owned(), (exists && user.is_none()).then_some(()));
             next.set_user(name, user);
         }
@@ -139,7 +139,12 @@ impl Directory {
                 }
             } else if let Some(name) = names.pop() {
                 if !visited.contains(&name) {
-                    keys.extend(self.indexes.claims.get(&name).map(String::as_str));
+                    keys.extend(
+                        self.indexes
+                            .unlisted_keys_by_name
+                            .get(&name)
+                            .map(String::as_str),
+                    );
                     visited.insert(name);
                 }
             } else {
@@ -151,7 +156,7 @@ impl Directory {
     /// Undoes [`Self::assign_keys`] for one key.
     fn release_key(&mut self, access_key: &str) {
         self.keys.remove(access_key);
-        self.roots.remove(access_key);
+        self.root_identities.remove(access_key);
         if let Some(name) = self.indexes.implicit_users.remove(access_key) {
             self.users.remove(name.as_str());
         }
@@ -162,7 +167,9 @@ impl Directory {
             .into_iter()
             .flatten()
         {
-            self.indexes.claims.set(&name, access_key, false);
+            self.indexes
+                .unlisted_keys_by_name
+                .set(&name, access_key, false);
         }
     }
 
@@ -174,7 +181,9 @@ impl Directory {
             .collect();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
             for name in claimed_names(*key) {
-                self.indexes.claims.set(&name, key.access_key, true);
+                self.indexes
+                    .unlisted_keys_by_name
+                    .set(&name, key.access_key, true);
             }
         }
         self.add_keys(&keys, &indexes);
@@ -192,10 +201,11 @@ impl Directory {
 
     fn set_group(&mut self, name: &str, group: Option<Group>) {
         if let Some(old) = self.groups.get(name) {
-            self.indexes.count_uses(&old.document.rights, None, false);
+            self.indexes
+                .update_policy_usage(&old.document.rights, None, false);
         }
         if let Some(new) = &group {
-            self.indexes.count_uses(&new.rights, None, true);
+            self.indexes.update_policy_usage(&new.rights, None, true);
         }
         self.groups.set(name.to_owned(), group.map(Entry::from));
     }
@@ -203,11 +213,11 @@ impl Directory {
     fn set_role(&mut self, name: &str, role: Option<Role>) {
         if let Some(Entry { document: old, .. }) = self.roles.get(name) {
             self.indexes
-                .count_uses(&old.rights, old.boundary.as_ref(), false);
+                .update_policy_usage(&old.rights, old.boundary.as_ref(), false);
         }
         if let Some(new) = &role {
             self.indexes
-                .count_uses(&new.rights, new.boundary.as_ref(), true);
+                .update_policy_usage(&new.rights, new.boundary.as_ref(), true);
         }
         self.roles.set(name.to_owned(), role.map(Entry::from));
     }
@@ -225,10 +235,10 @@ mod tests {
     const POLICY: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
 
     /// Renders the directory's observable state, for comparison.
-    fn observe(directory: &Directory) -> String {
+    fn observable_state(directory: &Directory) -> String {
         let holders = NAMES.map(|key| {
             (
-                directory.holder_of(key),
+                directory.user_for_key(key),
                 directory
                     .identity_for_key(key)
                     .map(|identity| identity.principal.arn.clone()),
@@ -285,12 +295,12 @@ mod tests {
                     };
                     changed_documents.insert(path);
                 }
-                directory = directory.updated(
+                directory = directory.with_updates(
                     changed_keys.iter().map(|key| (*key, keys[key])),
                     changed_documents.iter().map(|name| (name.as_str(), documents.get(name).map(String::as_str))),
                 );
                 let read = Directory::load(keys.values().flatten().copied(), &documents);
-                prop_assert_eq!(observe(&directory), observe(&read));
+                prop_assert_eq!(observable_state(&directory), observable_state(&read));
             }
         }
     }
@@ -313,7 +323,7 @@ mod tests {
                 .clone()
         };
         assert!(name(&old).contains("old"));
-        let new = old.updated(
+        let new = old.with_updates(
             std::iter::empty(),
             [("group/g", Some(group("new").as_str()))].into_iter(),
         );

@@ -29,7 +29,7 @@ impl EntitySpec<'_> {
         creation: &CreationInfo,
     ) -> Result<Entity, IamError> {
         let path = self.path.unwrap_or("/");
-        names::check(parameter, self.name, max_len)?;
+        names::check_name(parameter, self.name, max_len)?;
         names::check_path(path)?;
         check_tags(&self.tags)?;
         Ok(Entity {
@@ -45,9 +45,9 @@ impl EntitySpec<'_> {
 impl Directory {
     pub fn user(&self, name: &str) -> Result<&User, IamError> {
         let entry = self.users.get(&name.to_ascii_lowercase());
-        let missing =
+        let not_found =
             || IamError::NoSuchEntity(format!("The user with name {name} cannot be found."));
-        entry.map(|entry| &entry.document).ok_or_else(missing)
+        entry.map(|entry| &entry.document).ok_or_else(not_found)
     }
 
     /// Creates a user without access keys.
@@ -98,7 +98,7 @@ impl Directory {
         let Some(new_name) = new_name.filter(|new| *new != user.entity.name) else {
             return Changes::put(&user);
         };
-        names::check("newUserName", new_name, NAME_MAX)?;
+        names::check_name("newUserName", new_name, NAME_MAX)?;
         if !new_name.eq_ignore_ascii_case(name) {
             self.check_user_name_free(new_name)?;
         }
@@ -111,7 +111,7 @@ impl Directory {
             changes.and_key(access_key, KeyChange::Rename(new_name.to_owned()))
         };
         Ok(self
-            .records_of(&user)
+            .stored_keys(&user)
             .fold(changes.and_put(&user)?, rename_key))
     }
 
@@ -150,7 +150,7 @@ impl Directory {
         if is_member {
             user.groups.insert(name);
             if user.groups.len() > GROUPS_MAX {
-                return Err(IamError::quota("GroupsPerUser", GROUPS_MAX));
+                return Err(IamError::quota_exceeded("GroupsPerUser", GROUPS_MAX));
             }
         } else if !user.groups.remove(&name) {
             let text = format!("User {} is not in group {group}.", user.entity.name);
@@ -167,7 +167,7 @@ impl Directory {
                 "Cannot delete entity, must {prerequisite} first."
             )))
         };
-        if self.keys_of(user).next().is_some() {
+        if self.user_keys(user).next().is_some() {
             return conflict("delete access keys");
         }
         if !user.rights.inline.is_empty() {
@@ -185,7 +185,7 @@ impl Directory {
     /// Deletes a user together with its access keys, policies and memberships.
     pub fn force_delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
-        let keys = self.records_of(user);
+        let keys = self.stored_keys(user);
         Ok(keys.fold(Changes::remove(user), |changes, access_key| {
             changes.and_key(access_key, KeyChange::Remove)
         }))

@@ -116,18 +116,18 @@ fn not_an_arn(text: &str) -> ParseError {
 
 /// Splits at the first five colons that are outside policy variables.
 fn split(text: &str, has_variables: bool) -> Vec<&str> {
-    let (mut parts, mut from, mut in_variable) = (Vec::new(), 0, false);
-    for (at, byte) in text.bytes().enumerate() {
+    let (mut parts, mut part_start, mut in_variable) = (Vec::new(), 0, false);
+    for (index, byte) in text.bytes().enumerate() {
         match byte {
-            b'{' if has_variables && text[..at].ends_with('$') => in_variable = true,
+            b'{' if has_variables && text[..index].ends_with('$') => in_variable = true,
             b'}' => in_variable = false,
             b':' if !in_variable && parts.len() < PARTS - 1 => {
-                parts.push(&text[from..at]);
-                from = at + 1;
+                parts.push(&text[part_start..index]);
+                part_start = index + 1;
             }
             _ => {}
         }
     }
-    parts.push(&text[from..]);
+    parts.push(&text[part_start..]);
     parts
 }

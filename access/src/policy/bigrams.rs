@@ -54,10 +54,10 @@ impl Bigrams {
     }
 
     /// Subset test. Hash collisions can cause false positives.
-    pub(super) fn is_subset_of(&self, others: &Self) -> bool {
+    pub(super) fn is_subset_of(&self, superset: &Self) -> bool {
         self.0
             .iter()
-            .zip(&others.0)
+            .zip(&superset.0)
             .fold(0, |missing, (own, other)| missing | own & !other)
             == 0
     }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn substrings_are_subsets_and_others_rarely() {
+    fn filter_accepts_substrings_with_few_false_positives() {
         let text = Bigrams::from_text("arn:aws:s3:::data/home/alice/set/part-00017.parquet");
         for part in ["", "a", "arn:aws:s3:::data/", "alice", "/part-", ".parquet"] {
             assert!(Bigrams::from_text(part).is_subset_of(&text), "{part}");
@@ -84,17 +84,17 @@ mod tests {
 
     #[test]
     fn intersection_is_subset_of_both() {
-        let (one, two) = (
+        let (left, right) = (
             Bigrams::from_text("data/home"),
             Bigrams::from_text("home/data"),
         );
-        let common = one.intersection(two);
+        let common = left.intersection(right);
         assert!(
-            common.is_subset_of(&one)
-                && common.is_subset_of(&two)
+            common.is_subset_of(&left)
+                && common.is_subset_of(&right)
                 && Bigrams::from_text("home").is_subset_of(&common)
         );
         assert!(!Bigrams::from_text("a/h").is_subset_of(&common));
-        assert_eq!(Bigrams::ALL.intersection(one), one);
+        assert_eq!(Bigrams::ALL.intersection(left), left);
     }
 }

@@ -132,15 +132,15 @@ pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseErro
         resources.partition(|arn| arn.is_bucket(bucket));
     let MatchList { list, is_negated } = &statement.actions;
     for action in list {
-        let (on_objects, on_buckets) = (
+        let (is_object_action, is_bucket_action) = (
             matches_any(action, &OBJECT_ACTIONS),
             matches_any(action, &BUCKET_ACTIONS),
         );
-        if !on_objects && !on_buckets {
+        if !is_object_action && !is_bucket_action {
             return Err(ParseError::new("Policy has invalid action"));
         }
-        let applies =
-            on_objects && !object_arns.is_empty() || on_buckets && !bucket_arns.is_empty();
+        let applies = is_object_action && !object_arns.is_empty()
+            || is_bucket_action && !bucket_arns.is_empty();
         if lists_resources && !is_negated && !applies {
             return Err(ParseError::new(
                 "Action does not apply to any resource(s) in statement",

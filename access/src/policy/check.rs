@@ -35,7 +35,7 @@ impl Policy {
                         )
                     }
                     Some(Availability::Actions(_))
-                        if !statement.allows && never_holds(statement, condition) =>
+                        if !statement.is_allow && never_holds(statement, condition) =>
                     {
                         format!(
                             "Conditions do not apply to combination of actions and resources in \
@@ -44,7 +44,7 @@ impl Policy {
                     }
                     Some(_) => continue,
                 };
-                return Err(ParseError::new(text).at(&statement.label).into());
+                return Err(ParseError::new(text).with_location(&statement.label).into());
             }
         }
         Ok(())
@@ -54,7 +54,7 @@ impl Policy {
     /// requester, or returns `None` if it can match.
     pub(crate) fn findings(
         &self,
-        missing: impl Fn(&PolicyPrincipal) -> Option<String>,
+        missing_reason: impl Fn(&PolicyPrincipal) -> Option<String>,
     ) -> Vec<Finding> {
         let mut findings = Vec::new();
         for statement in &self.statements {
@@ -78,12 +78,12 @@ impl Policy {
             .then(|| "none of its actions exist".to_owned());
             findings.extend(
                 principals
-                    .filter_map(&missing)
+                    .filter_map(&missing_reason)
                     .chain(conditions)
                     .chain(actions)
                     .map(|problem| Finding {
                         statement: statement.label.to_string(),
-                        is_deny: !statement.allows,
+                        is_deny: !statement.is_allow,
                         problem,
                     }),
             );

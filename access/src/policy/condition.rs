@@ -4,7 +4,7 @@ use super::arn::Arn;
 use super::error::ParseError;
 use super::json::Json;
 use super::pattern::{Pattern, Syntax};
-use super::values::{Network, boolean, date, number};
+use super::values::{Network, date, parse_boolean, parse_number};
 use crate::condition_keys::normalize;
 use crate::request::{Request, Values};
 use base64::Engine;
@@ -85,7 +85,8 @@ impl Condition {
             ));
         };
         let parse = |(key, values): &(String, Json)| {
-            Self::parse(operator, key, values, has_variables).map_err(|error| error.at(key))
+            Self::parse(operator, key, values, has_variables)
+                .map_err(|error| error.with_location(key))
         };
         keys.iter().map(parse).collect()
     }
@@ -108,31 +109,32 @@ impl Condition {
         let (if_exists, name) = name
             .strip_suffix("IfExists")
             .map_or((false, name), |name| (true, name));
-        let (is_negated, positive) = split_negation(name);
+        let (is_negated, positive_name) = split_negation(name);
         let mut values = scalars(values)?;
         if key.eq_ignore_ascii_case(COPY_SOURCE) {
             values
                 .iter_mut()
                 .for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
         }
-        let test = Operator::parse(positive, &values, has_variables)?;
-        let test = test.filter(|test| {
-            !matches!(test, Operator::Null(_)) || quantifier == Quantifier::Single && !if_exists
+        let parsed_operator = Operator::parse(positive_name, &values, has_variables)?;
+        let parsed_operator = parsed_operator.filter(|parsed_operator| {
+            !matches!(parsed_operator, Operator::Null(_))
+                || quantifier == Quantifier::Single && !if_exists
         });
-        let test =
-            test.ok_or_else(|| ParseError::new(format!("Invalid Condition type : {operator}")))?;
+        let parsed_operator = parsed_operator
+            .ok_or_else(|| ParseError::new(format!("Invalid Condition type : {operator}")))?;
         Ok(Self {
             key: normalize(key),
             quantifier,
             if_exists,
             is_negated,
-            operator: test,
+            operator: parsed_operator,
         })
     }
 
     /// Evaluates the condition. If a request value has the wrong type for the operator, it fails
     /// closed: an `Allow` does not apply, and a `Deny` does.
-    pub(super) fn holds(&self, request: &Request<'_>, allows: bool) -> bool {
+    pub(super) fn holds(&self, request: &Request<'_>, is_allow_statement: bool) -> bool {
         let values = request
             .values(&self.key)
             .filter(|values| values.iter().next().is_some());
@@ -146,7 +148,8 @@ impl Condition {
         let Some(values) = values else {
             return self.holds_without_key();
         };
-        self.holds_for(values, request).unwrap_or(!allows)
+        self.holds_for(values, request)
+            .unwrap_or(!is_allow_statement)
     }
 
     /// Whether the condition holds for a request that lacks its key.
@@ -251,7 +254,7 @@ impl Operator {
         if let Some(order) = operator.strip_prefix("Numeric").and_then(order) {
             return Ok(Some(Self::Number(
                 order,
-                parse_each(values, "a number", number)?,
+                parse_each(values, "a number", parse_number)?,
             )));
         }
         if let Some(order) = operator.strip_prefix("Date").and_then(order) {
@@ -266,14 +269,14 @@ impl Operator {
                 let arn = |text: &str| Arn::parse(text, has_variables).ok();
                 Self::Arn(parse_each(values, "an ARN", arn)?)
             }
-            "Bool" => Self::Bool(parse_each(values, "a boolean", boolean)?),
+            "Bool" => Self::Bool(parse_each(values, "a boolean", parse_boolean)?),
             "BinaryEquals" => Self::Binary(parse_each(values, "base64", binary)?),
             "IpAddress" => Self::Ip(parse_each(
                 values,
                 "an IP address or CIDR range",
                 Network::parse,
             )?),
-            "Null" => Self::Null(parse_each(values, "a boolean", boolean)?),
+            "Null" => Self::Null(parse_each(values, "a boolean", parse_boolean)?),
             _ => return Ok(None),
         }))
     }
@@ -289,14 +292,14 @@ impl Operator {
                 .any(|pattern| pattern.matches_ignore_case(value, request)),
             Self::Arn(arns) => arns.iter().any(|arn| arn.matches(value, request)),
             Self::Number(order, numbers) => {
-                let value = number(value)?;
+                let value = parse_number(value)?;
                 numbers.iter().any(|number| order.holds(value.cmp(number)))
             }
             Self::Date(order, dates) => {
                 let value = date(value)?;
                 dates.iter().any(|date| order.holds(value.cmp(date)))
             }
-            Self::Bool(booleans) => booleans.contains(&boolean(value)?),
+            Self::Bool(booleans) => booleans.contains(&parse_boolean(value)?),
             Self::Binary(binaries) => binaries.iter().any(|binary| **binary == *value.as_bytes()),
             Self::Ip(networks) => {
                 let address = value.parse().ok()?;

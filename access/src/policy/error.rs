@@ -24,7 +24,7 @@ impl ParseError {
     }
 
     /// Prepends `element` to the error's location.
-    pub(super) fn at(self, element: impl Display) -> Self {
+    pub(super) fn with_location(self, element: impl Display) -> Self {
         let dot = if self.location.is_empty() { "" } else { "." };
         Self {
             location: format!("{element}{dot}{}", self.location),

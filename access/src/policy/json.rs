@@ -22,13 +22,13 @@ pub(super) enum Json {
 
 impl Json {
     pub(super) fn parse(text: &str) -> Result<Self, ParseError> {
-        let syntax =
+        let syntax_error =
             |error: serde_json::Error| ParseError::new(format!("Syntax errors in policy. {error}"));
         let mut reader = serde_json::Deserializer::from_str(text);
         let value = DepthBudget(DEPTH_MAX)
             .deserialize(&mut reader)
-            .map_err(syntax)?;
-        reader.end().map_err(syntax)?;
+            .map_err(syntax_error)?;
+        reader.end().map_err(syntax_error)?;
         Ok(value)
     }
 
@@ -112,14 +112,17 @@ impl<'de> Visitor<'de> for DepthBudget {
         Ok(Json::List(list))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
         let depth_left = self.descend()?;
         let mut object: Vec<(String, Json)> = Vec::new();
-        while let Some(name) = values.next_key::<String>()? {
-            if object.iter().any(|(known, _)| *known == name) {
+        while let Some(name) = entries.next_key::<String>()? {
+            if object
+                .iter()
+                .any(|(existing_name, _)| *existing_name == name)
+            {
                 return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
             }
-            object.push((name, values.next_value_seed(DepthBudget(depth_left))?));
+            object.push((name, entries.next_value_seed(DepthBudget(depth_left))?));
         }
         Ok(Json::Object(object))
     }

@@ -18,7 +18,7 @@ pub const TRUST: usize = 2_048;
 pub const SESSION: usize = 2_048;
 
 /// Maximum raw length of any policy in bytes, including whitespace.
-const TEXT_BYTES: usize = 128 << 10;
+const MAX_TEXT_BYTES: usize = 128 << 10;
 
 /// Returns the size that counts towards the limits: the number of non-whitespace characters.
 pub fn size(text: &str) -> usize {
@@ -28,8 +28,8 @@ pub fn size(text: &str) -> usize {
 }
 
 /// Rejects text that is too long for any kind of policy, before it is parsed.
-pub(super) fn check(text: &str) -> Result<(), PolicyError> {
-    if text.len() > TEXT_BYTES || size(text) > BUCKET_BYTES {
+pub(super) fn check_document_size(text: &str) -> Result<(), PolicyError> {
+    if text.len() > MAX_TEXT_BYTES || size(text) > BUCKET_BYTES {
         return Err(PolicyError(
             "Policy exceeds the maximum allowed document size.".to_owned(),
         ));

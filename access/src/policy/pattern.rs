@@ -80,12 +80,13 @@ impl Pattern {
 
     /// Returns the literals that every matching string contains.
     pub(super) fn literals(&self) -> impl Iterator<Item = &str> {
-        let (one, tokens) = match self {
+        let (single_literal, tokens) = match self {
             Self::All => (None, &[][..]),
             Self::Exact(text) | Self::Prefix(text) => (Some(&**text), &[][..]),
             Self::Tokens(tokens) => (None, &**tokens),
         };
-        one.into_iter()
+        single_literal
+            .into_iter()
             .chain(tokens.iter().filter_map(|token| match token {
                 Token::Text(text) => Some(&**text),
                 _ => None,
@@ -120,8 +121,10 @@ impl Pattern {
         match self {
             Self::Exact(exact) => exact.eq_ignore_ascii_case(text) || lower(exact) == lower(text),
             Self::Tokens(tokens) => {
-                let resolved: Option<String> =
-                    tokens.iter().map(|token| resolve(token, request)).collect();
+                let resolved: Option<String> = tokens
+                    .iter()
+                    .map(|token| resolve_token(token, request))
+                    .collect();
                 resolved.is_some_and(|resolved| lower(&resolved) == lower(text))
             }
             Self::All | Self::Prefix(_) => false,
@@ -129,7 +132,7 @@ impl Pattern {
     }
 }
 
-fn resolve<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
+fn resolve_token<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
     match token {
         Token::Text(text) => Some(text),
         Token::Variable(key, default) => request
@@ -141,8 +144,8 @@ fn resolve<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
 }
 
 fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
-    let (mut parsed, mut literal, mut rest) = (Vec::new(), String::new(), text);
-    let mut wildcards = 0;
+    let (mut parsed_tokens, mut literal, mut rest) = (Vec::new(), String::new(), text);
+    let mut wildcard_count = 0;
     while let Some(character) = rest.chars().next() {
         let after = &rest[character.len_utf8()..];
         let token = match character {
@@ -154,9 +157,9 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
                 match variable {
                     Token::Text(text) => literal.push_str(&text),
                     variable => {
-                        flush(&mut parsed, &mut literal);
-                        parsed.push(variable);
-                        wildcards += 1;
+                        flush_literal(&mut parsed_tokens, &mut literal);
+                        parsed_tokens.push(variable);
+                        wildcard_count += 1;
                     }
                 }
                 continue;
@@ -167,24 +170,24 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
                 continue;
             }
         };
-        flush(&mut parsed, &mut literal);
+        flush_literal(&mut parsed_tokens, &mut literal);
         // Collapse consecutive `*`.
-        if token != Token::AnyString || parsed.last() != Some(&Token::AnyString) {
-            parsed.push(token);
-            wildcards += 1;
+        if token != Token::AnyString || parsed_tokens.last() != Some(&Token::AnyString) {
+            parsed_tokens.push(token);
+            wildcard_count += 1;
         }
         rest = after;
     }
-    flush(&mut parsed, &mut literal);
-    if wildcards > WILDCARDS_MAX {
+    flush_literal(&mut parsed_tokens, &mut literal);
+    if wildcard_count > WILDCARDS_MAX {
         return Err(ParseError::new(format!(
             "A value must have at most {WILDCARDS_MAX} wildcards and variables"
         )));
     }
-    Ok(parsed)
+    Ok(parsed_tokens)
 }
 
-fn flush(tokens: &mut Vec<Token>, literal: &mut String) {
+fn flush_literal(tokens: &mut Vec<Token>, literal: &mut String) {
     if !literal.is_empty() {
         tokens.push(Token::Text(std::mem::take(literal).into()));
     }
@@ -193,23 +196,22 @@ fn flush(tokens: &mut Vec<Token>, literal: &mut String) {
 /// Parses the `${…}` at the start of `text`, and returns it with the remaining text.
 fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     let invalid = || ParseError::new(format!("Invalid policy variable: {text:?}"));
-    let inner = text.strip_prefix("${").ok_or_else(invalid)?;
+    let body = text.strip_prefix("${").ok_or_else(invalid)?;
     if let Some((character, after)) = ["*}", "?}", "$}"].iter().find_map(|special| {
-        inner
-            .strip_prefix(special)
+        body.strip_prefix(special)
             .map(|after| (&special[..1], after))
     }) {
         return Ok((Token::Text(character.into()), after));
     }
-    let end = inner.find(['}', ',']).ok_or_else(invalid)?;
-    let key = inner[..end].trim();
+    let key_end = body.find(['}', ',']).ok_or_else(invalid)?;
+    let key = body[..key_end].trim();
     let is_key = key.contains(':') && !key.contains(['$', '{', '*', '?', '\'']);
     let key: Box<str> = if is_key {
         normalize(key)
     } else {
         return Err(invalid());
     };
-    let after = &inner[end..];
+    let after = &body[key_end..];
     if let Some(after) = after.strip_prefix('}') {
         return Ok((Token::Variable(key, None), after));
     }
@@ -223,8 +225,8 @@ fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
 }
 
 fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
-    if let Some(Token::Text(end)) = tokens.last()
-        && !text.ends_with(&**end)
+    if let Some(Token::Text(suffix)) = tokens.last()
+        && !text.ends_with(&**suffix)
     {
         return false;
     }
@@ -238,15 +240,15 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
             None => None,
             Some((Token::AnyString, [])) => return true,
             Some((Token::AnyString, rest)) => {
-                let Some(from) = skip_to_candidate(rest, text) else {
+                let Some(position) = skip_to_candidate(rest, text) else {
                     return false;
                 };
-                backtrack = Some((rest, from));
-                Some((rest, from))
+                backtrack = Some((rest, position));
+                Some((rest, position))
             }
             Some((Token::AnyChar, rest)) => skip_char(text).map(|text| (rest, text)),
             Some((token, rest)) => {
-                let Some(expected) = resolve(token, request) else {
+                let Some(expected) = resolve_token(token, request) else {
                     return false;
                 };
                 text.strip_prefix(expected).map(|text| (rest, text))
@@ -254,11 +256,14 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
         };
         (tokens, text) = match (next, backtrack) {
             (Some(next), _) => next,
-            (None, Some((after, from))) => {
-                let from = skip_char(from).and_then(|from| skip_to_candidate(after, from));
-                let Some(from) = from else { return false };
-                backtrack = Some((after, from));
-                (after, from)
+            (None, Some((backtrack_tokens, position))) => {
+                let position = skip_char(position)
+                    .and_then(|position| skip_to_candidate(backtrack_tokens, position));
+                let Some(position) = position else {
+                    return false;
+                };
+                backtrack = Some((backtrack_tokens, position));
+                (backtrack_tokens, position)
             }
             (None, None) => return false,
         };
@@ -270,8 +275,8 @@ fn skip_to_candidate<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
     let Some(Token::Text(literal)) = tokens.first() else {
         return Some(text);
     };
-    let first = literal.chars().next()?;
-    text.find(first).map(|at| &text[at..])
+    let first_char = literal.chars().next()?;
+    text.find(first_char).map(|index| &text[index..])
 }
 
 fn skip_char(text: &str) -> Option<&str> {

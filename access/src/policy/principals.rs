@@ -43,7 +43,7 @@ impl PolicyPrincipal {
     /// Parses a `Principal` or `NotPrincipal` element.
     pub(super) fn parse(element: &Json) -> Result<Box<[Self]>, ParseError> {
         match element {
-            Json::String(text) if text == "*" => Ok([Self::Wildcard].into()),
+            Json::String(message) if message == "*" => Ok([Self::Wildcard].into()),
             Json::Object(kinds) if !kinds.is_empty() => {
                 let mut entries = Vec::new();
                 for (kind, names) in kinds {
@@ -54,8 +54,9 @@ impl PolicyPrincipal {
                         .filter(|names| !names.is_empty())
                         .ok_or_else(invalid)?
                     {
-                        let text = format!("Invalid principal in policy: {kind:?}:{name:?}");
-                        entries.push(Self::parse_one(kind, name).ok_or(ParseError::new(text))?);
+                        let message = format!("Invalid principal in policy: {kind:?}:{name:?}");
+                        entries
+                            .push(Self::parse_entry(kind, name).ok_or(ParseError::new(message))?);
                     }
                 }
                 Ok(entries.into())
@@ -64,10 +65,10 @@ impl PolicyPrincipal {
         }
     }
 
-    fn parse_one(kind: &str, name: &str) -> Option<Self> {
+    fn parse_entry(kind: &str, name: &str) -> Option<Self> {
         match kind {
             "AWS" if name == "*" => Some(Self::Wildcard),
-            "AWS" if is_account(name) => Some(Self::from_account(name)),
+            "AWS" if is_account_id(name) => Some(Self::from_account(name)),
             "AWS" => Self::from_arn(name),
             _ if name.is_empty() || name.contains('*') => None,
             "CanonicalUser" => Some(Self::Canonical(name.into())),
@@ -89,34 +90,34 @@ impl PolicyPrincipal {
 
     fn from_arn(arn: &str) -> Option<Self> {
         let mut parts = arn.splitn(6, ':');
-        let head = [(); 4].map(|()| parts.next());
+        let leading_parts = [(); 4].map(|()| parts.next());
         let (account, name) = (parts.next()?, parts.next()?);
         let [
             Some("arn"),
             Some("aws" | "aws-cn" | "aws-us-gov"),
             Some(service),
             Some(""),
-        ] = head
+        ] = leading_parts
         else {
             return None;
         };
         let (kind, path) = name.split_once('/').unwrap_or((name, ""));
         let is_known = match (service, kind) {
             ("iam", "root") => {
-                return (name == "root" && is_account(account))
+                return (name == "root" && is_account_id(account))
                     .then(|| Self::from_account(account));
             }
             ("iam", "user" | "role") | ("sts", "federated-user") => !path.is_empty(),
             ("sts", "assumed-role") => path.split('/').filter(|part| !part.is_empty()).count() == 2,
             _ => false,
         };
-        let is_fixed = is_account(account) && !name.contains(['*', '?']);
+        let is_fixed = is_account_id(account) && !name.contains(['*', '?']);
         (is_known && is_fixed).then(|| Self::Arn(arn.into()))
     }
 
     /// Returns how this entry matches `principal`, if it does.
     pub(super) fn matches(&self, principal: &Principal) -> Option<PrincipalMatch> {
-        let directly = |matches: bool| matches.then_some(PrincipalMatch::Direct);
+        let direct_match_if = |matches: bool| matches.then_some(PrincipalMatch::Direct);
         let own_match = match self {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
@@ -128,17 +129,19 @@ impl PolicyPrincipal {
                 PrincipalKind::AssumedRole if principal.id.split(':').next() == Some(id) => {
                     Some(PrincipalMatch::Role)
                 }
-                PrincipalKind::AssumedRole | PrincipalKind::User => directly(**id == *principal.id),
+                PrincipalKind::AssumedRole | PrincipalKind::User => {
+                    direct_match_if(**id == *principal.id)
+                }
                 _ => None,
             },
             // A federated user carries its issuer's canonical id so that it can own what it writes.
             // That id does not name the session.
-            Self::Canonical(id) => directly(
+            Self::Canonical(id) => direct_match_if(
                 principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
             ),
-            Self::Federated(provider) => directly(principal.is_from_provider(provider)),
+            Self::Federated(provider) => direct_match_if(principal.is_from_provider(provider)),
             Self::Service(name) => {
-                directly(principal.kind == PrincipalKind::Service && **name == *principal.id)
+                direct_match_if(principal.kind == PrincipalKind::Service && **name == *principal.id)
             }
             Self::OtherAccount(_) => None,
         };
@@ -178,6 +181,6 @@ pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> b
     }
 }
 
-fn is_account(text: &str) -> bool {
+fn is_account_id(text: &str) -> bool {
     text.len() == ACCOUNT.len() && text.bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -35,19 +35,19 @@ pub(super) fn is_public(statement: &Statement) -> bool {
                 )
             })
     });
-    statement.allows && has_public_principal && !statement.conditions.iter().any(restricts_access)
+    statement.is_allow && has_public_principal && !statement.conditions.iter().any(restricts_access)
 }
 
 fn restricts_access(condition: &Condition) -> bool {
     // Unsigned requests have values for some keys, such as `anonymous` for `aws:userid`.
     let (principal, context) = (Principal::anonymous(), Context::default());
-    let unsigned = Request {
+    let anonymous_request = Request {
         principal: &principal,
         action: "",
         resource: "",
         context: &context,
     };
-    if !condition.is_positive() || condition.holds(&unsigned, true) {
+    if !condition.is_positive() || condition.holds(&anonymous_request, true) {
         return false;
     }
     match &condition.operator {
@@ -55,8 +55,8 @@ fn restricts_access(condition: &Condition) -> bool {
             &*condition.key == "aws:sourceip"
                 && !networks.iter().any(super::values::Network::is_public)
         }
-        Operator::String(texts) | Operator::StringIgnoreCase(texts) => {
-            RESTRICTING_KEYS.contains(&&*condition.key) && texts.iter().all(Pattern::is_fixed)
+        Operator::String(patterns) | Operator::StringIgnoreCase(patterns) => {
+            RESTRICTING_KEYS.contains(&&*condition.key) && patterns.iter().all(Pattern::is_fixed)
         }
         Operator::Arn(arns) => {
             RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_fixed)

@@ -38,7 +38,7 @@ pub(super) struct Statement {
     /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
     pub(super) label: Box<str>,
     pub(super) sid: Option<Box<str>>,
-    pub(super) allows: bool,
+    pub(super) is_allow: bool,
     /// `None` in identity policies, which apply to their holder.
     pub(super) principals: Option<MatchList<PolicyPrincipal>>,
     /// In lower case; the request's action must be too.
@@ -79,7 +79,8 @@ impl Statement {
             Some(Json::String(effect)) if effect == "Allow" => true,
             Some(Json::String(effect)) if effect == "Deny" => false,
             Some(_) => {
-                return Err(ParseError::new("Invalid effect: must be Allow or Deny").at("Effect"));
+                return Err(ParseError::new("Invalid effect: must be Allow or Deny")
+                    .with_location("Effect"));
             }
             None => return Err(ParseError::new("Missing required field Effect")),
         };
@@ -87,7 +88,7 @@ impl Statement {
         Ok(Self {
             label: label.into(),
             sid,
-            allows,
+            is_allow: allows,
             principals: elements.principals(kind, allows)?,
             actions: elements.actions(kind)?,
             resource_bigrams: resources
@@ -99,20 +100,20 @@ impl Statement {
     }
 
     /// Whether the action, resource and conditions match the request. The principal is not checked.
-    pub(super) fn covers(&self, query: &PreparedRequest<'_>) -> bool {
-        let request = &query.request;
-        self.resource_bigrams.is_subset_of(&query.resource_bigrams)
+    pub(super) fn covers(&self, prepared_request: &PreparedRequest<'_>) -> bool {
+        let request = &prepared_request.request;
+        self.resource_bigrams
+            .is_subset_of(&prepared_request.resource_bigrams)
             && self
                 .actions
                 .matches(|action| action.matches(request.action, request))
-            && self
-                .resources
-                .as_ref()
-                .is_none_or(|all| all.matches(|arn| arn.matches(request.resource, request)))
+            && self.resources.as_ref().is_none_or(|resources| {
+                resources.matches(|arn| arn.matches(request.resource, request))
+            })
             && self
                 .conditions
                 .iter()
-                .all(|condition| condition.holds(request, self.allows))
+                .all(|condition| condition.holds(request, self.is_allow))
     }
 
     /// Whether the statement's `Action` or `NotAction` element covers `action`.
@@ -161,20 +162,20 @@ impl<'a> Elements<'a> {
     fn get(&self, name: &str) -> Option<&'a Json> {
         self.0
             .iter()
-            .find(|(known, _)| known == name)
+            .find(|(element_name, _)| element_name == name)
             .map(|(_, value)| value)
     }
 
     /// Returns the element or its negated form, and whether it is negated. Fails if both are
     /// present.
-    fn either(
+    fn get_or_negated(
         &self,
         name: &'static str,
-        opposite: &'static str,
+        negated_name: &'static str,
     ) -> Result<Option<(&'a Json, bool)>, ParseError> {
-        match (self.get(name), self.get(opposite)) {
+        match (self.get(name), self.get(negated_name)) {
             (Some(_), Some(_)) => Err(ParseError::new(format!(
-                "Syntax errors in policy. {name} and {opposite} are mutually exclusive"
+                "Syntax errors in policy. {name} and {negated_name} are mutually exclusive"
             ))),
             (Some(element), None) => Ok(Some((element, false))),
             (None, Some(element)) => Ok(Some((element, true))),
@@ -187,12 +188,12 @@ impl<'a> Elements<'a> {
             return Ok(None);
         };
         let sid = sid.as_str().ok_or_else(|| {
-            ParseError::new("Syntax errors in policy. Expected a string").at("Sid")
+            ParseError::new("Syntax errors in policy. Expected a string").with_location("Sid")
         })?;
         if kind == PolicyKind::Identity && !sid.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             let text = "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the \
                  regular expression [0-9A-Za-z]*";
-            return Err(ParseError::new(text).at("Sid"));
+            return Err(ParseError::new(text).with_location("Sid"));
         }
         Ok((!sid.is_empty()).then(|| sid.into()))
     }
@@ -202,7 +203,7 @@ impl<'a> Elements<'a> {
         kind: PolicyKind,
         allows: bool,
     ) -> Result<Option<MatchList<PolicyPrincipal>>, ParseError> {
-        match (self.either("Principal", "NotPrincipal")?, kind) {
+        match (self.get_or_negated("Principal", "NotPrincipal")?, kind) {
             (None, PolicyKind::Identity) => Ok(None),
             (Some(_), PolicyKind::Identity) => Err(ParseError::new(
                 "Policy document should not specify a principal.",
@@ -216,7 +217,7 @@ impl<'a> Elements<'a> {
             )),
             (Some((element, is_negated)), _) => {
                 let list = PolicyPrincipal::parse(element).map_err(|error| {
-                    error.at(if is_negated {
+                    error.with_location(if is_negated {
                         "NotPrincipal"
                     } else {
                         "Principal"
@@ -228,7 +229,7 @@ impl<'a> Elements<'a> {
     }
 
     fn actions(&self, kind: PolicyKind) -> Result<MatchList<Pattern>, ParseError> {
-        let element = self.either("Action", "NotAction")?;
+        let element = self.get_or_negated("Action", "NotAction")?;
         let (element, is_negated) =
             element.ok_or_else(|| ParseError::new("Policy statement must contain actions."))?;
         let name = if is_negated { "NotAction" } else { "Action" };
@@ -264,7 +265,7 @@ impl<'a> Elements<'a> {
             )
         };
         let list = list(element, "Policy statement must contain actions.", parse)
-            .map_err(|error| error.at(name))?;
+            .map_err(|error| error.with_location(name))?;
         Ok(MatchList { list, is_negated })
     }
 
@@ -273,7 +274,7 @@ impl<'a> Elements<'a> {
         kind: PolicyKind,
         has_variables: bool,
     ) -> Result<Option<MatchList<Arn>>, ParseError> {
-        let (element, is_negated) = match (self.either("Resource", "NotResource")?, kind) {
+        let (element, is_negated) = match (self.get_or_negated("Resource", "NotResource")?, kind) {
             (None, PolicyKind::Trust) => return Ok(None),
             (Some(_), PolicyKind::Trust) => {
                 return Err(ParseError::new("Has prohibited field Resource"));
@@ -288,7 +289,7 @@ impl<'a> Elements<'a> {
         };
         let parse = |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
         let list = list(element, "Policy statement must contain resources.", parse)
-            .map_err(|error| error.at(name))?;
+            .map_err(|error| error.with_location(name))?;
         Ok(Some(MatchList { list, is_negated }))
     }
 
@@ -300,13 +301,16 @@ impl<'a> Elements<'a> {
                 return Err(ParseError::new(
                     "Syntax errors in policy. Condition must be an object",
                 )
-                .at("Condition"));
+                .with_location("Condition"));
             }
         };
         let mut parsed = Vec::new();
         for (operator, keys) in operators {
             let conditions = Condition::parse_all(operator, keys, has_variables);
-            parsed.extend(conditions.map_err(|error| error.at(operator).at("Condition"))?);
+            parsed.extend(
+                conditions
+                    .map_err(|error| error.with_location(operator).with_location("Condition"))?,
+            );
         }
         Ok(parsed.into())
     }
@@ -314,14 +318,14 @@ impl<'a> Elements<'a> {
 
 fn list<T>(
     element: &Json,
-    missing: &str,
+    empty_message: &str,
     parse: impl Fn(&str) -> Result<T, ParseError>,
 ) -> Result<Box<[T]>, ParseError> {
     let texts = element.as_strings().ok_or_else(|| {
         ParseError::new("Syntax errors in policy. Expected a string or a list of strings")
     })?;
     if texts.is_empty() {
-        return Err(ParseError::new(missing));
+        return Err(ParseError::new(empty_message));
     }
     texts.into_iter().map(parse).collect()
 }

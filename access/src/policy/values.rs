@@ -9,7 +9,7 @@ const FRACTION_DIGITS_MAX: usize = 9;
 const INTEGER_DIGITS_MAX: usize = 20;
 
 /// Parses a decimal number into billionths.
-pub(super) fn number(text: &str) -> Option<i128> {
+pub(super) fn parse_number(text: &str) -> Option<i128> {
     let (is_negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
@@ -21,8 +21,8 @@ pub(super) fn number(text: &str) -> Option<i128> {
     if !fits || !are_digits(integer) || !are_digits(fraction) {
         return None;
     }
-    let missing = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
-    let fraction = fraction.parse::<i128>().ok()? * 10_i128.pow(missing);
+    let missing_digits = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
+    let fraction = fraction.parse::<i128>().ok()? * 10_i128.pow(missing_digits);
     let value = integer.parse::<i128>().ok()? * SCALE + fraction;
     Some(if is_negative { -value } else { value })
 }
@@ -31,29 +31,33 @@ pub(super) fn number(text: &str) -> Option<i128> {
 /// `2024-05-01T10:00Z`, `2024-05-01T10:00:00.5+02:00`, or epoch seconds.
 pub(super) fn date(text: &str) -> Option<i128> {
     if !text.contains('-') && text.len() != 4 || text.starts_with('-') {
-        return number(text);
+        return parse_number(text);
     }
-    let (day, clock) = text
+    let (date_text, time_text) = text
         .split_once('T')
-        .map_or((text, None), |(day, clock)| (day, Some(clock)));
-    let mut parts = day.split('-');
+        .map_or((text, None), |(date_text, time_text)| {
+            (date_text, Some(time_text))
+        });
+    let mut parts = date_text.split('-');
     let year = digits(parts.next()?, 4)?;
     let month = parts.next().map_or(Some(1), |month| digits(month, 2))?;
-    let day_of_month = parts.next().map_or(Some(1), |day| digits(day, 2))?;
-    if parts.next().is_some() || clock.is_some() && day.len() != "2024-05-01".len() {
+    let day_of_month = parts
+        .next()
+        .map_or(Some(1), |date_text| digits(date_text, 2))?;
+    if parts.next().is_some() || time_text.is_some() && date_text.len() != "2024-05-01".len() {
         return None;
     }
     let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
     let year = i32::try_from(year).ok()?;
     let date = Date::from_calendar_date(year, month, u8::try_from(day_of_month).ok()?).ok()?;
     let midnight = i128::from(date.midnight().assume_utc().unix_timestamp()) * SCALE;
-    Some(midnight + clock.map_or(Some(0), time_of_day)?)
+    Some(midnight + time_text.map_or(Some(0), parse_time_of_day)?)
 }
 
 /// Parses `10:00Z`, `10:00:00+02:00` or `10:00:00.5Z` into nanoseconds since midnight UTC.
-fn time_of_day(text: &str) -> Option<i128> {
-    let at = text.find(['Z', '+', '-'])?;
-    let (clock, zone) = text.split_at(at);
+fn parse_time_of_day(text: &str) -> Option<i128> {
+    let index = text.find(['Z', '+', '-'])?;
+    let (clock, zone) = text.split_at(index);
     let offset = match zone.split_at(1) {
         ("Z", "") => 0,
         ("+", zone) => minutes(zone)?,
@@ -61,12 +65,13 @@ fn time_of_day(text: &str) -> Option<i128> {
         _ => return None,
     };
     let (clock, seconds) = match clock.char_indices().nth("10:00".len()) {
-        Some((at, ':')) => (&clock[..at], &clock[at + 1..]),
+        Some((index, ':')) => (&clock[..index], &clock[index + 1..]),
         Some(_) => return None,
         None => (clock, "00"),
     };
-    let whole = seconds.split('.').next()?;
-    let seconds = number(seconds).filter(|_| digits(whole, 2).is_some_and(|whole| whole < 60))?;
+    let whole_seconds = seconds.split('.').next()?;
+    let seconds = parse_number(seconds)
+        .filter(|_| digits(whole_seconds, 2).is_some_and(|whole_seconds| whole_seconds < 60))?;
     Some((minutes(clock)? - offset) * 60 * SCALE + seconds)
 }
 
@@ -82,7 +87,7 @@ fn digits(text: &str, count: usize) -> Option<u32> {
 }
 
 /// Parses `true` or `false`, ignoring case.
-pub(super) fn boolean(text: &str) -> Option<bool> {
+pub(super) fn parse_boolean(text: &str) -> Option<bool> {
     [("true", true), ("false", false)]
         .into_iter()
         .find_map(|(name, value)| text.eq_ignore_ascii_case(name).then_some(value))
@@ -92,7 +97,7 @@ pub(super) fn boolean(text: &str) -> Option<bool> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Network {
     address: IpAddr,
-    prefix: u8,
+    prefix_len: u8,
 }
 
 impl Network {
@@ -112,19 +117,22 @@ impl Network {
             Some(_) => return None,
             None => bits,
         };
-        (prefix <= bits).then_some(Self { address, prefix })
+        (prefix <= bits).then_some(Self {
+            address,
+            prefix_len: prefix,
+        })
     }
 
     /// IPv4-mapped IPv6 addresses are treated as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => {
-                let differing = own.to_bits() ^ other.to_bits();
-                differing.leading_zeros() >= u32::from(self.prefix)
+            (IpAddr::V4(network_address), IpAddr::V4(candidate)) => {
+                let differing_bits = network_address.to_bits() ^ candidate.to_bits();
+                differing_bits.leading_zeros() >= u32::from(self.prefix_len)
             }
-            (IpAddr::V6(own), IpAddr::V6(other)) => {
-                let differing = own.to_bits() ^ other.to_bits();
-                differing.leading_zeros() >= u32::from(self.prefix)
+            (IpAddr::V6(network_address), IpAddr::V6(candidate)) => {
+                let differing_bits = network_address.to_bits() ^ candidate.to_bits();
+                differing_bits.leading_zeros() >= u32::from(self.prefix_len)
             }
             _ => false,
         }
@@ -133,8 +141,8 @@ impl Network {
     /// Whether S3 considers the network public: broader than /8 for IPv4, or /32 for IPv6.
     pub(super) fn is_public(&self) -> bool {
         match self.address {
-            IpAddr::V4(_) => self.prefix < 8,
-            IpAddr::V6(_) => self.prefix < 32,
+            IpAddr::V4(_) => self.prefix_len < 8,
+            IpAddr::V6(_) => self.prefix_len < 32,
         }
     }
 }
@@ -145,10 +153,10 @@ mod tests {
 
     #[test]
     fn numbers_are_exact() {
-        assert_eq!(number("10"), Some(10 * SCALE));
-        assert_eq!(number("-0.5"), Some(-SCALE / 2));
-        assert_eq!(number("+10.000000001"), Some(10 * SCALE + 1));
-        assert!(number("18446744073709551615").is_some());
+        assert_eq!(parse_number("10"), Some(10 * SCALE));
+        assert_eq!(parse_number("-0.5"), Some(-SCALE / 2));
+        assert_eq!(parse_number("+10.000000001"), Some(10 * SCALE + 1));
+        assert!(parse_number("18446744073709551615").is_some());
         for text in [
             "",
             "-",
@@ -161,13 +169,13 @@ mod tests {
             "１",
             "999999999999999999999",
         ] {
-            assert_eq!(number(text), None, "{text}");
+            assert_eq!(parse_number(text), None, "{text}");
         }
     }
 
     #[test]
     fn parses_w3c_dates_and_epoch_seconds() {
-        let moment = Some(1_714_557_600 * SCALE);
+        let expected = Some(1_714_557_600 * SCALE);
         for text in [
             "2024-05-01T10:00Z",
             "2024-05-01T10:00:00Z",
@@ -175,7 +183,7 @@ mod tests {
             "2024-05-01T04:30-05:30",
             "1714557600",
         ] {
-            assert_eq!(date(text), moment, "{text}");
+            assert_eq!(date(text), expected, "{text}");
         }
         assert_eq!(date("2024"), date("2024-01-01T00:00Z"));
         assert_eq!(date("2024-05"), date("2024-05-01"));
@@ -202,17 +210,27 @@ mod tests {
 
     #[test]
     fn network_contains_its_addresses() {
-        let has = |network: &str, address: &str| {
+        let contains = |network: &str, address: &str| {
             Network::parse(network)
                 .expect(network)
                 .contains(address.parse().expect(address))
         };
-        assert!(has("203.0.113.0/24", "203.0.113.255") && !has("203.0.113.0/24", "203.0.114.0"));
-        assert!(has("203.0.113.7", "203.0.113.7") && !has("203.0.113.7", "203.0.113.6"));
-        assert!(has("0.0.0.0/0", "1.2.3.4") && !has("0.0.0.0/0", "::1") && has("::/0", "::1"));
-        assert!(has("10.0.0.0/8", "::ffff:10.1.2.3"));
-        assert!(has("2001:DB8:1234:5678::/64", "2001:db8:1234:5678::9"));
-        assert!(!has("2001:DB8:1234:5678::/64", "2001:db8:1234:5679::9"));
+        assert!(
+            contains("203.0.113.0/24", "203.0.113.255")
+                && !contains("203.0.113.0/24", "203.0.114.0")
+        );
+        assert!(contains("203.0.113.7", "203.0.113.7") && !contains("203.0.113.7", "203.0.113.6"));
+        assert!(
+            contains("0.0.0.0/0", "1.2.3.4")
+                && !contains("0.0.0.0/0", "::1")
+                && contains("::/0", "::1")
+        );
+        assert!(contains("10.0.0.0/8", "::ffff:10.1.2.3"));
+        assert!(contains("2001:DB8:1234:5678::/64", "2001:db8:1234:5678::9"));
+        assert!(!contains(
+            "2001:DB8:1234:5678::/64",
+            "2001:db8:1234:5679::9"
+        ));
         for text in [
             "",
             "10.0.0.0/33",

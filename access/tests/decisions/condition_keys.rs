@@ -6,7 +6,7 @@ use tenfour_access::condition_keys::{Availability, applies_to, availability, wit
 use tenfour_access::{Policy, Principal};
 
 /// Keys that Amazon lists for supported actions, but that belong to unsupported features.
-const UNSUPPORTED: [&str; 14] = [
+const UNSUPPORTED_KEYS: [&str; 14] = [
     "aws:ResourceTag/team",
     "s3:AccessGrantsInstanceArn",
     "s3:AccessPointNetworkOrigin",
@@ -24,7 +24,7 @@ const UNSUPPORTED: [&str; 14] = [
 ];
 
 #[test]
-fn every_documented_key_is_known_and_available_for_its_actions() {
+fn documented_keys_are_available_for_their_actions() {
     let lines: Vec<&str> = include_str!("amazon_condition_keys.txt")
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -44,7 +44,7 @@ fn every_documented_key_is_known_and_available_for_its_actions() {
             };
             assert_eq!(
                 is_supplied,
-                !UNSUPPORTED.contains(&key),
+                !UNSUPPORTED_KEYS.contains(&key),
                 "{key} for {action}"
             );
         }
@@ -52,7 +52,7 @@ fn every_documented_key_is_known_and_available_for_its_actions() {
 }
 
 #[test]
-fn headers_that_an_operation_ignores_are_not_condition_keys() {
+fn ignored_headers_are_not_condition_keys() {
     assert!(
         applies_to("s3:x-amz-acl", "s3:PutObject") && applies_to("aws:referer", "s3:GetObject")
     );
@@ -74,7 +74,7 @@ fn bucket_policy(effect: &str, action: &str, condition: &str) -> Policy {
 }
 
 #[test]
-fn new_bucket_policies_need_known_keys_that_fit_their_actions() {
+fn bucket_policy_rejects_unknown_or_inapplicable_keys() {
     for (action, key, is_valid) in [
         ("s3:GetObject", "AWS:SOURCEVPCE", true),
         ("s3:GetObject", "aws:PrincipalTag/team", true),
@@ -135,7 +135,7 @@ fn caller_controlled_value_leaves_policy_public() {
 fn issuer_may_have_trailing_slash() {
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example";
     for slash in ["", "/"] {
-        let trust = format!(
+        let trust_policy = format!(
             r#"{{"Effect": "Allow", "Principal": {{"Federated": "{provider}{slash}"}}, "Action": "sts:AssumeRoleWithWebIdentity",
                 "Condition": {{"StringNotEquals": {{"id.example{slash}:sub": "mallory"}}}}}}"#
         );
@@ -145,7 +145,7 @@ fn issuer_may_have_trailing_slash() {
                 context(&[("id.example:sub", subject)]),
             );
             let scenario = Scenario {
-                bucket: &trust,
+                bucket: &trust_policy,
                 ..Scenario::default()
             };
             scenario
@@ -158,12 +158,12 @@ fn issuer_may_have_trailing_slash() {
                 .is_allowed
         };
         assert!(may_assume("alice") && !may_assume("mallory"), "{slash:?}");
-        let home = format!(
+        let home_policy = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "arn:aws:s3:::data/${{id.example{slash}:sub}}"}}"#
         );
         let claims = context(&[("id.example:sub", "a")]);
         let scenario = Scenario {
-            identity: &home,
+            identity: &home_policy,
             ..Scenario::default()
         };
         assert!(

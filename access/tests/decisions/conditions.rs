@@ -12,7 +12,7 @@ type Case = (
     bool,
 );
 
-const OPERATORS: &[Case] = &[
+const OPERATOR_CASES: &[Case] = &[
     (
         "Conditions_String",
         r#"{"StringEquals": {"aws:PrincipalTag/job-category": "iamuser-admin"}}"#,
@@ -305,7 +305,7 @@ const OPERATORS: &[Case] = &[
 
 /// Cases from
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_multi-value-conditions.html>.
-const SETS: &[Case] = &[
+const SET_OPERATOR_CASES: &[Case] = &[
     (
         "every requested attribute is listed",
         r#"{"ForAllValues:StringLike": {"dynamodb:requestedAttributes": ["PostDateTime", "Message", "Tags"]}}"#,
@@ -376,9 +376,9 @@ fn holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
     let statement = format!(
         r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition}}}"#
     );
-    let everything = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
+    let allow_all = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
     let identity = if effect == "Deny" {
-        format!("{statement}, {everything}")
+        format!("{statement}, {allow_all}")
     } else {
         statement
     };
@@ -396,8 +396,8 @@ fn holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
 }
 
 #[test]
-fn operators_hold_as_documented() {
-    for (heading, condition, keys, expected) in OPERATORS.iter().chain(SETS) {
+fn operators_evaluate_as_documented() {
+    for (heading, condition, keys, expected) in OPERATOR_CASES.iter().chain(SET_OPERATOR_CASES) {
         assert_eq!(
             holds("Allow", condition, keys),
             *expected,
@@ -568,7 +568,7 @@ fn resources_match_as_documented() {
         ),
     ];
     let keys = context(&[("s3:prefix", "*")]);
-    for (heading, version, pattern, requested, expected) in cases {
+    for (heading, version, pattern, resource, expected) in cases {
         let text = format!(
             r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{pattern}"}}}}"#
         );
@@ -577,7 +577,7 @@ fn resources_match_as_documented() {
             name: "P".to_owned(),
             policy,
         })];
-        let rules = tenfour_access::ApplicablePolicies {
+        let applicable_policies = tenfour_access::ApplicablePolicies {
             identity: &policies,
             ..Default::default()
         };
@@ -585,13 +585,13 @@ fn resources_match_as_documented() {
         let request = tenfour_access::Request {
             principal: &alice,
             action: "s3:GetObject",
-            resource: requested,
+            resource,
             context: &keys,
         };
-        let decision = tenfour_access::decide(&rules, &request);
+        let decision = tenfour_access::decide(&applicable_policies, &request);
         assert_eq!(
             decision.is_allowed, expected,
-            "{heading}: {pattern} and {requested}"
+            "{heading}: {pattern} and {resource}"
         );
     }
 }
@@ -603,7 +603,7 @@ fn principal_keys_come_only_from_the_principal() {
         let statement = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#
         );
-        let spoofed = context(&[
+        let spoofed_context = context(&[
             ("aws:username", "mallory"),
             ("aws:PrincipalType", "Account"),
             ("aws:userid", "x"),
@@ -613,7 +613,7 @@ fn principal_keys_come_only_from_the_principal() {
             ..Scenario::default()
         };
         scenario
-            .decide(principal, "s3:ListAllMyBuckets", "*", &spoofed)
+            .decide(principal, "s3:ListAllMyBuckets", "*", &spoofed_context)
             .is_allowed
     };
     assert!(holds(

@@ -11,13 +11,14 @@ fn error(result: Result<Policy, PolicyError>) -> String {
 /// are Amazon's where it has any.
 #[test]
 fn invalid_identity_policies_are_rejected() {
-    let rest = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;
-    let with = |condition: &str| format!(r#"{{{rest}, "Condition": {condition}}}"#);
+    let base_fields = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;
+    let with_condition =
+        |condition: &str| format!(r#"{{{base_fields}, "Condition": {condition}}}"#);
     let cases = [
         ("{".to_owned(), "Syntax errors in policy."),
         ("[]".to_owned(), "Syntax errors in policy."),
         (
-            format!("{} x", document(&format!("{{{rest}}}"))),
+            format!("{} x", document(&format!("{{{base_fields}}}"))),
             "Syntax errors in policy.",
         ),
         (
@@ -25,25 +26,25 @@ fn invalid_identity_policies_are_rejected() {
             "Missing required field Statement",
         ),
         (
-            format!(r#"{{"Version": "2013-01-01", "Statement": {{{rest}}}}}"#),
+            format!(r#"{{"Version": "2013-01-01", "Statement": {{{base_fields}}}}}"#),
             "Policy document must be version 2012-10-17 or greater.",
         ),
         (
-            format!(r#"{{"Id": "x", "Statement": {{{rest}}}}}"#),
+            format!(r#"{{"Id": "x", "Statement": {{{base_fields}}}}}"#),
             "Unknown field Id",
         ),
         (
-            format!(r#"{{"Statements": {{{rest}}}}}"#),
+            format!(r#"{{"Statements": {{{base_fields}}}}}"#),
             "Unknown field Statements",
         ),
         (document(""), "Statement is empty!"),
         (document("1"), "Syntax errors in policy."),
         (
-            document(&format!(r#"{{{rest}, "Effekt": "Allow"}}"#)),
+            document(&format!(r#"{{{base_fields}, "Effekt": "Allow"}}"#)),
             "Unknown field Effekt (at Statement[1])",
         ),
         (
-            document(&format!(r#"{{{rest}, "Effect": "Deny"}}"#)),
+            document(&format!(r#"{{{base_fields}, "Effect": "Deny"}}"#)),
             "duplicate field \"Effect\"",
         ),
         (
@@ -99,82 +100,98 @@ fn invalid_identity_policies_are_rejected() {
             "must be in ARN format",
         ),
         (
-            document(&format!(r#"{{{rest}, "NotAction": "s3:*"}}"#)),
+            document(&format!(r#"{{{base_fields}, "NotAction": "s3:*"}}"#)),
             "Action and NotAction are mutually exclusive",
         ),
         (
-            document(&format!(r#"{{{rest}, "Principal": "*"}}"#)),
+            document(&format!(r#"{{{base_fields}, "Principal": "*"}}"#)),
             "Policy document should not specify a principal.",
         ),
         (
-            document(&format!(r#"{{{rest}, "Sid": "a b"}}"#)),
+            document(&format!(r#"{{{base_fields}, "Sid": "a b"}}"#)),
             "Statement IDs (SID) must be alpha-numeric.",
         ),
         (
             document(&format!(
-                r#"{{{rest}, "Sid": "a"}}, {{{rest}, "Sid": "a"}}"#
+                r#"{{{base_fields}, "Sid": "a"}}, {{{base_fields}, "Sid": "a"}}"#
             )),
             "Statement IDs (SID) in a single policy must be unique. (at Statement[2])",
         ),
         (
-            document(&with(r#"{"StringEqual": {"a:b": "c"}}"#)),
+            document(&with_condition(r#"{"StringEqual": {"a:b": "c"}}"#)),
             "Invalid Condition type : StringEqual (at Statement[1].Condition.StringEqual.a:b)",
         ),
         (
-            document(&with(r#"{"NullIfExists": {"a:b": "true"}}"#)),
+            document(&with_condition(r#"{"NullIfExists": {"a:b": "true"}}"#)),
             "Invalid Condition type : NullIfExists",
         ),
         (
-            document(&with(r#"{"ForSomeValues:Bool": {"a:b": "true"}}"#)),
+            document(&with_condition(
+                r#"{"ForSomeValues:Bool": {"a:b": "true"}}"#,
+            )),
             "Invalid Condition type : ForSomeValues:Bool",
         ),
         (
-            document(&with(r#"{"StringEquals": {"prefix": "c"}}"#)),
+            document(&with_condition(r#"{"StringEquals": {"prefix": "c"}}"#)),
             "must be prefaced by a vendor",
         ),
         (
-            document(&with(r#"{"StringEquals": "c"}"#)),
+            document(&with_condition(r#"{"StringEquals": "c"}"#)),
             "Syntax errors in policy.",
         ),
         (
-            document(&with(r#"{"StringEquals": {"a:b": []}}"#)),
+            document(&with_condition(r#"{"StringEquals": {"a:b": []}}"#)),
             "Syntax errors in policy.",
         ),
         (
-            document(&with(r#"{"StringEquals": {"a:b": null}}"#)),
+            document(&with_condition(r#"{"StringEquals": {"a:b": null}}"#)),
             "Syntax errors in policy.",
         ),
         (
-            document(&with(r#"{"IpAddress": {"aws:SourceIp": "10.0.0.0/33"}}"#)),
+            document(&with_condition(
+                r#"{"IpAddress": {"aws:SourceIp": "10.0.0.0/33"}}"#,
+            )),
             "\"10.0.0.0/33\" is not an IP address or CIDR range",
         ),
         (
-            document(&with(r#"{"DateLessThan": {"aws:CurrentTime": "soon"}}"#)),
+            document(&with_condition(
+                r#"{"DateLessThan": {"aws:CurrentTime": "soon"}}"#,
+            )),
             "\"soon\" is not a date",
         ),
         (
-            document(&with(r#"{"NumericEquals": {"s3:max-keys": "1e3"}}"#)),
+            document(&with_condition(
+                r#"{"NumericEquals": {"s3:max-keys": "1e3"}}"#,
+            )),
             "\"1e3\" is not a number",
         ),
         (
-            document(&with(r#"{"Bool": {"aws:SecureTransport": "yes"}}"#)),
+            document(&with_condition(
+                r#"{"Bool": {"aws:SecureTransport": "yes"}}"#,
+            )),
             "\"yes\" is not a boolean",
         ),
         (
-            document(&with(r#"{"BinaryEquals": {"a:b": "%"}}"#)),
+            document(&with_condition(r#"{"BinaryEquals": {"a:b": "%"}}"#)),
             "\"%\" is not base64",
         ),
         (
-            document(&with(r#"{"ArnLike": {"aws:SourceArn": "x"}}"#)),
+            document(&with_condition(r#"{"ArnLike": {"aws:SourceArn": "x"}}"#)),
             "\"x\" is not an ARN",
         ),
-        (document(&with(&"[".repeat(200))), "nesting is too deep"),
         (
-            document(&format!(r#"{{{rest}, "Sid": "{}"}}"#, "a".repeat(20 << 10))),
+            document(&with_condition(&"[".repeat(200))),
+            "nesting is too deep",
+        ),
+        (
+            document(&format!(
+                r#"{{{base_fields}, "Sid": "{}"}}"#,
+                "a".repeat(20 << 10)
+            )),
             "Policy exceeds the maximum allowed document size.",
         ),
         (
-            document(&with(&format!(
+            document(&with_condition(&format!(
                 r#"{{"StringLike": {{"a:b": "{}"}}}}"#,
                 "?".repeat(200)
             ))),
@@ -192,90 +209,99 @@ fn invalid_identity_policies_are_rejected() {
 
 #[test]
 fn invalid_bucket_policies_are_rejected() {
-    let with = |principal: &str, resource: &str| {
+    let build_policy = |principal: &str, resource: &str| {
         document(&format!(
             r#"{{"Effect": "Allow", {principal} "Action": "s3:GetObject", "Resource": {resource}}}"#
         ))
     };
-    let (all, objects) = (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
+    let (any_principal, objects) = (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
     let cases = [
-        (with("", objects), "Missing required field Principal"),
         (
-            with(r#""Principal": "alice","#, objects),
+            build_policy("", objects),
+            "Missing required field Principal",
+        ),
+        (
+            build_policy(r#""Principal": "alice","#, objects),
             "Invalid principal in policy",
         ),
         (
-            with(r#""Principal": {"AWS": "alice"},"#, objects),
+            build_policy(r#""Principal": {"AWS": "alice"},"#, objects),
             "Invalid principal in policy: \"AWS\":\"alice\" (at Statement[1].Principal)",
         ),
         (
-            with(r#""Principal": {"AWS": []},"#, objects),
+            build_policy(r#""Principal": {"AWS": []},"#, objects),
             "Invalid principal in policy",
         ),
         (
-            with(
+            build_policy(
                 r#""Principal": {"AWS": "arn:aws:iam::000000000000:user/*"},"#,
                 objects,
             ),
             "Invalid principal in policy",
         ),
         (
-            with(
+            build_policy(
                 r#""Principal": {"AWS": "arn:aws:iam::000000000000:group/a"},"#,
                 objects,
             ),
             "Invalid principal in policy",
         ),
         (
-            with(
+            build_policy(
                 r#""Principal": {"AWS": "arn:aws:sts::000000000000:assumed-role/a"},"#,
                 objects,
             ),
             "Invalid principal in policy",
         ),
         (
-            with(r#""Principal": {"Users": "a"},"#, objects),
+            build_policy(r#""Principal": {"Users": "a"},"#, objects),
             "Invalid principal in policy",
         ),
         (
-            with(r#""NotPrincipal": {"AWS": "000000000000"},"#, objects),
+            build_policy(r#""NotPrincipal": {"AWS": "000000000000"},"#, objects),
             "NotPrincipal must be used with \"Effect\":\"Deny\"",
         ),
-        (with(all, r#""*""#), "Policy has invalid resource"),
         (
-            with(all, r#""arn:aws:s3:::other/*""#),
+            build_policy(any_principal, r#""*""#),
             "Policy has invalid resource",
         ),
         (
-            with(all, r#""arn:aws:s3:::data*""#),
+            build_policy(any_principal, r#""arn:aws:s3:::other/*""#),
             "Policy has invalid resource",
         ),
         (
-            with(all, r#""arn:aws:s3:::data-2/*""#),
+            build_policy(any_principal, r#""arn:aws:s3:::data*""#),
             "Policy has invalid resource",
         ),
         (
-            with(all, r#""arn:*:s3:::data/*""#),
+            build_policy(any_principal, r#""arn:aws:s3:::data-2/*""#),
             "Policy has invalid resource",
         ),
         (
-            with(all, r#"["arn:aws:s3:::data/*", "arn:aws:s3:::dat?/a"]"#),
+            build_policy(any_principal, r#""arn:*:s3:::data/*""#),
             "Policy has invalid resource",
         ),
         (
-            with(all, r#""arn:aws:s3:::data""#),
+            build_policy(
+                any_principal,
+                r#"["arn:aws:s3:::data/*", "arn:aws:s3:::dat?/a"]"#,
+            ),
+            "Policy has invalid resource",
+        ),
+        (
+            build_policy(any_principal, r#""arn:aws:s3:::data""#),
             "Action does not apply to any resource(s) in statement (at statement 1)",
         ),
         (
-            with(all, objects).replace("s3:GetObject", "s3:ListBucket"),
+            build_policy(any_principal, objects).replace("s3:GetObject", "s3:ListBucket"),
             "Action does not apply to any resource(s) in statement",
         ),
         (
-            with(all, objects).replace("s3:GetObject", "s3:GetObjekt"),
+            build_policy(any_principal, objects).replace("s3:GetObject", "s3:GetObjekt"),
             "Policy has invalid action",
         ),
         (
-            with(all, objects).replace("s3:GetObject", "iam:GetUser"),
+            build_policy(any_principal, objects).replace("s3:GetObject", "iam:GetUser"),
             "Policy has invalid action",
         ),
     ];
@@ -286,14 +312,17 @@ fn invalid_bucket_policies_are_rejected() {
             "{error}\n  instead of {expected}\n  for {text}"
         );
     }
-    let good = with(
-        all,
+    let valid_policy = build_policy(
+        any_principal,
         r#"["arn:aws:s3:::data", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/?"]"#,
     );
-    assert_eq!(error(Policy::parse_bucket(&good, "data")), "no error");
-    assert_eq!(error(Policy::parse_resource(&good)), "no error");
+    assert_eq!(
+        error(Policy::parse_bucket(&valid_policy, "data")),
+        "no error"
+    );
+    assert_eq!(error(Policy::parse_resource(&valid_policy)), "no error");
     for actions in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
-        let text = with(all, objects).replace("s3:GetObject", actions);
+        let text = build_policy(any_principal, objects).replace("s3:GetObject", actions);
         assert_eq!(
             error(Policy::parse_bucket(&text, "data")),
             "no error",
@@ -304,9 +333,15 @@ fn invalid_bucket_policies_are_rejected() {
 
 #[test]
 fn invalid_trust_policies_are_rejected() {
-    let good = r#"{"Effect": "Allow", "Principal": {"AWS": "000000000000"}, "Action": ["sts:AssumeRole", "sts:TagSession"]}"#;
-    assert_eq!(error(Policy::parse_trust(&document(good))), "no error");
-    assert_eq!(error(Policy::parse_resource(&document(good))), "no error");
+    let valid_policy = r#"{"Effect": "Allow", "Principal": {"AWS": "000000000000"}, "Action": ["sts:AssumeRole", "sts:TagSession"]}"#;
+    assert_eq!(
+        error(Policy::parse_trust(&document(valid_policy))),
+        "no error"
+    );
+    assert_eq!(
+        error(Policy::parse_resource(&document(valid_policy))),
+        "no error"
+    );
     for (from, to, expected) in [
         (
             "\"sts:TagSession\"",
@@ -325,7 +360,9 @@ fn invalid_trust_policies_are_rejected() {
             "Missing required field Principal",
         ),
     ] {
-        let error = error(Policy::parse_trust(&document(&good.replace(from, to))));
+        let error = error(Policy::parse_trust(&document(
+            &valid_policy.replace(from, to),
+        )));
         assert!(error.contains(expected), "{error}\n  instead of {expected}");
     }
 }

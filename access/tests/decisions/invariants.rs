@@ -24,7 +24,7 @@ struct Case {
     boundary: Vec<Value>,
     session: Vec<Value>,
     bucket: Vec<Value>,
-    is_bound: bool,
+    binds_principal_ids: bool,
     user_owns_bucket: bool,
     action: &'static str,
     resource: &'static str,
@@ -55,30 +55,36 @@ impl Case {
             .into_iter()
             .collect();
         let boundary = text(&self.boundary).map(|_| "arn:aws:iam::000000000000:policy/limit");
-        let holder = |name: &str, id: &str, keys: Value| {
+        let identity_document = |name: &str, id: &str, keys: Value| {
             json!({
                 "entity": {"name": name, "id": id, "tags": {"team": "red"}},
                 "rights": {"inline": inline}, "boundary": boundary, "keys": keys, "owner": "KEY",
             })
         };
-        let limit = json!({"entity": {"name": "limit"}, "default": 1, "versions": {"1": {"text": text(&self.boundary).unwrap_or_default()}}});
+        let boundary_policy = json!({"entity": {"name": "limit"}, "default": 1, "versions": {"1": {"text": text(&self.boundary).unwrap_or_default()}}});
         let documents = [
-            ("user/alice", holder("alice", "AIDA1", json!({"KEY": 0}))),
-            ("role/reader", holder("reader", "AROA1", json!({}))),
-            ("policy/limit", limit),
+            (
+                "user/alice",
+                identity_document("alice", "AIDA1", json!({"KEY": 0})),
+            ),
+            (
+                "role/reader",
+                identity_document("reader", "AROA1", json!({})),
+            ),
+            ("policy/limit", boundary_policy),
         ];
         let documents: std::collections::BTreeMap<_, _> = documents
             .into_iter()
             .map(|(name, json)| (name.to_owned(), json.to_string()))
             .collect();
-        let key = |access_key, is_root| Credential {
+        let credential = |access_key, is_root| Credential {
             access_key,
             display_name: "alice",
             is_enabled: true,
             is_root,
         };
         Directory::load(
-            [key("KEY", false), key("ROOT", true)].into_iter(),
+            [credential("KEY", false), credential("ROOT", true)].into_iter(),
             &documents,
         )
     }
@@ -101,7 +107,7 @@ impl Case {
                     principal,
                     policies: Vec::new(),
                     boundary: None,
-                    session: Vec::new(),
+                    session_policies: Vec::new(),
                     owner: None,
                 };
             }
@@ -136,8 +142,8 @@ impl Case {
         let identity = self.identity(&directory, caller);
         let bucket = text(&self.bucket).map(|text| {
             let policy = Policy::parse_resource(&text).unwrap();
-            let ids = if self.is_bound {
-                directory.bind(&policy).unwrap()
+            let ids = if self.binds_principal_ids {
+                directory.bind_principals(&policy).unwrap()
             } else {
                 BTreeMap::new()
             };
@@ -151,13 +157,17 @@ impl Case {
         for (key, value) in &self.headers {
             context.add(key, *value);
         }
-        for (name, value) in directory.tags_of(&identity.principal).into_iter().flatten() {
+        for (name, value) in directory
+            .principal_tags(&identity.principal)
+            .into_iter()
+            .flatten()
+        {
             context.add(&format!("aws:PrincipalTag/{name}"), value.clone());
         }
-        let rules = ApplicablePolicies {
+        let applicable_policies = ApplicablePolicies {
             identity: &identity.policies,
             boundary: identity.boundary.as_deref(),
-            session: &identity.session,
+            session: &identity.session_policies,
             resource: bucket.as_ref(),
             is_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
             acl_grant: None,
@@ -169,7 +179,7 @@ impl Case {
             resource: self.resource,
             context: &context,
         };
-        decide(&rules, &request).is_allowed
+        decide(&applicable_policies, &request).is_allowed
     }
 
     /// Returns the case without the bucket policy's grants to these principals.
@@ -222,7 +232,7 @@ fn condition() -> impl Strategy<Value = Value> {
     prop_oneof![4 => Just(json!({})), 5 => string, 1 => address]
 }
 
-fn statement(deny_share: f64, has_principal: bool) -> impl Strategy<Value = Value> {
+fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value = Value> {
     let arns = [
         "*",
         "*",
@@ -241,7 +251,7 @@ fn statement(deny_share: f64, has_principal: bool) -> impl Strategy<Value = Valu
         "arn:aws:s3:::data/${aws:username}/*",
     ]);
     (
-        prop::bool::weighted(deny_share),
+        prop::bool::weighted(deny_probability),
         prop::bool::weighted(0.2),
         select(principals),
         actions,
@@ -271,7 +281,7 @@ prop_compose! {
         resource in select(vec!["arn:aws:s3:::data/alice/a", "arn:aws:s3:::data/b"]),
         headers in prop::sample::subsequence(vec![("aws:Referer", "a"), (KMS_KEY, "a")], 0..=2),
     ) -> Case {
-        Case { identity, boundary, session, bucket, is_bound, user_owns_bucket, action, resource, headers }
+        Case { identity, boundary, session, bucket, binds_principal_ids: is_bound, user_owns_bucket, action, resource, headers }
     }
 }
 

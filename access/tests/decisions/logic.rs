@@ -3,9 +3,9 @@
 use crate::scenario::{Scenario, context, root, session, user};
 use tenfour_access::{Policy, Principal};
 
-const GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}"#;
-const PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resource": "*"}"#;
-const DENY: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
+const ALLOW_GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}"#;
+const ALLOW_PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resource": "*"}"#;
+const DENY_ALL: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
 
 /// Builds a bucket policy statement for this principal.
 fn bucket(effect: &str, principal: &str) -> String {
@@ -23,31 +23,32 @@ fn allow(principal: &str) -> String {
 #[test]
 fn explicit_deny_always_wins() {
     let (alice, public_allow, empty) = (user("alice"), allow(r#""*""#), Scenario::default());
-    let denied_bucket = format!("{public_allow}, {}", bucket("Deny", r#""Principal": "*""#));
+    let denying_bucket_policy =
+        format!("{public_allow}, {}", bucket("Deny", r#""Principal": "*""#));
     let allowed = Scenario {
-        identity: GET,
+        identity: ALLOW_GET,
         bucket: &public_allow,
-        owns: true,
-        granted: true,
+        is_owner: true,
+        has_acl_grant: true,
         ..empty
     };
     assert!(allowed.can_get(&alice));
-    let both = format!("{GET}, {DENY}");
+    let allow_and_deny = format!("{ALLOW_GET}, {DENY_ALL}");
     for scenario in [
         Scenario {
-            identity: &both,
+            identity: &allow_and_deny,
             ..allowed
         },
         Scenario {
-            boundary: &both,
+            boundary: &allow_and_deny,
             ..allowed
         },
         Scenario {
-            session: &[GET, &both],
+            session: &[ALLOW_GET, &allow_and_deny],
             ..allowed
         },
         Scenario {
-            bucket: &denied_bucket,
+            bucket: &denying_bucket_policy,
             ..allowed
         },
     ] {
@@ -76,107 +77,107 @@ fn boundaries_and_session_policies_restrict_access() {
     for (scenario, expected) in [
         (
             Scenario {
-                identity: GET,
+                identity: ALLOW_GET,
                 ..empty
             },
             true,
         ),
         (
             Scenario {
-                identity: PUT,
+                identity: ALLOW_PUT,
                 ..empty
             },
             false,
         ),
         (
             Scenario {
-                boundary: GET,
+                boundary: ALLOW_GET,
                 ..empty
             },
             false,
         ),
         (
             Scenario {
-                session: &[GET],
+                session: &[ALLOW_GET],
                 ..empty
             },
             false,
         ),
         (
             Scenario {
-                identity: GET,
-                boundary: GET,
-                session: &[GET, GET],
+                identity: ALLOW_GET,
+                boundary: ALLOW_GET,
+                session: &[ALLOW_GET, ALLOW_GET],
                 ..empty
             },
             true,
         ),
         (
             Scenario {
-                identity: GET,
-                boundary: PUT,
+                identity: ALLOW_GET,
+                boundary: ALLOW_PUT,
                 ..empty
             },
             false,
         ),
         (
             Scenario {
-                identity: GET,
-                session: &[GET, PUT],
+                identity: ALLOW_GET,
+                session: &[ALLOW_GET, ALLOW_PUT],
                 ..empty
             },
             true,
         ),
         (
             Scenario {
-                identity: GET,
-                session: &[PUT, GET],
+                identity: ALLOW_GET,
+                session: &[ALLOW_PUT, ALLOW_GET],
                 ..empty
             },
             true,
         ),
         (
             Scenario {
-                identity: GET,
-                session: &[PUT, PUT],
+                identity: ALLOW_GET,
+                session: &[ALLOW_PUT, ALLOW_PUT],
                 ..empty
             },
             false,
         ),
         (
             Scenario {
-                owns: true,
+                is_owner: true,
                 ..empty
             },
             true,
         ),
         (
             Scenario {
-                owns: true,
-                session: &[PUT],
+                is_owner: true,
+                session: &[ALLOW_PUT],
                 ..empty
             },
             false,
         ),
         (
             Scenario {
-                owns: true,
-                boundary: PUT,
+                is_owner: true,
+                boundary: ALLOW_PUT,
                 ..empty
             },
             false,
         ),
         (
             Scenario {
-                granted: true,
+                has_acl_grant: true,
                 ..empty
             },
             true,
         ),
         (
             Scenario {
-                granted: true,
-                session: &[PUT],
+                has_acl_grant: true,
+                session: &[ALLOW_PUT],
                 ..empty
             },
             false,
@@ -193,7 +194,7 @@ fn boundaries_and_session_policies_restrict_access() {
     }
     assert!(
         !Scenario {
-            session: &[PUT],
+            session: &[ALLOW_PUT],
             ..empty
         }
         .can_get(&root()),
@@ -201,7 +202,7 @@ fn boundaries_and_session_policies_restrict_access() {
     );
     assert!(
         Scenario {
-            session: &[GET],
+            session: &[ALLOW_GET],
             ..empty
         }
         .can_get(&root())
@@ -212,7 +213,7 @@ fn boundaries_and_session_policies_restrict_access() {
 /// whether the boundary and session policies apply.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
-    let (alice, bob, job, anonymous) = (
+    let (alice, bob, role_session, anonymous) = (
         user("alice"),
         user("bob"),
         session(),
@@ -266,32 +267,37 @@ fn bucket_policy_applies_to_named_principals() {
             bucket: &policy,
             ..Scenario::default()
         };
-        let allowed = [&alice, &bob, &job, &anonymous].map(|requester| scenario.can_get(requester));
+        let allowed =
+            [&alice, &bob, &role_session, &anonymous].map(|requester| scenario.can_get(requester));
         assert_eq!(allowed, expected, "{principal}");
     }
-    let limited = |principal: &str, requester: &Principal| {
+    let is_limited = |principal: &str, requester: &Principal| {
         let policy = allow(principal);
-        let by_boundary = Scenario {
+        let allowed_with_boundary = Scenario {
             bucket: &policy,
-            boundary: PUT,
+            boundary: ALLOW_PUT,
             ..Scenario::default()
         }
         .can_get(requester);
-        let by_session = Scenario {
+        let allowed_with_session_policy = Scenario {
             bucket: &policy,
-            session: &[PUT],
+            session: &[ALLOW_PUT],
             ..Scenario::default()
         }
         .can_get(requester);
-        (!by_boundary, !by_session)
+        (!allowed_with_boundary, !allowed_with_session_policy)
     };
     let role = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
-    assert_eq!(limited(&role, &job), (true, true), "IAM role");
-    let named = format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
-    assert_eq!(limited(&named, &job), (false, false), "IAM role session");
-    let named = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
+    assert_eq!(is_limited(&role, &role_session), (true, true), "IAM role");
+    let named_principal = format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
     assert_eq!(
-        limited(&named, &alice),
+        is_limited(&named_principal, &role_session),
+        (false, false),
+        "IAM role session"
+    );
+    let named_principal = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
+    assert_eq!(
+        is_limited(&named_principal, &alice),
         (false, true),
         "IAM user; federated user sessions"
     );
@@ -302,8 +308,8 @@ fn account_deny_applies_to_all_its_principals() {
     let policy = bucket("Deny", r#""Principal": {"AWS": "000000000000"}"#);
     let scenario = Scenario {
         bucket: &policy,
-        identity: GET,
-        granted: true,
+        identity: ALLOW_GET,
+        has_acl_grant: true,
         ..Scenario::default()
     };
     assert!(
@@ -320,7 +326,7 @@ fn not_principal_denies_everyone_else() {
         let policy = bucket("Deny", &format!(r#""NotPrincipal": {{"AWS": {names}}}"#));
         Scenario {
             bucket: &policy,
-            identity: GET,
+            identity: ALLOW_GET,
             ..Scenario::default()
         }
         .can_get(principal)
@@ -330,9 +336,10 @@ fn not_principal_denies_everyone_else() {
     assert!(is_allowed(with_account, &user("bob")) && !is_allowed(with_account, &user("alice")));
     let role = r#"["arn:aws:sts::000000000000:assumed-role/reader/job", "arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
     assert!(is_allowed(role, &session()) && !is_allowed(role, &user("bob")));
-    let alone = r#"["arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
+    let role_without_session =
+        r#"["arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
     assert!(
-        !is_allowed(alone, &session()),
+        !is_allowed(role_without_session, &session()),
         "a session has to be named itself"
     );
     assert!(
@@ -363,7 +370,7 @@ fn tagging_a_federated_user_needs_no_trust_policy() {
 /// "IAM role trust policies … must explicitly allow access for principals."
 #[test]
 fn only_trust_policy_allows_assuming_a_role() {
-    let assume = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
+    let allow_assume_role = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
     let trust = |principal: &str| {
         format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
     };
@@ -371,8 +378,8 @@ fn only_trust_policy_allows_assuming_a_role() {
         let scenario = Scenario {
             identity,
             bucket: trust,
-            owns: true,
-            granted: true,
+            is_owner: true,
+            has_acl_grant: true,
             ..Scenario::default()
         };
         scenario
@@ -386,9 +393,9 @@ fn only_trust_policy_allows_assuming_a_role() {
     };
     let alice = user("alice");
     assert!(
-        !is_allowed(assume, "", &alice)
+        !is_allowed(allow_assume_role, "", &alice)
             && !is_allowed(
-                assume,
+                allow_assume_role,
                 &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#),
                 &alice
             )
@@ -400,15 +407,15 @@ fn only_trust_policy_allows_assuming_a_role() {
     ));
     let account = trust(r#"{"AWS": "000000000000"}"#);
     assert!(
-        is_allowed(assume, &account, &alice) && !is_allowed("", &account, &alice),
+        is_allowed(allow_assume_role, &account, &alice) && !is_allowed("", &account, &alice),
         "naming the account must delegate to identity policies"
     );
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
     let token = Principal::federated(provider, "system:serviceaccount:jobs:train");
-    for named in [provider, "id.example.com/realm"] {
+    for named_principal in [provider, "id.example.com/realm"] {
         assert!(is_allowed(
             "",
-            &trust(&format!(r#"{{"Federated": "{named}"}}"#)),
+            &trust(&format!(r#"{{"Federated": "{named_principal}"}}"#)),
             &token
         ));
     }
@@ -505,13 +512,13 @@ fn restricted_bucket_denies_anonymous_access() {
         "\"Resource\"",
         r#""Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}, "Resource""#,
     );
-    let fixed = Scenario {
+    let network_restricted = Scenario {
         bucket: &network,
         ..restricted
     };
     let keys = context(&[("aws:SourceIp", "10.1.2.3")]);
     assert!(
-        fixed
+        network_restricted
             .decide(
                 &Principal::anonymous(),
                 "s3:GetObject",
@@ -544,9 +551,9 @@ fn actions_ignore_case_and_unnamed_resource_is_wildcard() {
             && !is_allowed("iam:ListUsers", "*")
             && !is_allowed(&"s3:x".repeat(100), "*")
     );
-    let others = r#"{"Effect": "Allow", "NotAction": ["iam:*", "sts:*"], "NotResource": "arn:aws:s3:::secret/*"}"#;
+    let negated_statement = r#"{"Effect": "Allow", "NotAction": ["iam:*", "sts:*"], "NotResource": "arn:aws:s3:::secret/*"}"#;
     let scenario = Scenario {
-        identity: others,
+        identity: negated_statement,
         ..Scenario::default()
     };
     let is_allowed = |action, resource| {

@@ -12,9 +12,13 @@ use tenfour_access::{Context, Principal, PrincipalKind};
 fn glob_match(pattern: &[char], text: &[char]) -> bool {
     match pattern.split_first() {
         None => text.is_empty(),
-        Some(('*', rest)) => (0..=text.len()).any(|skipped| glob_match(rest, &text[skipped..])),
-        Some(('?', rest)) => !text.is_empty() && glob_match(rest, &text[1..]),
-        Some((first, rest)) => text.first() == Some(first) && glob_match(rest, &text[1..]),
+        Some(('*', resource_suffix)) => {
+            (0..=text.len()).any(|skipped| glob_match(resource_suffix, &text[skipped..]))
+        }
+        Some(('?', resource_suffix)) => !text.is_empty() && glob_match(resource_suffix, &text[1..]),
+        Some((first, resource_suffix)) => {
+            text.first() == Some(first) && glob_match(resource_suffix, &text[1..])
+        }
     }
 }
 
@@ -25,7 +29,7 @@ fn matches_glob(pattern: &str, text: &str) -> bool {
     )
 }
 
-fn texts(value: &Value) -> Vec<&str> {
+fn as_strings(value: &Value) -> Vec<&str> {
     match value {
         Value::String(text) => vec![text],
         Value::Array(list) => list.iter().filter_map(Value::as_str).collect(),
@@ -49,7 +53,7 @@ impl TestRequest {
     fn values(&self, key: &str) -> Vec<&'static str> {
         self.keys
             .iter()
-            .filter(|(known, _)| *known == key)
+            .filter(|(name, _)| *name == key)
             .map(|(_, value)| *value)
             .collect()
     }
@@ -65,7 +69,7 @@ impl TestRequest {
 
     fn condition_holds(&self, operator: &str, key: &str, expected: &[&str]) -> bool {
         let values = self.values(key);
-        let one = |value: &str| match operator
+        let matches_value = |value: &str| match operator
             .trim_start_matches("ForAllValues:")
             .trim_start_matches("ForAnyValue:")
         {
@@ -83,29 +87,33 @@ impl TestRequest {
         };
         match operator {
             "Null" => expected.contains(&if values.is_empty() { "true" } else { "false" }),
-            _ if operator.starts_with("ForAllValues:") => values.iter().all(|value| one(value)),
-            _ if operator.starts_with("ForAnyValue:") => values.iter().any(|value| one(value)),
+            _ if operator.starts_with("ForAllValues:") => {
+                values.iter().all(|value| matches_value(value))
+            }
+            _ if operator.starts_with("ForAnyValue:") => {
+                values.iter().any(|value| matches_value(value))
+            }
             "StringLikeIfExists" | "StringNotEquals" if values.is_empty() => true,
-            _ => values.first().is_some_and(|value| one(value)),
+            _ => values.first().is_some_and(|value| matches_value(value)),
         }
     }
 
     /// Returns whether the statement's action, resource and conditions match this request. Ignores
     /// the principal.
     fn matches_statement(&self, statement: &Value) -> bool {
-        let action =
+        let matches_action =
             |pattern: &str| matches_glob(&pattern.to_lowercase(), &self.action.to_lowercase());
-        let resource = |pattern: &str| {
+        let matches_resource = |pattern: &str| {
             self.substitute(pattern)
                 .is_some_and(|pattern| matches_glob(&pattern, self.resource))
         };
         let actions = match (&statement["Action"], &statement["NotAction"]) {
-            (Value::Null, not) => !texts(not).into_iter().any(action),
-            (actions, _) => texts(actions).into_iter().any(action),
+            (Value::Null, excluded) => !as_strings(excluded).into_iter().any(matches_action),
+            (actions, _) => as_strings(actions).into_iter().any(matches_action),
         };
         let resources = match (&statement["Resource"], &statement["NotResource"]) {
-            (Value::Null, not) => !texts(not).into_iter().any(resource),
-            (resources, _) => texts(resources).into_iter().any(resource),
+            (Value::Null, excluded) => !as_strings(excluded).into_iter().any(matches_resource),
+            (resources, _) => as_strings(resources).into_iter().any(matches_resource),
         };
         let conditions = statement["Condition"]
             .as_object()
@@ -115,7 +123,9 @@ impl TestRequest {
                 keys.as_object()
                     .into_iter()
                     .flatten()
-                    .all(|(key, expected)| self.condition_holds(operator, key, &texts(expected)))
+                    .all(|(key, expected)| {
+                        self.condition_holds(operator, key, &as_strings(expected))
+                    })
             });
         actions && resources && conditions
     }
@@ -131,7 +141,7 @@ impl TestRequest {
             name if Some(name) == principal.role.as_deref() => 2,
             _ => 0,
         };
-        texts(&principals["AWS"])
+        as_strings(&principals["AWS"])
             .into_iter()
             .map(strength)
             .max()
@@ -161,7 +171,7 @@ struct Policies {
     boundary: Vec<Value>,
     session: Vec<Value>,
     bucket: Vec<Value>,
-    owns: bool,
+    is_owner: bool,
 }
 
 impl Policies {
@@ -177,32 +187,32 @@ impl Policies {
         if kind == PrincipalKind::Root {
             return within_limits && !request.is_denied(&self.session);
         }
-        let all = [&self.identity, &self.boundary, &self.session, &self.bucket];
-        if all.iter().any(|policy| request.is_denied(policy)) {
+        let all_policies = [&self.identity, &self.boundary, &self.session, &self.bucket];
+        if all_policies.iter().any(|policy| request.is_denied(policy)) {
             return false;
         }
-        let allowing = |statement: &&Value| {
+        let is_matching_allow = |statement: &&Value| {
             statement["Effect"] == "Allow" && request.matches_statement(statement)
         };
         let best_match = self
             .bucket
             .iter()
-            .filter(allowing)
+            .filter(is_matching_allow)
             .map(|statement| request.match_strength(&statement["Principal"]))
             .max();
-        let names_itself = self.session.is_empty() || kind == PrincipalKind::AssumedRole;
+        let bypasses_limits = self.session.is_empty() || kind == PrincipalKind::AssumedRole;
         match best_match.unwrap_or(0) {
-            3 if names_itself => true,
+            3 if bypasses_limits => true,
             2 | 3 => within_limits,
-            _ => within_limits && (self.owns || request.allows(&self.identity)),
+            _ => within_limits && (self.is_owner || request.allows(&self.identity)),
         }
     }
 }
 
-fn one_or_more(all: &'static [&'static str]) -> impl Strategy<Value = Value> {
+fn one_or_more(choices: &'static [&'static str]) -> impl Strategy<Value = Value> {
     prop_oneof![
-        select(all).prop_map(|one| json!(one)),
-        prop::collection::vec(select(all), 1..3).prop_map(|some| json!(some))
+        select(choices).prop_map(|value| json!(value)),
+        prop::collection::vec(select(choices), 1..3).prop_map(|values| json!(values))
     ]
 }
 
@@ -281,19 +291,19 @@ fn statements(has_principal: bool) -> impl Strategy<Value = Vec<Value>> {
 }
 
 fn policies() -> impl Strategy<Value = Policies> {
-    let all = (
+    let strategies = (
         statements(false),
         statements(false),
         statements(false),
         statements(true),
         any::<bool>(),
     );
-    all.prop_map(|(identity, boundary, session, bucket, owns)| Policies {
+    strategies.prop_map(|(identity, boundary, session, bucket, owns)| Policies {
         identity,
         boundary,
         session,
         bucket,
-        owns,
+        is_owner: owns,
     })
 }
 
@@ -344,7 +354,7 @@ fn request() -> impl Strategy<Value = TestRequest> {
         })
 }
 
-fn joined(statements: &[Value]) -> String {
+fn join_statements(statements: &[Value]) -> String {
     statements
         .iter()
         .map(Value::to_string)
@@ -357,10 +367,10 @@ proptest! {
 
     #[test]
     fn both_evaluators_decide_alike(policies in policies(), question in request()) {
-        let texts = [&policies.identity, &policies.boundary, &policies.session, &policies.bucket].map(|policy| joined(policy));
+        let texts = [&policies.identity, &policies.boundary, &policies.session, &policies.bucket].map(|policy| join_statements(policy));
         let [identity, boundary, session, bucket] = &texts;
         let session: &[&str] = if session.is_empty() { &[] } else { &[session] };
-        let scene = Scenario { identity, boundary, session, bucket, owns: policies.owns, ..Scenario::default() };
+        let scene = Scenario { identity, boundary, session, bucket, is_owner: policies.is_owner, ..Scenario::default() };
         let decision = scene.decide(&question.principal, question.action, question.resource, &question.context());
         prop_assert_eq!(decision.is_allowed, policies.is_allowed(&question), "{}", decision);
     }

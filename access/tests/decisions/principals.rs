@@ -8,7 +8,7 @@ use tenfour_access::{
     ApplicablePolicies, Context, Directory, NamedPolicy, Policy, Request, decide,
 };
 
-const IAM: &str = "arn:aws:iam::000000000000";
+const IAM_ARN_PREFIX: &str = "arn:aws:iam::000000000000";
 
 /// Builds a directory with one user and the role `Reader`.
 fn directory(name: &str, path: &str, id: &str) -> Directory {
@@ -28,23 +28,23 @@ fn directory(name: &str, path: &str, id: &str) -> Directory {
     Directory::load(std::iter::empty(), &documents)
 }
 
-fn deny(principal: &str) -> String {
+fn deny_policy(principal: &str) -> String {
     document(&format!(
         r#"{{"Effect": "Deny", "Principal": {principal}, "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}}"#
     ))
 }
 
-fn deny_arn(arn: &str) -> String {
-    deny(&format!(r#"{{"AWS": "{arn}"}}"#))
+fn deny_policy_for_arn(arn: &str) -> String {
+    deny_policy(&format!(r#"{{"AWS": "{arn}"}}"#))
 }
 
 fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -> bool {
-    let named = NamedPolicy {
+    let named_policy = NamedPolicy {
         name: "the policy".to_owned(),
         policy: policy.clone(),
     };
-    let rules = ApplicablePolicies {
-        resource: Some(&named),
+    let applicable_policies = ApplicablePolicies {
+        resource: Some(&named_policy),
         is_owner: true,
         ..ApplicablePolicies::default()
     };
@@ -55,11 +55,11 @@ fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -
         resource: "arn:aws:s3:::data/a",
         context: &Context::default(),
     };
-    !decide(&rules, &request).is_allowed
+    !decide(&applicable_policies, &request).is_allowed
 }
 
 #[test]
-fn a_principal_must_be_spelled_exactly() {
+fn principal_arn_must_match_exactly() {
     let directory = directory("Alice", "/staff/", "1");
     let is_valid = |text: &str| {
         directory
@@ -79,29 +79,29 @@ fn a_principal_must_be_spelled_exactly() {
         ("arn:aws-cn:iam::000000000000:user/staff/Alice", false),
         ("arn:aws:iam::111122223333:user/staff/Alice", false),
     ] {
-        assert_eq!(is_valid(&deny_arn(arn)), expected, "{arn}");
+        assert_eq!(is_valid(&deny_policy_for_arn(arn)), expected, "{arn}");
     }
-    assert!(!is_valid(&deny(r#"{"CanonicalUser": "nobody"}"#)));
+    assert!(!is_valid(&deny_policy(r#"{"CanonicalUser": "nobody"}"#)));
 }
 
 #[test]
-fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
-    let (before, renamed, recreated) = (
+fn bound_policy_follows_rename_but_not_name_reuse() {
+    let (original, renamed, recreated) = (
         directory("Alice", "/", "1"),
         directory("Carol", "/hr/", "1"),
         directory("Alice", "/", "2"),
     );
-    let text = deny_arn(&format!("{IAM}:user/Alice"));
+    let text = deny_policy_for_arn(&format!("{IAM_ARN_PREFIX}:user/Alice"));
     let policy = Policy::parse_resource(&text).unwrap();
-    let ids = before.bind(&policy).unwrap();
+    let ids = original.bind_principals(&policy).unwrap();
     let policy = policy.with_principal_ids(&ids);
     assert!(
-        is_denied(&policy, &before, PolicyHolder::User("Alice"))
-            && !is_denied(&policy, &before, PolicyHolder::Role("Reader"))
+        is_denied(&policy, &original, PolicyHolder::User("Alice"))
+            && !is_denied(&policy, &original, PolicyHolder::Role("Reader"))
     );
     assert!(is_denied(&policy, &renamed, PolicyHolder::User("Carol")));
     assert!(!is_denied(&policy, &recreated, PolicyHolder::User("Alice")));
-    assert_eq!(before.with_current_principals(&text, &ids), text);
+    assert_eq!(original.with_current_principals(&text, &ids), text);
     assert!(
         renamed
             .with_current_principals(&text, &ids)
@@ -121,12 +121,12 @@ fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
         "arn:aws:iam::000000000000:role/jobs/Reader",
         "arn:aws:sts::000000000000:assumed-role/Reader/session",
     ] {
-        let policy = Policy::parse_resource(&deny_arn(arn)).unwrap();
+        let policy = Policy::parse_resource(&deny_policy_for_arn(arn)).unwrap();
         let policy = policy
             .clone()
-            .with_principal_ids(&before.bind(&policy).unwrap());
+            .with_principal_ids(&original.bind_principals(&policy).unwrap());
         assert!(
-            is_denied(&policy, &before, PolicyHolder::Role("Reader")),
+            is_denied(&policy, &original, PolicyHolder::Role("Reader")),
             "{arn}"
         );
         assert!(
@@ -137,7 +137,7 @@ fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
 }
 
 #[test]
-fn statements_that_can_never_apply_are_found() {
+fn ineffective_statements_are_reported() {
     let directory = directory("Alice", "/staff/", "1");
     for (principal, expected) in [
         (
@@ -154,7 +154,7 @@ fn statements_that_can_never_apply_are_found() {
     ] {
         assert_eq!(
             directory
-                .findings(Policy::parse_resource(&deny(principal)))
+                .findings(Policy::parse_resource(&deny_policy(principal)))
                 .len(),
             expected,
             "{principal}"

@@ -56,8 +56,8 @@ pub struct Scenario<'a> {
     pub boundary: &'a str,
     pub session: &'a [&'a str],
     pub bucket: &'a str,
-    pub owns: bool,
-    pub granted: bool,
+    pub is_owner: bool,
+    pub has_acl_grant: bool,
     pub restricts_public: bool,
 }
 
@@ -66,14 +66,14 @@ pub fn document(statements: &str) -> String {
     format!(r#"{{"Version": "2012-10-17", "Statement": [{statements}]}}"#)
 }
 
-fn named(name: &str, statements: &str) -> Option<Arc<NamedPolicy>> {
-    let read = if name == "bucket" {
+fn parse_named_policy(name: &str, statements: &str) -> Option<Arc<NamedPolicy>> {
+    let parse = if name == "bucket" {
         Policy::parse_resource
     } else {
         Policy::parse_identity
     };
     let policy =
-        || read(&document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"));
+        || parse(&document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"));
     (!statements.is_empty()).then(|| {
         Arc::new(NamedPolicy {
             name: name.to_owned(),
@@ -90,27 +90,29 @@ impl Scenario<'_> {
         resource: &str,
         context: &Context,
     ) -> Decision {
-        let identity: Vec<_> = named("identity", self.identity).into_iter().collect();
+        let identity: Vec<_> = parse_named_policy("identity", self.identity)
+            .into_iter()
+            .collect();
         let session: Vec<_> = self
             .session
             .iter()
-            .filter_map(|text| named("session", text))
+            .filter_map(|text| parse_named_policy("session", text))
             .collect();
         let (boundary, bucket) = (
-            named("boundary", self.boundary),
-            named("bucket", self.bucket),
+            parse_named_policy("boundary", self.boundary),
+            parse_named_policy("bucket", self.bucket),
         );
-        let rules = ApplicablePolicies {
+        let applicable_policies = ApplicablePolicies {
             identity: &identity,
             boundary: boundary.as_deref(),
             session: &session,
             resource: bucket.as_deref(),
-            is_owner: self.owns,
-            acl_grant: self.granted.then_some("the list of grants"),
+            is_owner: self.is_owner,
+            acl_grant: self.has_acl_grant.then_some("the list of grants"),
             restricts_public: self.restricts_public,
         };
         decide(
-            &rules,
+            &applicable_policies,
             &Request {
                 principal,
                 action,

@@ -12,7 +12,7 @@ use tenfour_ops::now_ms;
 use tenfour_ops::requester::{RequestContext, Requester};
 
 /// Determines the service, IAM or STS, from the `Version` parameter.
-pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {
+pub(super) fn detect_service(parameters: &Parameters) -> Result<Service, ApiError> {
     match parameters.get("Version") {
         Some("2010-05-08") => Ok(Service::Iam),
         Some("2011-06-15") => Ok(Service::Sts),
@@ -162,13 +162,17 @@ mod tests {
             ("L.member.4", "d"),
             ("E", ""),
         ];
-        let call: Parameters = pairs
+        let parameters: Parameters = pairs
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into_iter()
             .collect();
-        assert_eq!(call.list("L"), ["a", "b"]);
+        assert_eq!(parameters.list("L"), ["a", "b"]);
         assert_eq!(
-            (call.get("E"), call.get_raw("E"), call.get_raw("F")),
+            (
+                parameters.get("E"),
+                parameters.get_raw("E"),
+                parameters.get_raw("F")
+            ),
             (None, Some(""), None)
         );
     }

@@ -20,7 +20,7 @@ pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Con
     for (key, value) in session_keys.filter(|(key, _)| key != TRANSITIVE_TAG_KEYS) {
         context.add(key, value.clone());
     }
-    for (name, value) in directory.tags_of(principal).into_iter().flatten() {
+    for (name, value) in directory.principal_tags(principal).into_iter().flatten() {
         let key = format!("aws:PrincipalTag/{name}");
         // Session tags override the role's tags.
         if context.get(&key).is_none() {
@@ -50,17 +50,17 @@ pub fn evaluate_identity(
         principal,
         policies,
         boundary,
-        session,
+        session_policies: session,
         ..
     } = identity;
-    let rules = ApplicablePolicies {
+    let applicable_policies = ApplicablePolicies {
         identity: policies,
         boundary: boundary.as_deref(),
         session,
         ..ApplicablePolicies::default()
     };
     decide(
-        &rules,
+        &applicable_policies,
         &Request {
             principal,
             action,

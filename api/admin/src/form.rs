@@ -80,8 +80,8 @@ async fn read_limited_body(
     }
 }
 
-fn parameters(texts: &[&[u8]]) -> Result<Parameters, ApiError> {
-    if texts
+fn parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
+    if sources
         .iter()
         .copied()
         .flatten()
@@ -95,7 +95,7 @@ fn parameters(texts: &[&[u8]]) -> Result<Parameters, ApiError> {
             format!("The request must not have more than {PARAMETERS_MAX} parameters."),
         ));
     }
-    let pairs = texts.iter().copied().flat_map(form_urlencoded::parse);
+    let pairs = sources.iter().copied().flat_map(form_urlencoded::parse);
     Ok(pairs
         .map(|(name, value)| (name.into_owned(), value.into_owned()))
         .collect())
@@ -119,7 +119,7 @@ async fn receive_body(
     let (body, body_state) =
         buffered::verified_body(body, limits, ExpectedDigests::default(), false, progress);
     match body.collect().await {
-        Ok(read) => Ok((read.to_bytes(), Some(body_state))),
+        Ok(collected) => Ok((collected.to_bytes(), Some(body_state))),
         Err(error) => Err(match body_state.error() {
             Some(error) => Rejection::from(error.clone()).into(),
             None => ApiError::new("IncompleteBody", 400, error.to_string()),

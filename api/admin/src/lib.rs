@@ -38,7 +38,7 @@ use tenfour_s3::HttpConfig;
 use tenfour_s3::body::memory::MemoryBudget;
 use tenfour_s3::errors::Rejection;
 use tenfour_s3::query::Query;
-use tenfour_s3::request::credentials::Users;
+use tenfour_s3::request::credentials::SecretKeyProvider;
 use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::request::{host, session};
 use tokio::sync::Mutex;
@@ -49,7 +49,7 @@ const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 /// Handles IAM, STS and admin API calls.
 struct Api {
     backend: Arc<dyn Backend>,
-    users: Users,
+    users: SecretKeyProvider,
     key_usage: KeyUsageRecorder,
     memory: MemoryBudget,
     issuers: Issuers,
@@ -61,7 +61,7 @@ struct Api {
 impl Api {
     pub fn new(key_usage: KeyUsageRecorder, config: &HttpConfig, issuers: Issuers) -> Self {
         let backend = key_usage.backend().clone();
-        let users = Users::new(backend.clone());
+        let users = SecretKeyProvider::new(backend.clone());
         let memory = MemoryBudget::new(MEMORY_BUDGET_BYTES);
         Self {
             backend,
@@ -81,7 +81,7 @@ impl Api {
     /// Whether a request is an API call. This is unambiguous: S3 has no such forms, no `Action`
     /// parameter on ListBuckets, and no bucket named `-`. In a virtual-hosted request, the path is
     /// an object key.
-    pub fn is_call(parts: &Parts, rules: &RequestRules) -> bool {
+    pub fn is_api_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
         }
@@ -122,14 +122,14 @@ impl Api {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return Ok(admin::handle(self, &mut parts, body, request_context).await);
         }
-        let id = request_context.id.clone();
+        let request_id = request_context.id.clone();
         let mut service = Service::Iam;
         let mut action = String::new();
         let outcome = async {
             let form = form::read(&parts, body, &self.memory).await?;
-            service = call::service(&form.parameters)?;
+            service = call::detect_service(&form.parameters)?;
             let call = self
-                .call(&mut parts, form, service.name(), request_context)
+                .authenticate_call(&mut parts, form, service.name(), request_context)
                 .await?;
             action.clone_from(&call.action);
             match service {
@@ -139,22 +139,22 @@ impl Api {
         };
         let outcome: Result<Xml, ApiError> = outcome.await;
         Ok(match outcome {
-            Ok(result) => response::success_response(service, &action, &result, &id),
-            Err(error) => response::error_response(service, &error, &id),
+            Ok(result) => response::success_response(service, &action, &result, &request_id),
+            Err(error) => response::error_response(service, &error, &request_id),
         })
     }
 
     /// Authenticates the request, and builds the `Call`.
-    async fn call(
+    async fn authenticate_call(
         &self,
         parts: &mut Parts,
         form: form::Form,
         service: &'static str,
         request_context: RequestContext,
     ) -> Result<Call, ApiError> {
-        session::admit(parts, &*self.backend).map_err(signature::token_error)?;
+        session::admit(parts, &*self.backend).map_err(signature::convert_token_error)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
-        let signer = signature::signer(parts, &form.bytes, service, &self.users).await?;
+        let signer = signature::verify_signature(parts, &form.bytes, service, &self.users).await?;
         let requester = signer.map(|signer| {
             let requester = Requester::new(&signer.access_key, &signer.secret_key);
             requester
@@ -163,7 +163,7 @@ impl Api {
         });
         let identity = match &requester {
             Some(requester) => {
-                let identity = self.identity(requester).await?;
+                let identity = self.resolve_identity(requester).await?;
                 self.key_usage.record(requester, service);
                 Some(identity)
             }
@@ -183,7 +183,7 @@ impl Api {
     }
 
     /// Looks up the caller in the cached configuration, refreshing it if that fails.
-    async fn identity(
+    async fn resolve_identity(
         &self,
         requester: &Requester,
     ) -> Result<Arc<tenfour_access::Identity>, ApiError> {
@@ -193,7 +193,7 @@ impl Api {
                 let config = self.backend.refresh_config().await?;
                 requester
                     .identity(&config)
-                    .map_err(|_| signature::unknown_key())
+                    .map_err(|_| signature::unknown_key_error())
             }
         }
     }

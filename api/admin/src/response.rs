@@ -9,7 +9,7 @@ use s3s::{Body, HttpResponse};
 use std::borrow::Cow;
 use tenfour_access::directory::IamError;
 use tenfour_ops::OpError;
-use tenfour_s3::errors::{Rejection, s3};
+use tenfour_s3::errors::{Rejection, to_s3_error};
 use tenfour_s3::response::xml;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
@@ -21,14 +21,14 @@ pub struct Xml(String);
 impl Xml {
     /// Creates a text node. Characters that XML forbids are replaced, because one of them in a
     /// stored description would break a whole listing.
-    pub fn plain(text: &str) -> Self {
+    pub fn text_node(text: &str) -> Self {
         let is_forbidden = |character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
         Self(escape(text).replace(is_forbidden, "\u{fffd}"))
     }
 
     /// Appends an element with text content.
     pub fn text(self, name: &str, text: impl AsRef<str>) -> Self {
-        self.element(name, Self::plain(text.as_ref()))
+        self.element(name, Self::text_node(text.as_ref()))
     }
 
     /// Appends an element with text content, unless `text` is `None`.
@@ -40,8 +40,8 @@ impl Xml {
     }
 
     /// Appends the elements of `more`.
-    pub fn append(mut self, more: Self) -> Self {
-        self.0.push_str(&more.0);
+    pub fn append(mut self, other: Self) -> Self {
+        self.0.push_str(&other.0);
         self
     }
 
@@ -60,10 +60,14 @@ impl Xml {
     }
 
     /// Appends a list element with one text `member` per item.
-    pub fn texts(self, name: &str, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+    pub fn text_members(
+        self,
+        name: &str,
+        texts: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Self {
         self.members(
             name,
-            texts.into_iter().map(|text| Self::plain(text.as_ref())),
+            texts.into_iter().map(|text| Self::text_node(text.as_ref())),
         )
     }
 }
@@ -104,7 +108,7 @@ impl ApiError {
 impl From<Rejection> for ApiError {
     fn from(error: Rejection) -> Self {
         let (code, message) = (error.code().to_owned(), error.message().to_owned());
-        let status = s3(error)
+        let status = to_s3_error(error)
             .status_code()
             .map_or(400, |status| status.as_u16());
         match code.as_str() {
@@ -131,9 +135,9 @@ pub(super) fn success_response(
     service: Service,
     action: &str,
     result: &Xml,
-    id: &str,
+    request_id: &str,
 ) -> HttpResponse {
-    let metadata = Xml::default().text("RequestId", id);
+    let metadata = Xml::default().text("RequestId", request_id);
     let content = Xml::default()
         .element(&format!("{action}Result"), result.clone())
         .element("ResponseMetadata", metadata);
@@ -142,11 +146,11 @@ pub(super) fn success_response(
         &format!("{action}Response"),
         &content,
         StatusCode::OK,
-        id,
+        request_id,
     )
 }
 
-pub(super) fn error_response(service: Service, error: &ApiError, id: &str) -> HttpResponse {
+pub(super) fn error_response(service: Service, error: &ApiError, request_id: &str) -> HttpResponse {
     let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
     let kind = if status.is_server_error() {
         "Receiver"
@@ -159,8 +163,8 @@ pub(super) fn error_response(service: Service, error: &ApiError, id: &str) -> Ht
         .text("Message", &error.message);
     let content = Xml::default()
         .element("Error", details)
-        .text("RequestId", id);
-    xml_response(service, "ErrorResponse", &content, status, id)
+        .text("RequestId", request_id);
+    xml_response(service, "ErrorResponse", &content, status, request_id)
 }
 
 fn xml_response(
@@ -168,7 +172,7 @@ fn xml_response(
     root: &str,
     content: &Xml,
     status: StatusCode,
-    id: &str,
+    request_id: &str,
 ) -> HttpResponse {
     let text = format!(
         "<{root} xmlns=\"{}\">{}</{root}>\n",
@@ -180,8 +184,8 @@ fn xml_response(
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("text/xml"));
-    if let Ok(id) = HeaderValue::from_str(id) {
-        response.headers_mut().insert(REQUEST_ID, id);
+    if let Ok(request_id) = HeaderValue::from_str(request_id) {
+        response.headers_mut().insert(REQUEST_ID, request_id);
     }
     response
 }
@@ -193,10 +197,10 @@ mod tests {
     #[test]
     fn text_is_escaped() {
         let user = Xml::default().text("UserName", "a<b>&\"'\r");
-        let listed = Xml::default()
+        let listing = Xml::default()
             .members("Users", [user])
-            .texts("Names", ["</member>"]);
-        let response = success_response(Service::Iam, "ListUsers", &listed, "ID");
+            .text_members("Names", ["</member>"]);
+        let response = success_response(Service::Iam, "ListUsers", &listing, "ID");
         let text = String::from_utf8(response.body().bytes().unwrap().to_vec()).unwrap();
         assert_eq!(
             text,

@@ -48,7 +48,7 @@ impl RouteProvider for AdminConfig {
 #[async_trait::async_trait]
 impl ApiRoutes for Api {
     fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool {
-        Self::is_call(parts, rules)
+        Self::is_api_call(parts, rules)
     }
 
     async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection> {
@@ -59,10 +59,10 @@ impl ApiRoutes for Api {
 #[async_trait::async_trait]
 impl ConsoleRoutes for Console {
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
-        self.page(parts, is_tls).await
+        self.serve_page(parts, is_tls).await
     }
 
-    fn sandbox(&self, headers: &mut HeaderMap) {
+    fn add_sandbox_headers(&self, headers: &mut HeaderMap) {
         console::add_sandbox_headers(headers);
     }
 }

@@ -41,7 +41,7 @@ struct SignatureParams {
 }
 
 /// Verifies the signature and returns its signer, or `None` for an unsigned call.
-pub async fn signer(
+pub async fn verify_signature(
     parts: &Parts,
     body: &[u8],
     service: &str,
@@ -54,37 +54,37 @@ pub async fn signer(
             "The query string is not percent-encoded UTF-8.",
         )
     })?;
-    let Some(claim) = claim(&parts.headers, &query)? else {
+    let Some(params) = parse_signature(&parts.headers, &query)? else {
         return Ok(None);
     };
-    check_scope(&claim, service)?;
-    check_time(&claim, OffsetDateTime::now_utc())?;
+    check_scope(&params, service)?;
+    check_time(&params, OffsetDateTime::now_utc())?;
     let secret_key = users
-        .get_secret_key(&claim.access_key)
+        .get_secret_key(&params.access_key)
         .await
         .map_err(|error| match error.code().as_str() {
-            "InvalidAccessKeyId" => unknown_key(),
+            "InvalidAccessKeyId" => unknown_key_error(),
             code => ApiError::new(
                 code.to_owned(),
                 503,
                 error.message().unwrap_or_default().to_owned(),
             ),
         })?;
-    let text = string_to_sign(parts, &query, &claim, body)?;
-    if !signature_matches(secret_key.expose(), &claim, &text) {
+    let text = string_to_sign(parts, &query, &params, body)?;
+    if !signature_matches(secret_key.expose(), &params, &text) {
         let text = "The request signature we calculated does not match the signature you provided. Check \
              your AWS Secret Access Key and signing method. Consult the service documentation for \
              details.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     Ok(Some(Signer {
-        access_key: claim.access_key,
+        access_key: params.access_key,
         secret_key: secret_key.expose().to_owned(),
     }))
 }
 
 /// The error for an unknown access key or a disabled user.
-pub fn unknown_key() -> ApiError {
+pub fn unknown_key_error() -> ApiError {
     ApiError::new(
         "InvalidClientTokenId",
         403,
@@ -93,9 +93,9 @@ pub fn unknown_key() -> ApiError {
 }
 
 /// Converts S3's session token errors to their IAM and STS equivalents.
-pub fn token_error(error: Rejection) -> ApiError {
+pub fn convert_token_error(error: Rejection) -> ApiError {
     match error.code() {
-        "InvalidToken" | "InvalidAccessKeyId" => unknown_key(),
+        "InvalidToken" | "InvalidAccessKeyId" => unknown_key_error(),
         "ExpiredToken" => ApiError::new(
             "ExpiredToken",
             403,
@@ -105,16 +105,21 @@ pub fn token_error(error: Rejection) -> ApiError {
     }
 }
 
-fn incomplete(text: impl Into<String>) -> ApiError {
+fn incomplete_signature(text: impl Into<String>) -> ApiError {
     ApiError::new("IncompleteSignature", 400, text.into())
 }
 
-fn claim(headers: &HeaderMap, query: &Query) -> Result<Option<SignatureParams>, ApiError> {
+fn parse_signature(
+    headers: &HeaderMap,
+    query: &Query,
+) -> Result<Option<SignatureParams>, ApiError> {
     let mut authorizations = headers.get_all(header::AUTHORIZATION).iter();
     let authorization = authorizations.next();
     let in_query = query.has("X-Amz-Signature") || query.has("X-Amz-Credential");
     if authorizations.next().is_some() || authorization.is_some() && in_query {
-        return Err(incomplete("The request must have only one signature."));
+        return Err(incomplete_signature(
+            "The request must have only one signature.",
+        ));
     }
     if let Some(value) = authorization {
         let text = value.to_str().unwrap_or_default();
@@ -128,9 +133,9 @@ fn claim(headers: &HeaderMap, query: &Query) -> Result<Option<SignatureParams>, 
 }
 
 fn parse_header_signature(text: &str, headers: &HeaderMap) -> Result<SignatureParams, ApiError> {
-    let fields = text
-        .strip_prefix(ALGORITHM)
-        .ok_or_else(|| incomplete(format!("Unsupported authorization: sign with {ALGORITHM}.")))?;
+    let fields = text.strip_prefix(ALGORITHM).ok_or_else(|| {
+        incomplete_signature(format!("Unsupported authorization: sign with {ALGORITHM}."))
+    })?;
     let field = |name: &str| {
         let field = fields
             .split(',')
@@ -139,8 +144,9 @@ fn parse_header_signature(text: &str, headers: &HeaderMap) -> Result<SignaturePa
         let value = field
             .and_then(|field| field.strip_prefix('='))
             .filter(|value| !value.is_empty());
-        value
-            .ok_or_else(|| incomplete(format!("Authorization header requires '{name}' parameter.")))
+        value.ok_or_else(|| {
+            incomplete_signature(format!("Authorization header requires '{name}' parameter."))
+        })
     };
     let timestamp = headers
         .get("x-amz-date")
@@ -161,10 +167,10 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
     let value = |name: &str| {
         query
             .get(name)
-            .ok_or_else(|| incomplete(format!("The query string requires '{name}'.")))
+            .ok_or_else(|| incomplete_signature(format!("The query string requires '{name}'.")))
     };
     if value("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
-        return Err(incomplete(format!(
+        return Err(incomplete_signature(format!(
             "Sign with {ALGORITHM}, and do not repeat query parameters."
         )));
     }
@@ -174,7 +180,7 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
         .map_or(Some(900), |text| text.parse::<u32>().ok());
     let expires = expires.filter(|seconds| *seconds <= 7 * 24 * 3600);
     let expires = expires.ok_or_else(|| {
-        incomplete("X-Amz-Expires must be a number of seconds, at most one week.")
+        incomplete_signature("X-Amz-Expires must be a number of seconds, at most one week.")
     })?;
     let expires = Some(Duration::seconds(i64::from(expires)));
     let (credential, signature) = (value("X-Amz-Credential")?, value("X-Amz-Signature")?);
@@ -195,19 +201,27 @@ impl SignatureParams {
         timestamp: &str,
         expires: Option<Duration>,
     ) -> Result<Self, ApiError> {
-        let slash = credential.rmatch_indices('/').nth(3).map(|(at, _)| at);
+        let slash = credential
+            .rmatch_indices('/')
+            .nth(3)
+            .map(|(slash_index, _)| slash_index);
         let (access_key, scope) = slash
-            .and_then(|at| Some((credential.get(..at)?, credential.get(at + 1..)?)))
+            .and_then(|slash_index| {
+                Some((
+                    credential.get(..slash_index)?,
+                    credential.get(slash_index + 1..)?,
+                ))
+            })
             .filter(|(key, scope)| !key.is_empty() && scope.ends_with("/aws4_request"))
             .ok_or_else(|| {
-                incomplete("Credential must be KEY/DATE/REGION/SERVICE/aws4_request.")
+                incomplete_signature("Credential must be KEY/DATE/REGION/SERVICE/aws4_request.")
             })?;
         let signed_headers: Vec<String> = signed_headers
             .split(';')
             .map(str::to_ascii_lowercase)
             .collect();
         if signed_headers.len() > SIGNED_HEADERS_MAX {
-            return Err(incomplete("Too many signed headers."));
+            return Err(incomplete_signature("Too many signed headers."));
         }
         Ok(Self {
             access_key: access_key.to_owned(),
@@ -220,8 +234,8 @@ impl SignatureParams {
     }
 }
 
-fn check_scope(claim: &SignatureParams, service: &str) -> Result<(), ApiError> {
-    let mut scope = claim.scope.split('/');
+fn check_scope(params: &SignatureParams, service: &str) -> Result<(), ApiError> {
+    let mut scope = params.scope.split('/');
     let (date, scoped_service) = (
         scope.next().unwrap_or_default(),
         scope.nth(1).unwrap_or_default(),
@@ -232,7 +246,7 @@ fn check_scope(claim: &SignatureParams, service: &str) -> Result<(), ApiError> {
             "Credential should be scoped to correct service: '{service}'."
         )));
     }
-    if claim.timestamp.split('T').next() != Some(date) {
+    if params.timestamp.split('T').next() != Some(date) {
         let text = format!(
             "Date in Credential scope does not match YYYYMMDD from ISO-8601 version of date from \
              HTTP: {date}"
@@ -242,24 +256,24 @@ fn check_scope(claim: &SignatureParams, service: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn check_time(claim: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
-    let signed = PrimitiveDateTime::parse(&claim.timestamp, TIMESTAMP_FORMAT)
+fn check_time(params: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
+    let signed_at = PrimitiveDateTime::parse(&params.timestamp, TIMESTAMP_FORMAT)
         .map(PrimitiveDateTime::assume_utc);
-    let signed =
-        signed.map_err(|_| incomplete("X-Amz-Date must have the form 20261123T071954Z."))?;
-    let skew = Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS));
-    let age = now - signed;
-    if age > claim.expires.unwrap_or(skew) {
+    let signed_at = signed_at
+        .map_err(|_| incomplete_signature("X-Amz-Date must have the form 20261123T071954Z."))?;
+    let max_skew = Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS));
+    let age = now - signed_at;
+    if age > params.expires.unwrap_or(max_skew) {
         let text = format!(
             "Signature expired: {} is too far in the past",
-            claim.timestamp
+            params.timestamp
         );
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
-    if -age > skew {
+    if -age > max_skew {
         let text = format!(
             "Signature not yet current: {} is later than the server's time",
-            claim.timestamp
+            params.timestamp
         );
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
@@ -269,10 +283,10 @@ fn check_time(claim: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiErr
 fn string_to_sign(
     parts: &Parts,
     query: &Query,
-    claim: &SignatureParams,
+    params: &SignatureParams,
     body: &[u8],
 ) -> Result<String, ApiError> {
-    let is_signed = |name: &str| claim.signed_headers.iter().any(|signed| signed == name);
+    let is_signed = |name: &str| params.signed_headers.iter().any(|signed| signed == name);
     let must_be_signed =
         |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
     if let Some(name) = parts
@@ -283,16 +297,16 @@ fn string_to_sign(
         let text = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
-    let hash = sha256_hex(body);
-    let declared = parts
+    let body_hash = sha256_hex(body);
+    let declared_hash = parts
         .headers
         .get("x-amz-content-sha256")
         .map(header::HeaderValue::as_bytes);
-    if declared.is_some_and(|declared| declared != hash.as_bytes()) {
+    if declared_hash.is_some_and(|declared_hash| declared_hash != body_hash.as_bytes()) {
         let text = "The x-amz-content-sha256 header does not match the SHA-256 of the body.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
-    let names = claim.signed_headers.iter().map(String::as_str);
+    let names = params.signed_headers.iter().map(String::as_str);
     let values = names
         .clone()
         .map(|name| canonical_header(&parts.headers, name));
@@ -303,9 +317,9 @@ fn string_to_sign(
         path: parts.uri.path(),
         query: &canonical_query(query.pairs().filter(|(name, _)| *name != "X-Amz-Signature")),
         headers: &headers,
-        payload_hash: &hash,
+        payload_hash: &body_hash,
     };
-    Ok(request.string_to_sign(&claim.timestamp, &claim.scope))
+    Ok(request.string_to_sign(&params.timestamp, &params.scope))
 }
 
 fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError> {
@@ -322,14 +336,15 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
             )
         })
         .collect();
-    let values = values.ok_or_else(|| incomplete(format!("The header {name} is not UTF-8.")))?;
+    let values =
+        values.ok_or_else(|| incomplete_signature(format!("The header {name} is not UTF-8.")))?;
     Ok(values.join(","))
 }
 
 /// Whether the signature was made with `secret_key`. Compares in constant time.
-fn signature_matches(secret_key: &str, claim: &SignatureParams, text: &str) -> bool {
-    let given = hex::decode(&claim.signature).unwrap_or_default();
-    SigningKey::for_scope(secret_key, &claim.scope).verify(text.as_bytes(), &given)
+fn signature_matches(secret_key: &str, params: &SignatureParams, string_to_sign: &str) -> bool {
+    let signature = hex::decode(&params.signature).unwrap_or_default();
+    SigningKey::for_scope(secret_key, &params.scope).verify(string_to_sign.as_bytes(), &signature)
 }
 
 #[cfg(test)]
@@ -342,9 +357,9 @@ mod tests {
     const SIGNATURE: &str = "5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
 
     /// The example request from the AWS documentation.
-    fn example(signed: &str) -> Parts {
+    fn example_request(signed_headers: &str) -> Parts {
         let authorization = format!(
-            "{ALGORITHM} Credential=AKIDEXAMPLE/{SCOPE}, SignedHeaders={signed}, Signature={SIGNATURE}"
+            "{ALGORITHM} Credential=AKIDEXAMPLE/{SCOPE}, SignedHeaders={signed_headers}, Signature={SIGNATURE}"
         );
         let request = Request::get("/?Action=ListUsers&Version=2010-05-08")
             .header("host", "iam.amazonaws.com")
@@ -357,64 +372,67 @@ mod tests {
         request.body(()).unwrap().into_parts().0
     }
 
-    fn verifies(parts: &Parts, body: &[u8]) -> Result<bool, ApiError> {
+    fn verify_request(parts: &Parts, body: &[u8]) -> Result<bool, ApiError> {
         let query = Query::parse(parts.uri.query()).unwrap();
-        let claim = claim(&parts.headers, &query)?.expect("the request should be signed");
+        let params =
+            parse_signature(&parts.headers, &query)?.expect("the request should be signed");
         Ok(signature_matches(
             SECRET,
-            &claim,
-            &string_to_sign(parts, &query, &claim, body)?,
+            &params,
+            &string_to_sign(parts, &query, &params, body)?,
         ))
     }
 
     #[test]
     fn aws_documentation_example_verifies() {
-        let parts = example("content-type;host;x-amz-date");
-        assert_eq!(verifies(&parts, b""), Ok(true));
-        assert_eq!(verifies(&parts, b"more"), Ok(false));
-        let mut other = example("content-type;host;x-amz-date");
+        let parts = example_request("content-type;host;x-amz-date");
+        assert_eq!(verify_request(&parts, b""), Ok(true));
+        assert_eq!(verify_request(&parts, b"more"), Ok(false));
+        let mut other = example_request("content-type;host;x-amz-date");
         other.uri = "/?Action=ListRoles&Version=2010-05-08".parse().unwrap();
-        assert_eq!(verifies(&other, b""), Ok(false));
+        assert_eq!(verify_request(&other, b""), Ok(false));
     }
 
     #[test]
-    fn control_headers_must_be_signed() {
-        for signed in ["content-type;x-amz-date", "content-type;host"] {
+    fn host_and_amz_headers_must_be_signed() {
+        for signed_headers in ["content-type;x-amz-date", "content-type;host"] {
             assert_eq!(
-                verifies(&example(signed), b"").unwrap_err().code(),
+                verify_request(&example_request(signed_headers), b"")
+                    .unwrap_err()
+                    .code(),
                 "SignatureDoesNotMatch"
             );
         }
-        let mut with_token = example("content-type;host;x-amz-date");
+        let mut with_token = example_request("content-type;host;x-amz-date");
         with_token
             .headers
             .insert("x-amz-security-token", "t".parse().unwrap());
         assert_eq!(
-            verifies(&with_token, b"").unwrap_err().code(),
+            verify_request(&with_token, b"").unwrap_err().code(),
             "SignatureDoesNotMatch"
         );
     }
 
     #[test]
     fn scope_and_time_are_checked() {
-        let parts = example("host");
+        let parts = example_request("host");
         let query = Query::parse(None).unwrap();
-        let mut claim = claim(&parts.headers, &query).unwrap().unwrap();
-        assert!(check_scope(&claim, "iam").is_ok() && check_scope(&claim, "sts").is_err());
-        let signed = OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
-        let check = |claim: &SignatureParams, minutes| {
-            check_time(claim, signed + Duration::minutes(minutes)).is_ok()
+        let mut params = parse_signature(&parts.headers, &query).unwrap().unwrap();
+        assert!(check_scope(&params, "iam").is_ok() && check_scope(&params, "sts").is_err());
+        let signed_at = OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
+        let check = |params: &SignatureParams, minutes| {
+            check_time(params, signed_at + Duration::minutes(minutes)).is_ok()
         };
         assert_eq!(
-            [-16, -14, 0, 14, 16].map(|minutes| check(&claim, minutes)),
+            [-16, -14, 0, 14, 16].map(|minutes| check(&params, minutes)),
             [false, true, true, true, false]
         );
-        claim.expires = Some(Duration::minutes(1));
+        params.expires = Some(Duration::minutes(1));
         assert_eq!(
-            [-14, 0, 2].map(|minutes| check(&claim, minutes)),
+            [-14, 0, 2].map(|minutes| check(&params, minutes)),
             [true, true, false]
         );
-        claim.timestamp = "20150831T123600Z".into();
-        assert!(check_scope(&claim, "iam").is_err());
+        params.timestamp = "20150831T123600Z".into();
+        assert!(check_scope(&params, "iam").is_err());
     }
 }

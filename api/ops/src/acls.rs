@@ -1,6 +1,6 @@
 //! Determines the ACLs of buckets and objects from requests.
 
-use crate::buckets::account;
+use crate::buckets::bucket_owner;
 use crate::rejection::Rejection;
 use crate::requester::{AccessRequest, PUBLIC_ACCESS, PublicAccess, Requester, directory};
 use crate::stored_acls::{ACL, OWNERSHIP, are_enabled, object_acl, ownership};
@@ -21,7 +21,7 @@ impl From<AclError> for Rejection {
 }
 
 /// Extracts the ACL controls from a bucket's settings.
-pub fn controls(settings: &BucketSettings) -> AclControls {
+pub fn acl_controls(settings: &BucketSettings) -> AclControls {
     let public = PublicAccess::from_settings(settings);
     AclControls {
         ownership: ownership(settings),
@@ -46,7 +46,7 @@ fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclEr
 
 /// Validates the requested ACL of a new object and adds it to `headers`. Without one, the object
 /// gets its writer's private ACL.
-pub async fn admit(
+pub async fn apply_new_object_acl(
     backend: &dyn Backend,
     access: &AccessRequest,
     requested: &RequestedAcl,
@@ -65,7 +65,8 @@ pub async fn admit(
     let (bucket, settings) = bucket_and_settings(access, &config)?;
     check_grantees(requested, &config)?;
     let writer = access.writer(&config);
-    let acl = controls(&settings).new_object_acl(requested, writer.as_deref(), &bucket.owner)?;
+    let acl =
+        acl_controls(&settings).new_object_acl(requested, writer.as_deref(), &bucket.owner)?;
     if are_enabled(&settings) {
         attributes::put_acl(headers, acl.owner.clone(), acl.to_text());
     }
@@ -82,7 +83,7 @@ fn bucket_and_settings(
 }
 
 /// Validates and returns the new ACL of a bucket.
-pub async fn for_bucket(
+pub async fn resolve_bucket_acl(
     backend: &dyn Backend,
     access: &AccessRequest,
     requested: &RequestedAcl,
@@ -90,11 +91,11 @@ pub async fn for_bucket(
     let config = backend.refresh_config().await?;
     let (bucket, settings) = bucket_and_settings(access, &config)?;
     check_grantees(requested, &config)?;
-    Ok(controls(&settings).bucket_acl(requested, &bucket.owner)?)
+    Ok(acl_controls(&settings).bucket_acl(requested, &bucket.owner)?)
 }
 
 /// Validates and returns the new ACL of an existing object.
-pub async fn for_object(
+pub async fn resolve_object_acl(
     backend: &dyn Backend,
     access: &AccessRequest,
     requested: &RequestedAcl,
@@ -104,7 +105,7 @@ pub async fn for_object(
     let (bucket, settings) = bucket_and_settings(access, &config)?;
     check_grantees(requested, &config)?;
     let owner = object_acl(&bucket, &settings, attributes).owner;
-    Ok(controls(&settings).object_acl(requested, &owner, &bucket.owner)?)
+    Ok(acl_controls(&settings).object_acl(requested, &owner, &bucket.owner)?)
 }
 
 /// Authorizes CreateBucket, and initializes the new bucket's object ownership, public access block
@@ -143,11 +144,11 @@ pub async fn init_bucket(
             .insert(PUBLIC_ACCESS.to_owned(), String::new());
     }
     check_grantees(requested, &config)?;
-    let owner = account(&config, &*requester.identity(&config)?)?.access_key;
-    let acl = controls(settings)
+    let owner = bucket_owner(&config, &*requester.identity(&config)?)?.access_key;
+    let acl = acl_controls(settings)
         .bucket_acl(requested, &owner)
         .map_err(|error| match error {
-            AclError::NotSupported => AclError::Enforced,
+            AclError::NotSupported => AclError::BucketOwnerEnforced,
             error => error,
         })?;
     settings

@@ -19,8 +19,8 @@ pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
 /// Returns the actions that an operation requires. `is_version` is true if the request names a
 /// version id.
-pub fn for_operation(operation: &str, is_version: bool) -> Option<Actions> {
-    let version_actions = if is_version {
+pub fn for_operation(operation: &str, has_version_id: bool) -> Option<Actions> {
+    let version_actions = if has_version_id {
         for_version_operation(operation)
     } else {
         None
@@ -171,20 +171,20 @@ pub fn is_authorized_after_body(operation: &str) -> bool {
 
 /// Returns the extra actions that a PUT's headers require. `header` looks up a lower-case name.
 pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
-    let has = |names: &[&str]| names.iter().any(|name| header(name).is_some());
+    let has_any = |names: &[&str]| names.iter().any(|name| header(name).is_some());
     // These two canned ACLs grant no additional access.
-    let is_plain = |acl: &str| matches!(acl, "private" | "bucket-owner-full-control");
-    let grants_access = header("x-amz-acl").is_some_and(|acl| !is_plain(acl.as_ref()))
-        || has(&[
+    let grants_nothing = |acl: &str| matches!(acl, "private" | "bucket-owner-full-control");
+    let grants_access = header("x-amz-acl").is_some_and(|acl| !grants_nothing(acl.as_ref()))
+        || has_any(&[
             "x-amz-grant-read",
             "x-amz-grant-read-acp",
             "x-amz-grant-write-acp",
             "x-amz-grant-full-control",
         ]);
     [
-        (has(&[TAGGING]), "s3:PutObjectTagging"),
-        (has(&[LOCK_MODE, LOCK_UNTIL]), "s3:PutObjectRetention"),
-        (has(&[LEGAL_HOLD]), "s3:PutObjectLegalHold"),
+        (has_any(&[TAGGING]), "s3:PutObjectTagging"),
+        (has_any(&[LOCK_MODE, LOCK_UNTIL]), "s3:PutObjectRetention"),
+        (has_any(&[LEGAL_HOLD]), "s3:PutObjectLegalHold"),
         (grants_access, "s3:PutObjectAcl"),
     ]
     .into_iter()
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_have_own_actions_and_unknown_operations_none() {
+    fn operations_map_to_actions() {
         assert_eq!(
             for_operation("GetObject", false),
             Some(&["s3:GetObject"][..])
@@ -264,7 +264,7 @@ mod tests {
             for_put_headers(|name| {
                 pairs
                     .iter()
-                    .find(|(known, _)| *known == name)
+                    .find(|(header_name, _)| *header_name == name)
                     .map(|(_, value)| *value)
             })
         };
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_tags_apply_to_some_actions() {
+    fn actions_on_existing_objects_are_classified() {
         assert!(
             applies_to_existing_object("s3:GetObjectVersionTagging")
                 && applies_to_existing_object("s3:GetObject")

@@ -1,7 +1,7 @@
 //! Changes the attributes of an object version, such as its tags or ACL.
 
 use crate::requester::AccessRequest;
-use crate::transfer::{OpenBucket, ReadError, ReadRange};
+use crate::transfer::{AuthorizedBucket, ReadError, ReadRange};
 use crate::{Backend, OpError, now_ms, reading};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexCommand;
@@ -28,7 +28,7 @@ pub async fn change_attributes(
             // Any object that exists now is not the one that was authorized.
             Err(not_found_error(backend, access, key, version).await)
         } else {
-            amend(backend, access, key, version, &change).await
+            commit_attribute_change(backend, access, key, version, &change).await
         };
         if result.is_ok()
             || attempts == ATTEMPTS_MAX
@@ -45,12 +45,9 @@ async fn not_found_error(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
-    change_attributes: Option<VersionRef>,
+    version: Option<VersionRef>,
 ) -> OpError {
-    let error = match backend
-        .get(access, key, change_attributes, ReadRange::Head)
-        .await
-    {
+    let error = match backend.get(access, key, version, ReadRange::Head).await {
         Ok(_)
         | Err(
             ReadError::NoSuchKey
@@ -62,22 +59,22 @@ async fn not_found_error(
         Err(ReadError::Marker {
             has_version_id: true,
             ..
-        }) => OpError::IsMarker,
+        }) => OpError::IsDeleteMarker,
         Err(error) => error.into(),
     };
     reading::hide_absence(backend, access, key, error)
 }
 
-async fn amend(
+async fn commit_attribute_change(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
-    change_attributes: Option<VersionRef>,
+    version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
     // Taken from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
-    let command = |bucket: &OpenBucket, _: CommandId| {
+    let command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
         let kind = match change {
             AttributeChange::Tags(tags) if tags.is_empty() => Some(EventKind::TagsDeleted),
@@ -90,7 +87,7 @@ async fn amend(
         IndexCommand::ChangeAttributes {
             bucket: bucket.id,
             key,
-            version: change_attributes,
+            version,
             change,
             notice: notification,
         }

@@ -25,17 +25,17 @@ const TAGGING_COUNT: &str = "x-amz-tagging-count";
 /// cannot send this one, since it is not among the headers that objects store.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Internal header with the encryption parameters and wrapped key. Clients cannot send it.
-const ENCRYPTION: &str = "x-tenfour-encryption";
+const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
 /// Internal header with the SSE-KMS key as the client named it, against which an upload's parts are
 /// checked. It is not stored with the object, and clients cannot send it.
-const KEY_NAME: &str = "x-tenfour-encryption-key-name";
-const NAMES: [&str; 5] = [TAGGING, LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD, STORAGE_CLASS];
+const KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
+const ATTRIBUTE_HEADERS: [&str; 5] = [TAGGING, LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD, STORAGE_CLASS];
 
 /// The default storage class.
 pub const STANDARD: &str = "STANDARD";
 /// Accepted storage classes, which are all served alike. Archive classes are rejected, because
 /// clients do not expect to read from them directly.
-const CLASSES: [&str; 7] = [
+const STORAGE_CLASSES: [&str; 7] = [
     STANDARD,
     "REDUCED_REDUNDANCY",
     "STANDARD_IA",
@@ -54,20 +54,21 @@ const TAG_VALUE_MAX: usize = 256;
 
 /// Whether the lower-case header `name` carries an attribute.
 pub fn is_attribute(name: &str) -> bool {
-    NAMES.contains(&name)
+    ATTRIBUTE_HEADERS.contains(&name)
 }
 
 /// Separates the attributes from the headers that an object stores. Invalid attributes are dropped,
-/// since client headers have already been [checked](check). The encryption parameters are always
+/// since client headers have already been [checked](parse_attributes). The encryption parameters are always
 /// kept, because the object is unreadable without them.
 pub fn split(mut headers: Headers) -> (Headers, Attributes) {
-    let attributes = check(&headers).unwrap_or_else(|_| Attributes {
+    let attributes = parse_attributes(&headers).unwrap_or_else(|_| Attributes {
         encryption: encryption(&headers).map(Box::new),
         ..Attributes::default()
     });
-    let is_header =
-        |name: &str| !is_attribute(name) && ![ACL_HEADER, ENCRYPTION, KEY_NAME].contains(&name);
-    headers.0.retain(|(name, _)| is_header(name));
+    let is_stored_header = |name: &str| {
+        !is_attribute(name) && ![ACL_HEADER, ENCRYPTION_HEADER, KEY_NAME_HEADER].contains(&name)
+    };
+    headers.0.retain(|(name, _)| is_stored_header(name));
     (headers, attributes)
 }
 
@@ -96,14 +97,14 @@ pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
     } = encryption;
     let text =
         serde_json::json!([kind, BASE64.encode(data_key), key_id, context, bucket_key]).to_string();
-    headers.0.retain(|(name, _)| name != ENCRYPTION);
-    headers.0.push((ENCRYPTION.to_owned(), text));
+    headers.0.retain(|(name, _)| name != ENCRYPTION_HEADER);
+    headers.0.push((ENCRYPTION_HEADER.to_owned(), text));
 }
 
 /// Returns the parameters that `put_encryption` recorded.
 pub fn encryption(headers: &Headers) -> Option<Encryption> {
     let (kind, data_key, key_id, context, bucket_key): (_, String, _, _, _) =
-        serde_json::from_str(headers.get(ENCRYPTION)?).ok()?;
+        serde_json::from_str(headers.get(ENCRYPTION_HEADER)?).ok()?;
     Some(Encryption {
         kind,
         data_key: BASE64.decode(data_key).ok()?,
@@ -115,20 +116,22 @@ pub fn encryption(headers: &Headers) -> Option<Encryption> {
 
 /// Records the SSE-KMS key as the client named it.
 pub fn put_key_name(headers: &mut Headers, key_name: &str) {
-    headers.0.retain(|(name, _)| name != KEY_NAME);
-    headers.0.push((KEY_NAME.to_owned(), key_name.to_owned()));
+    headers.0.retain(|(name, _)| name != KEY_NAME_HEADER);
+    headers
+        .0
+        .push((KEY_NAME_HEADER.to_owned(), key_name.to_owned()));
 }
 
 /// Returns the name that `put_key_name` recorded.
 pub fn key_name(headers: &Headers) -> Option<&str> {
-    headers.get(KEY_NAME)
+    headers.get(KEY_NAME_HEADER)
 }
 
 /// Rejects attributes while the cluster has older processes, which would treat them as ordinary
 /// headers.
-pub fn admit(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
+pub fn check_feature_level(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split(headers.clone()).1 != Attributes::default();
-    let needs_level = |name: &str| is_attribute(name) || name == ENCRYPTION;
+    let needs_level = |name: &str| is_attribute(name) || name == ENCRYPTION_HEADER;
     if level < VERSIONS && headers.0.iter().any(|(name, _)| needs_level(name)) && has_attributes() {
         return Err(LevelTooLow {
             needed: VERSIONS,
@@ -153,14 +156,17 @@ pub struct LevelTooLow {
 pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     let mut add = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
-        add(TAGGING, tag_query(&attributes.tags));
+        add(TAGGING, encode_tags(&attributes.tags));
     }
     if let Some(Retention { mode, until_ms }) = attributes.retention {
         add(LOCK_MODE, mode_name(mode).to_owned());
         add(LOCK_UNTIL, iso_date(until_ms));
     }
     if attributes.legal_hold || attributes.hold_was_set {
-        add(LEGAL_HOLD, hold_name(attributes.legal_hold).to_owned());
+        add(
+            LEGAL_HOLD,
+            legal_hold_status(attributes.legal_hold).to_owned(),
+        );
     }
     if let Some(class) = &attributes.storage_class {
         add(STORAGE_CLASS, class.clone());
@@ -192,27 +198,28 @@ pub fn response_headers(
         hold_was_set,
         ..
     } = attributes;
-    let lock = retention.map(|Retention { mode, until_ms }| {
+    let retention_headers = retention.map(|Retention { mode, until_ms }| {
         [
             (LOCK_MODE, mode_name(mode).to_owned()),
             (LOCK_UNTIL, iso_date(until_ms)),
         ]
     });
-    let others = [
+    let other_headers = [
         version_id.map(|id| (VERSION_ID, id.to_string())),
         (!tags.is_empty()).then(|| (TAGGING_COUNT, tags.len().to_string())),
         storage_class.clone().map(|class| (STORAGE_CLASS, class)),
-        (*legal_hold || *hold_was_set).then(|| (LEGAL_HOLD, hold_name(*legal_hold).to_owned())),
+        (*legal_hold || *hold_was_set)
+            .then(|| (LEGAL_HOLD, legal_hold_status(*legal_hold).to_owned())),
     ];
-    others
+    other_headers
         .into_iter()
         .flatten()
-        .chain(lock.into_iter().flatten())
+        .chain(retention_headers.into_iter().flatten())
         .collect()
 }
 
 /// Parses and validates the attributes in `headers`.
-pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
+pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
     let retention = match (headers.get(LOCK_MODE), headers.get(LOCK_UNTIL)) {
         (None, None) => None,
         (Some(mode), Some(until)) => Some(Retention {
@@ -224,14 +231,14 @@ pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
             return Err(Rejection::new("InvalidArgument", text));
         }
     };
-    let hold = headers.get(LEGAL_HOLD).map(parse_hold).transpose()?;
+    let hold = headers.get(LEGAL_HOLD).map(parse_legal_hold).transpose()?;
     let class = headers
         .get(STORAGE_CLASS)
         .filter(|class| *class != STANDARD);
-    if class.is_some_and(|class| !CLASSES.contains(&class)) {
+    if class.is_some_and(|class| !STORAGE_CLASSES.contains(&class)) {
         let text = format!(
             "The storage class you specified is not valid: choose one of {}.",
-            CLASSES.join(", ")
+            STORAGE_CLASSES.join(", ")
         );
         return Err(Rejection::new("InvalidStorageClass", text));
     }
@@ -284,12 +291,12 @@ pub fn parse_mode(name: &str) -> Result<RetentionMode, Rejection> {
 }
 
 /// Formats a legal hold status.
-pub fn hold_name(is_held: bool) -> &'static str {
+pub fn legal_hold_status(is_held: bool) -> &'static str {
     if is_held { "ON" } else { "OFF" }
 }
 
 /// Parses a legal hold status.
-pub fn parse_hold(status: &str) -> Result<bool, Rejection> {
+pub fn parse_legal_hold(status: &str) -> Result<bool, Rejection> {
     match status {
         "ON" => Ok(true),
         "OFF" => Ok(false),
@@ -307,7 +314,7 @@ fn parse_date(text: &str) -> Result<u64, Rejection> {
 }
 
 /// Encodes tags as a URL query: `name=value&…`.
-pub fn tag_query(tags: &[(String, String)]) -> String {
+pub fn encode_tags(tags: &[(String, String)]) -> String {
     form_urlencoded::Serializer::new(String::new())
         .extend_pairs(tags)
         .finish()
@@ -318,7 +325,7 @@ fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
     let tags: Vec<_> = pairs
         .map(|(name, value)| (name.into_owned(), value.into_owned()))
         .collect();
-    if (1..tags.len()).any(|at| is_repeated(&tags, at)) {
+    if (1..tags.len()).any(|index| is_duplicate_tag(&tags, index)) {
         let text = "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query \
              parameters without tag name duplicates.";
         return Err(Rejection::new("InvalidArgument", text));
@@ -330,16 +337,16 @@ fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
 /// Validates tags against S3's rules.
 pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejection> {
     if tags.len() > limit {
-        let what = if limit == OBJECT_TAGS_MAX {
+        let subject = if limit == OBJECT_TAGS_MAX {
             "Object tags"
         } else {
             "Bucket tag count"
         };
-        let text = format!("{what} cannot be greater than {limit}");
+        let text = format!("{subject} cannot be greater than {limit}");
         return Err(Rejection::new("InvalidTag", text).with_status(400));
     }
-    for (at, (name, value)) in tags.iter().enumerate() {
-        let is_allowed = |letter: char| letter.is_alphanumeric() || " +-=._:/@".contains(letter);
+    for (index, (name, value)) in tags.iter().enumerate() {
+        let is_allowed = |ch: char| ch.is_alphanumeric() || " +-=._:/@".contains(ch);
         if name.is_empty() || name.chars().count() > TAG_NAME_MAX || !name.chars().all(is_allowed) {
             return Err(invalid_tag("The TagKey you have provided is invalid"));
         }
@@ -351,7 +358,7 @@ pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejecti
                 "System tags cannot be added/updated by requester",
             ));
         }
-        if is_repeated(tags, at) {
+        if is_duplicate_tag(tags, index) {
             return Err(invalid_tag(
                 "Cannot provide multiple Tags with the same key",
             ));
@@ -361,9 +368,11 @@ pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejecti
 }
 
 /// Whether an earlier tag has the same name as the one at `at`.
-fn is_repeated(tags: &[(String, String)], at: usize) -> bool {
-    let name = tags.get(at).map(|(name, _)| name);
-    tags.iter().take(at).any(|(known, _)| Some(known) == name)
+fn is_duplicate_tag(tags: &[(String, String)], index: usize) -> bool {
+    let name = tags.get(index).map(|(name, _)| name);
+    tags.iter()
+        .take(index)
+        .any(|(earlier_name, _)| Some(earlier_name) == name)
 }
 
 fn invalid_tag(text: &'static str) -> Rejection {
@@ -393,8 +402,8 @@ mod tests {
             (LEGAL_HOLD, "ON"),
             (STORAGE_CLASS, "STANDARD_IA"),
         ]);
-        let (kept, attributes) = split(input);
-        assert_eq!(kept, headers(&[("content-type", "text/plain")]));
+        let (stored_headers, attributes) = split(input);
+        assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
         assert_eq!(
             attributes.tags,
             [
@@ -402,7 +411,10 @@ mod tests {
                 ("b c".to_owned(), "ä".to_owned())
             ]
         );
-        assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
+        assert_eq!(
+            split(join(stored_headers.clone(), &attributes)),
+            (stored_headers, attributes)
+        );
         assert_eq!(
             split(headers(&[(STORAGE_CLASS, STANDARD)])).1,
             Attributes::default()
@@ -411,12 +423,15 @@ mod tests {
         let mut input = headers(&[("content-type", "text/plain")]);
         put_acl(&mut input, "alice".into(), Some("[]".into()));
         put_owner(&mut input, Some("bob"));
-        let (kept, attributes) = split(input);
+        let (stored_headers, attributes) = split(input);
         assert_eq!(
             (attributes.owner(), attributes.grants()),
             (Some("alice"), Some("[]"))
         );
-        assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
+        assert_eq!(
+            split(join(stored_headers.clone(), &attributes)),
+            (stored_headers, attributes)
+        );
     }
 
     #[test]
@@ -432,12 +447,18 @@ mod tests {
         put_encryption(&mut input, &encryption);
         put_key_name(&mut input, "alias/a key");
         assert_eq!(key_name(&input), Some("alias/a key"));
-        assert!(admit(&input, Level(2)).is_err() && admit(&input, VERSIONS).is_ok());
-        let (kept, attributes) = split(input);
-        assert_eq!(kept, headers(&[("content-type", "text/plain")]));
+        assert!(
+            check_feature_level(&input, Level(2)).is_err()
+                && check_feature_level(&input, VERSIONS).is_ok()
+        );
+        let (stored_headers, attributes) = split(input);
+        assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
         assert_eq!(attributes.encryption.as_deref(), Some(&encryption));
-        assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
-        assert!(!crate::headers::is_stored(ENCRYPTION));
+        assert_eq!(
+            split(join(stored_headers.clone(), &attributes)),
+            (stored_headers, attributes)
+        );
+        assert!(!crate::headers::is_stored(ENCRYPTION_HEADER));
 
         let mut invalid = headers(&[(TAGGING, "aws:a=1")]);
         put_encryption(&mut invalid, &encryption);
@@ -446,23 +467,26 @@ mod tests {
 
     #[test]
     fn invalid_attributes_are_rejected() {
-        let code = |name, value: &str| {
-            check(&headers(&[(name, value)]))
+        let error_code = |name, value: &str| {
+            parse_attributes(&headers(&[(name, value)]))
                 .unwrap_err()
                 .code()
                 .to_owned()
         };
-        assert_eq!(code(LOCK_MODE, "GOVERNANCE"), "InvalidArgument");
-        assert_eq!(code(LEGAL_HOLD, "on"), "InvalidArgument");
-        assert_eq!(code(STORAGE_CLASS, "DEEP_ARCHIVE"), "InvalidStorageClass");
-        assert_eq!(code(TAGGING, "a=1&a=2"), "InvalidArgument");
-        assert_eq!(code(TAGGING, "aws:a=1"), "InvalidTag");
-        assert_eq!(code(TAGGING, "a=%3C"), "InvalidTag");
+        assert_eq!(error_code(LOCK_MODE, "GOVERNANCE"), "InvalidArgument");
+        assert_eq!(error_code(LEGAL_HOLD, "on"), "InvalidArgument");
         assert_eq!(
-            code(TAGGING, &format!("{}=1", "x".repeat(129))),
+            error_code(STORAGE_CLASS, "DEEP_ARCHIVE"),
+            "InvalidStorageClass"
+        );
+        assert_eq!(error_code(TAGGING, "a=1&a=2"), "InvalidArgument");
+        assert_eq!(error_code(TAGGING, "aws:a=1"), "InvalidTag");
+        assert_eq!(error_code(TAGGING, "a=%3C"), "InvalidTag");
+        assert_eq!(
+            error_code(TAGGING, &format!("{}=1", "x".repeat(129))),
             "InvalidTag"
         );
-        let many: Vec<String> = (0..11).map(|number| format!("k{number}=v")).collect();
-        assert_eq!(code(TAGGING, &many.join("&")), "InvalidTag");
+        let too_many_tags: Vec<String> = (0..11).map(|number| format!("k{number}=v")).collect();
+        assert_eq!(error_code(TAGGING, &too_many_tags.join("&")), "InvalidTag");
     }
 }

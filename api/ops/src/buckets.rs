@@ -1,7 +1,7 @@
 //! Bucket operations: create, list, look up, configure and delete.
 
 use crate::requester::{AccessRequest, Requester, root};
-use crate::transfer::{AccessError, Authorize as _, OpenBucket};
+use crate::transfer::{AccessError, Authorize as _, AuthorizedBucket};
 use crate::upload_listing::{self, UploadsRequest};
 use crate::{Backend, IndexGroup, OpError, listing, now_ms, upload};
 use futures::future::join_all;
@@ -20,7 +20,7 @@ const CONCURRENT_ABORTS_MAX: usize = 64;
 
 /// Returns the user that owns an identity's buckets: the identity itself, or root if it has no
 /// owner id.
-pub(super) fn account(config: &Config, identity: &Identity) -> Result<User, AccessError> {
+pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User, AccessError> {
     let owner_user = identity
         .owner
         .as_ref()
@@ -42,14 +42,14 @@ pub async fn list(
         requester.authorize(&backend.config(), "s3:ListAllMyBuckets", "*")?;
     }
     let config = backend.refresh_config().await?;
-    let user = account(
+    let user = bucket_owner(
         &config,
         &*requester.authorize(&config, "s3:ListAllMyBuckets", "*")?,
     )?;
     let buckets = if user.root {
         config.buckets.values().collect()
     } else {
-        config.buckets_of(&user.access_key)
+        config.buckets_owned_by(&user.access_key)
     };
     Ok((user, buckets.into_iter().cloned().collect()))
 }
@@ -75,7 +75,7 @@ pub async fn create(
     {
         requester.authorize(&config, action, &resource)?;
     }
-    let owner = account(&config, &identity)?.access_key;
+    let owner = bucket_owner(&config, &identity)?.access_key;
     let created_ms = now_ms();
     // Use the plain command if possible, since every level supports it.
     let command = if settings == BucketSettings::default() {
@@ -92,7 +92,7 @@ pub async fn create(
             settings,
         }
     };
-    match backend.cluster(command).await? {
+    match backend.commit_cluster_command(command).await? {
         ClusterDone::Bucket(bucket) => Ok(bucket),
         _ => Err(OpError::unexpected("CreateBucket")),
     }
@@ -120,7 +120,7 @@ pub async fn change(
 ) -> Result<(), OpError> {
     let bucket = find(backend, access).await?.id;
     backend
-        .cluster(ClusterCommand::ChangeBucket { bucket, change })
+        .commit_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
         .await
         .map(drop)
 }
@@ -139,21 +139,21 @@ pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(),
         abort_uploads(backend, access).await?;
     }
     let ClusterDone::Closing { round, .. } = backend
-        .cluster(ClusterCommand::CloseBucket { bucket })
+        .commit_cluster_command(ClusterCommand::CloseBucket { bucket })
         .await?
     else {
         return Err(OpError::unexpected("CloseBucket"));
     };
-    let empty = is_empty(backend, access, bucket).await;
-    let found_empty = matches!(empty, Ok(true));
+    let empty_check = is_empty(backend, access, bucket).await;
+    let found_empty = matches!(empty_check, Ok(true));
     backend
-        .cluster(ClusterCommand::FinishCloseBucket {
+        .commit_cluster_command(ClusterCommand::FinishCloseBucket {
             bucket,
             round,
             empty: found_empty,
         })
         .await?;
-    if empty? {
+    if empty_check? {
         Ok(())
     } else {
         Err(OpError::BucketNotEmpty)
@@ -199,8 +199,8 @@ async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<
                     .map_err(|error| OpError::Invalid(error.to_string()))?;
                 upload::abort(backend, access, &key, upload.upload).await
             });
-            for aborted in join_all(aborts).await {
-                match aborted {
+            for result in join_all(aborts).await {
+                match result {
                     Ok(()) | Err(OpError::NoSuchUpload) => {}
                     Err(error) => return Err(error),
                 }
@@ -221,7 +221,7 @@ async fn is_empty(
     loop {
         let groups = backend.index_groups();
         for group in &groups {
-            let query = |_: &OpenBucket| IndexQuery::IsEmpty { bucket };
+            let query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket };
             match backend
                 .query(access, IndexGroup::Id(*group), &query)
                 .await?

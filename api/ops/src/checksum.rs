@@ -56,7 +56,7 @@ pub const fn is_combinable(kind: ChecksumKind) -> bool {
     )
 }
 
-const fn algorithm(kind: ChecksumKind) -> Option<CrcAlgorithm> {
+const fn crc_algorithm(kind: ChecksumKind) -> Option<CrcAlgorithm> {
     match kind {
         ChecksumKind::Crc32 => Some(CrcAlgorithm::Crc32IsoHdlc),
         ChecksumKind::Crc32c => Some(CrcAlgorithm::Crc32Iscsi),
@@ -83,7 +83,7 @@ enum State {
 
 impl Hasher {
     pub fn new(kind: ChecksumKind) -> Self {
-        let state = match algorithm(kind) {
+        let state = match crc_algorithm(kind) {
             Some(algorithm) => State::Crc(Box::new(crc_fast::Digest::new(algorithm))),
             None if kind == ChecksumKind::Sha1 => {
                 State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY))
@@ -199,23 +199,23 @@ pub fn from_parts(
 }
 
 fn combine_crcs(kind: ChecksumKind, parts: &[(u64, Option<&Checksum>)]) -> Option<Checksum> {
-    let algorithm = algorithm(kind)?;
-    let mut whole: Option<u64> = None;
+    let algorithm = crc_algorithm(kind)?;
+    let mut combined: Option<u64> = None;
     for &(size, checksum) in parts {
-        let part = number(&checksum?.value)?;
-        whole = Some(match whole {
-            None => part,
-            Some(before) => crc_fast::checksum_combine(algorithm, before, part, size),
+        let part_crc = parse_be_u64(&checksum?.value)?;
+        combined = Some(match combined {
+            None => part_crc,
+            Some(prefix_crc) => crc_fast::checksum_combine(algorithm, prefix_crc, part_crc, size),
         });
     }
     Some(Checksum {
         kind,
-        value: crc_bytes(kind, whole?),
+        value: crc_bytes(kind, combined?),
         parts: None,
     })
 }
 
-fn number(bytes: &[u8]) -> Option<u64> {
+fn parse_be_u64(bytes: &[u8]) -> Option<u64> {
     (bytes.len() <= 8).then(|| {
         bytes
             .iter()
@@ -229,7 +229,7 @@ mod tests {
     use md5::Digest as _;
     use proptest::prelude::*;
 
-    fn checksum_of(kind: ChecksumKind, bytes: &[u8]) -> Checksum {
+    fn compute_checksum(kind: ChecksumKind, bytes: &[u8]) -> Checksum {
         let mut hasher = Hasher::new(kind);
         hasher.update(bytes);
         hasher.finish()
@@ -239,39 +239,39 @@ mod tests {
     fn known_test_vectors() {
         let bytes = b"123456789";
         assert_eq!(
-            hex::encode(checksum_of(ChecksumKind::Crc32, bytes).value),
+            hex::encode(compute_checksum(ChecksumKind::Crc32, bytes).value),
             "cbf43926"
         );
         assert_eq!(
-            hex::encode(checksum_of(ChecksumKind::Crc32c, bytes).value),
+            hex::encode(compute_checksum(ChecksumKind::Crc32c, bytes).value),
             "e3069283"
         );
         assert_eq!(
-            hex::encode(checksum_of(ChecksumKind::Crc64Nvme, bytes).value),
+            hex::encode(compute_checksum(ChecksumKind::Crc64Nvme, bytes).value),
             "ae8b14860a799888"
         );
         assert_eq!(
-            hex::encode(checksum_of(ChecksumKind::Sha1, bytes).value),
+            hex::encode(compute_checksum(ChecksumKind::Sha1, bytes).value),
             "f7c3bc1d808e04732adf679965ccc34ca7ae3441"
         );
         assert_eq!(
-            hex::encode(checksum_of(ChecksumKind::Sha256, bytes).value),
+            hex::encode(compute_checksum(ChecksumKind::Sha256, bytes).value),
             "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"
         );
         for kind in KINDS {
-            assert_eq!(checksum_of(kind, bytes).value.len(), kind.bytes());
+            assert_eq!(compute_checksum(kind, bytes).value.len(), kind.bytes());
             assert_eq!(super::kind(&name(kind).to_uppercase()), Some(kind));
         }
     }
 
     #[test]
-    fn the_multipart_etag_is_the_md5_of_md5s() {
-        let etag_of = |bytes: &[u8]| ETag {
+    fn multipart_etag_is_md5_of_part_md5s() {
+        let compute_etag = |bytes: &[u8]| ETag {
             md5: md5::Md5::digest(bytes).into(),
             parts: None,
         };
         // Computed with Python's hashlib.
-        let etag = multipart_etag([etag_of(b"a"), etag_of(b"b")]);
+        let etag = multipart_etag([compute_etag(b"a"), compute_etag(b"b")]);
         assert_eq!(etag.to_string(), "96e024ba2074fe77e8e965ba43a704be-2");
     }
 
@@ -280,34 +280,34 @@ mod tests {
         fn crcs_of_parts_combine_into_that_of_the_whole(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..200), 1..6)) {
             let whole: Vec<u8> = parts.concat();
             for kind in KINDS.into_iter().filter(|&kind| is_combinable(kind)) {
-                let sums: Vec<Checksum> = parts.iter().map(|part| checksum_of(kind, part)).collect();
+                let sums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
                 let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
-                prop_assert_eq!(from_parts(kind, true, &pairs), Some(checksum_of(kind, &whole)));
+                prop_assert_eq!(from_parts(kind, true, &pairs), Some(compute_checksum(kind, &whole)));
             }
         }
 
         #[test]
         fn a_composite_is_the_checksum_of_checksums(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 1..6)) {
             for kind in KINDS {
-                let sums: Vec<Checksum> = parts.iter().map(|part| checksum_of(kind, part)).collect();
+                let sums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
                 let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
                 let joined: Vec<u8> = sums.iter().flat_map(|sum| sum.value.clone()).collect();
                 let composite = from_parts(kind, false, &pairs).unwrap();
-                prop_assert_eq!(&composite.value, &checksum_of(kind, &joined).value);
+                prop_assert_eq!(&composite.value, &compute_checksum(kind, &joined).value);
                 prop_assert_eq!(composite.parts, Some(parts.len() as u32));
             }
         }
     }
 
     #[test]
-    fn a_missing_part_checksum_gives_none() {
-        let sum = checksum_of(ChecksumKind::Crc32, b"a");
+    fn missing_part_checksum_returns_none() {
+        let checksum = compute_checksum(ChecksumKind::Crc32, b"a");
         for full_object in [true, false] {
             assert_eq!(
                 from_parts(
                     ChecksumKind::Crc32,
                     full_object,
-                    &[(1, Some(&sum)), (1, None)]
+                    &[(1, Some(&checksum)), (1, None)]
                 ),
                 None
             );
@@ -316,7 +316,7 @@ mod tests {
             from_parts(
                 ChecksumKind::Sha1,
                 true,
-                &[(1, Some(&checksum_of(ChecksumKind::Sha1, b"a")))]
+                &[(1, Some(&compute_checksum(ChecksumKind::Sha1, b"a")))]
             ),
             None
         );

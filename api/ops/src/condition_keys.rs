@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 /// Maps headers to the condition keys that take their values.
-const HEADERS: [(&str, &str); 21] = [
+const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
     ("user-agent", "aws:UserAgent"),
     ("referer", "aws:Referer"),
     ("if-match", "s3:if-match"),
@@ -56,17 +56,17 @@ pub type ConditionValue = (String, String);
 pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
     let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
     let to_value = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
-    let mut values: Vec<_> = HEADERS.iter().filter_map(to_value).collect();
+    let mut values: Vec<_> = HEADER_CONDITION_KEYS.iter().filter_map(to_value).collect();
     values.extend(
         header("x-amz-copy-source")
             .map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
     );
-    if let Some(until) =
-        header(LOCK_UNTIL).and_then(|until| OffsetDateTime::parse(&until, &Rfc3339).ok())
+    if let Some(retain_until) = header(LOCK_UNTIL)
+        .and_then(|retain_until| OffsetDateTime::parse(&retain_until, &Rfc3339).ok())
     {
-        let left_ms = until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
+        let remaining_ms = retain_until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
         // Round up to whole days.
-        let days = (left_ms + DAY_MS - 1).div_euclid(DAY_MS);
+        let days = (remaining_ms + DAY_MS - 1).div_euclid(DAY_MS);
         values.push((
             "s3:object-lock-remaining-retention-days".to_owned(),
             days.to_string(),
@@ -158,8 +158,8 @@ mod tests {
     #[test]
     fn remaining_retention_days_are_computed() {
         let days = |ms: u64| {
-            let until = iso_date(now_ms() + ms);
-            let values = from_headers(|name| (name == LOCK_UNTIL).then_some(until.as_str()));
+            let retain_until = iso_date(now_ms() + ms);
+            let values = from_headers(|name| (name == LOCK_UNTIL).then_some(retain_until.as_str()));
             values.last().unwrap().1.clone()
         };
         assert_eq!([days(3_600_000), days(10 * 86_400_000)], ["1", "10"]);
@@ -168,17 +168,17 @@ mod tests {
 
     #[test]
     fn copy_source_is_canonicalized() {
-        for sent in [
+        for header_value in [
             "b/secret/a ä",
             "/b/secret/a+ä",
             "%2Fb%2F%73ecret/a%20%C3%A4",
             "b/secret/a+ä?versionId=null",
         ] {
-            let values = from_headers(|name| (name == "x-amz-copy-source").then_some(sent));
+            let values = from_headers(|name| (name == "x-amz-copy-source").then_some(header_value));
             assert_eq!(
                 values,
                 [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())],
-                "{sent}"
+                "{header_value}"
             );
         }
     }

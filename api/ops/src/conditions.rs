@@ -42,9 +42,9 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Conditions {
     /// `If-Match`
-    pub matches: Option<ETagMatch>,
+    pub if_match: Option<ETagMatch>,
     /// `If-None-Match`
-    pub none_matches: Option<ETagMatch>,
+    pub if_none_match: Option<ETagMatch>,
     /// `If-Modified-Since`, in seconds since the Unix epoch.
     pub modified_since: Option<i64>,
     /// `If-Unmodified-Since`, in seconds since the Unix epoch.
@@ -75,7 +75,7 @@ impl IfRange {
 
 /// The result of evaluating preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PreconditionOutcome {
     Satisfied,
     /// 412 Precondition Failed.
     Failed,
@@ -84,21 +84,21 @@ pub enum Verdict {
 }
 
 impl Conditions {
-    pub fn evaluate(&self, manifest: &Manifest) -> Verdict {
+    pub fn evaluate(&self, manifest: &Manifest) -> PreconditionOutcome {
         let modified = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
-        let matches = self.matches.as_ref().map(|tag| tag.matches(manifest.etag));
+        let matches = self.if_match.as_ref().map(|tag| tag.matches(manifest.etag));
         let none_matches = self
-            .none_matches
+            .if_none_match
             .as_ref()
             .map(|tag| tag.matches(manifest.etag));
         let changed_after = |since: Option<i64>| since.map(|since| modified > since);
         match (matches, changed_after(self.unmodified_since)) {
-            (Some(false), _) | (None, Some(true)) => return Verdict::Failed,
+            (Some(false), _) | (None, Some(true)) => return PreconditionOutcome::Failed,
             _ => {}
         }
         match (none_matches, changed_after(self.modified_since)) {
-            (Some(true), _) | (None, Some(false)) => Verdict::NotModified,
-            _ => Verdict::Satisfied,
+            (Some(true), _) | (None, Some(false)) => PreconditionOutcome::NotModified,
+            _ => PreconditionOutcome::Satisfied,
         }
     }
 }
@@ -129,18 +129,18 @@ mod tests {
     fn evaluate(
         matches: Option<bool>,
         unmodified: Option<i64>,
-        none: Option<bool>,
+        none_matches: Option<bool>,
         modified: Option<i64>,
-    ) -> Verdict {
-        let tag = |hit: bool| {
+    ) -> PreconditionOutcome {
+        let tag = |is_match: bool| {
             ETagMatch::OneOf(vec![ETag {
-                md5: [if hit { 1 } else { 2 }; 16],
+                md5: [if is_match { 1 } else { 2 }; 16],
                 parts: None,
             }])
         };
         Conditions {
-            matches: matches.map(tag),
-            none_matches: none.map(tag),
+            if_match: matches.map(tag),
+            if_none_match: none_matches.map(tag),
             modified_since: modified,
             unmodified_since: unmodified,
         }
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn conditions_follow_s3_precedence() {
-        use Verdict::{Failed, NotModified, Satisfied};
+        use PreconditionOutcome::{Failed, NotModified, Satisfied};
         assert_eq!(evaluate(None, None, None, None), Satisfied);
         assert_eq!(evaluate(Some(true), None, None, None), Satisfied);
         assert_eq!(evaluate(Some(false), None, None, None), Failed);
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(evaluate(Some(false), None, Some(true), None), Failed);
         assert_eq!(
             Conditions {
-                none_matches: Some(ETagMatch::Any),
+                if_none_match: Some(ETagMatch::Any),
                 ..Conditions::default()
             }
             .evaluate(&manifest()),
@@ -175,7 +175,7 @@ mod tests {
         );
         assert_eq!(
             Conditions {
-                matches: Some(ETagMatch::OneOf(Vec::new())),
+                if_match: Some(ETagMatch::OneOf(Vec::new())),
                 ..Conditions::default()
             }
             .evaluate(&manifest()),
@@ -200,10 +200,10 @@ mod tests {
                 parts: Some(12)
             })
         );
-        let endings = ["-", "-0", "-01", "-+1", "x"].map(|ending| format!("{text}{ending}"));
+        let suffixes = ["-", "-0", "-01", "-+1", "x"].map(|suffix| format!("{text}{suffix}"));
         for bad in ["", "ab", "zz"]
             .into_iter()
-            .chain(endings.iter().map(String::as_str))
+            .chain(suffixes.iter().map(String::as_str))
         {
             assert_eq!(parse_etag(bad), None, "{bad}");
         }

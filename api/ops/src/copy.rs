@@ -11,13 +11,13 @@
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
-use crate::conditions::{Conditions, Verdict};
+use crate::conditions::{Conditions, PreconditionOutcome};
 use crate::encryption::{ReadScope, WriteEncryption, unlock};
 use crate::reading::open;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    ComputedDigests, Destination, ReadError, ReadRange, Sink, Source, SourceError, Stored, Summary,
-    WriteError,
+    BodyStream, BodySummary, ComputedDigests, Destination, PutResult, ReadError, ReadRange, Source,
+    SourceError, WriteError,
 };
 use crate::{Backend, OpError};
 use bytes::Bytes;
@@ -119,7 +119,7 @@ impl CopyLimiter {
         access: &AccessRequest,
         encryption: &WriteEncryption,
         target: F,
-    ) -> Result<(Stored, Option<VersionId>), OpError>
+    ) -> Result<(PutResult, Option<VersionId>), OpError>
     where
         F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
@@ -135,11 +135,11 @@ async fn run<F>(
     access: &AccessRequest,
     encryption: &WriteEncryption,
     target: F,
-) -> Result<(Stored, Option<VersionId>), OpError>
+) -> Result<(PutResult, Option<VersionId>), OpError>
 where
     F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
 {
-    let opened = open(
+    let open_result = open(
         backend,
         &origin.access,
         &origin.key,
@@ -147,7 +147,7 @@ where
         origin.range,
     )
     .await;
-    let mut object = opened.map_err(|error| match error {
+    let mut object = open_result.map_err(|error| match error {
         ReadError::Marker { has_version_id: true, .. } => {
             let text =
                 "The source of a copy request may not specifically refer to a delete marker by \
@@ -164,11 +164,11 @@ where
         ReadScope::Bytes,
     )
     .await?;
-    if origin.conditions.evaluate(&object.manifest) != Verdict::Satisfied {
+    if origin.conditions.evaluate(&object.manifest) != PreconditionOutcome::Satisfied {
         return Err(OpError::PreconditionFailed);
     }
-    let (first, end) = object.range;
-    if end - first > PUT_BYTES_MAX {
+    let (start, end) = object.range;
+    if end - start > PUT_BYTES_MAX {
         let text = format!(
             "The specified copy source is larger than the maximum allowable size for a copy \
              source: {PUT_BYTES_MAX}"
@@ -176,7 +176,7 @@ where
         return Err(OpError::Invalid(text));
     }
     let target = target(&object.manifest, &object.attributes)?;
-    let mut source = Relay::new(object.body, end - first, target.checksum_kinds);
+    let mut source = Relay::new(object.body, end - start, target.checksum_kinds);
     source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
     let authorizer = access.with_event_kind(EventKind::Copy);
     match encryption
@@ -191,33 +191,33 @@ where
     }
 }
 
-/// Adapts a GET pipeline `Sink` into a PUT pipeline `Source`.
+/// Adapts a GET pipeline `BodyStream` into a PUT pipeline `Source`.
 pub struct Relay {
-    sink: Box<dyn Sink>,
+    stream: Box<dyn BodyStream>,
     buffered: Bytes,
     size: u64,
     bytes_read: u64,
     hashers: Option<Hashers>,
-    failure: Option<ReadError>,
+    read_error: Option<ReadError>,
 }
 
 impl Relay {
-    /// Reads `size` bytes from `sink`, and computes a checksum for each of `checksum_kinds`.
-    pub fn new(sink: Box<dyn Sink>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
+    /// Reads `size` bytes from `stream`, and computes a checksum for each of `checksum_kinds`.
+    pub fn new(sink: Box<dyn BodyStream>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
         Self {
-            sink,
+            stream: sink,
             buffered: Bytes::new(),
             size,
             bytes_read: 0,
             hashers: Some(Hashers::new(checksum_kinds)),
-            failure: None,
+            read_error: None,
         }
     }
 
     /// Returns the read error that caused a failed write if there was one, and otherwise the write
     /// error.
     pub fn root_cause(self, error: WriteError) -> OpError {
-        self.failure.map_or(error.into(), OpError::Read)
+        self.read_error.map_or(error.into(), OpError::Read)
     }
 
     /// Copies the first `max_bytes`, or all data if shorter, out of pipeline memory.
@@ -225,14 +225,14 @@ impl Relay {
         let max_bytes = usize::try_from(self.size)
             .unwrap_or(usize::MAX)
             .min(max_bytes);
-        let mut first = Vec::with_capacity(max_bytes);
-        while first.len() < max_bytes {
-            let Some(bytes) = self.sink.next().await else {
+        let mut prefix = Vec::with_capacity(max_bytes);
+        while prefix.len() < max_bytes {
+            let Some(bytes) = self.stream.next().await else {
                 break;
             };
-            first.extend_from_slice(&bytes?);
+            prefix.extend_from_slice(&bytes?);
         }
-        self.buffered = first.into();
+        self.buffered = prefix.into();
         Ok(())
     }
 }
@@ -243,21 +243,23 @@ impl Source for Relay {
         self.size
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
         while self.buffered.is_empty() {
-            match self.sink.next().await {
+            match self.stream.next().await {
                 Some(Ok(bytes)) => self.buffered = bytes,
                 Some(Err(error)) => {
-                    self.failure = Some(error);
+                    self.read_error = Some(error);
                     return Err(SourceError::Truncated);
                 }
                 None if self.bytes_read == self.size => return Ok(0),
                 None => return Err(SourceError::Truncated),
             }
         }
-        let taken = self.buffered.split_to(self.buffered.len().min(into.len()));
-        let (filled, _) = into.split_at_mut(taken.len());
-        filled.copy_from_slice(&taken);
+        let chunk = self
+            .buffered
+            .split_to(self.buffered.len().min(buffer.len()));
+        let (filled, _) = buffer.split_at_mut(chunk.len());
+        filled.copy_from_slice(&chunk);
         if let Some(hashers) = &mut self.hashers {
             hashers.update(filled);
         }
@@ -269,7 +271,7 @@ impl Source for Relay {
         self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
@@ -277,7 +279,7 @@ impl Source for Relay {
             .hashers
             .take()
             .ok_or_else(|| SourceError::Malformed("the source was already finished".into()))?;
-        Ok(Summary {
+        Ok(BodySummary {
             etag: digests.etag,
             checksums: hashers.finish(&digests),
         })
@@ -288,10 +290,10 @@ impl Source for Relay {
 mod tests {
     use super::*;
 
-    struct MockSink(Vec<Result<&'static str, ReadError>>);
+    struct MockBodyStream(Vec<Result<&'static str, ReadError>>);
 
     #[async_trait::async_trait]
-    impl Sink for MockSink {
+    impl BodyStream for MockBodyStream {
         async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
             (!self.0.is_empty()).then(|| {
                 self.0
@@ -302,7 +304,7 @@ mod tests {
     }
 
     async fn drain(relay: &mut Relay) -> Result<Vec<u8>, SourceError> {
-        let (mut all, mut buffer) = (Vec::new(), [0; 3]);
+        let (mut data, mut buffer) = (Vec::new(), [0; 3]);
         loop {
             match relay.read(&mut buffer).await? {
                 0 => {
@@ -314,12 +316,12 @@ mod tests {
                         .finish(ComputedDigests {
                             etag,
                             md5: None,
-                            crc64: Some(tenfour_erasure::crc64(&all)),
+                            crc64: Some(tenfour_erasure::crc64(&data)),
                         })
                         .await
-                        .map(|_| all);
+                        .map(|_| data);
                 }
-                read => all.extend_from_slice(&buffer[..read]),
+                read => data.extend_from_slice(&buffer[..read]),
             }
         }
     }
@@ -327,7 +329,7 @@ mod tests {
     #[tokio::test]
     async fn bytes_are_relayed_in_order() {
         let mut relay = Relay::new(
-            Box::new(MockSink(vec![Ok("hello "), Ok(""), Ok("world")])),
+            Box::new(MockBodyStream(vec![Ok("hello "), Ok(""), Ok("world")])),
             11,
             Vec::new(),
         );
@@ -338,7 +340,7 @@ mod tests {
     async fn prefetched_bytes_come_first() {
         for max_bytes in [0, 1, 8, 100] {
             let mut relay = Relay::new(
-                Box::new(MockSink(vec![Ok("hello "), Ok("wo"), Ok("rld")])),
+                Box::new(MockBodyStream(vec![Ok("hello "), Ok("wo"), Ok("rld")])),
                 11,
                 Vec::new(),
             );
@@ -347,7 +349,7 @@ mod tests {
             assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
         }
         let mut relay = Relay::new(
-            Box::new(MockSink(vec![Err(ReadError::Overloaded)])),
+            Box::new(MockBodyStream(vec![Err(ReadError::Overloaded)])),
             11,
             Vec::new(),
         );
@@ -359,17 +361,17 @@ mod tests {
 
     #[tokio::test]
     async fn copies_queue_with_a_timeout() {
-        let copies = CopyLimiter {
+        let limiter = CopyLimiter {
             queue_timeout: Duration::from_millis(50),
             ..CopyLimiter::new(COPY_MEMORY_BYTES)
         };
-        let permit = copies.acquire().await.unwrap();
+        let permit = limiter.acquire().await.unwrap();
         assert!(matches!(
-            copies.acquire().await,
+            limiter.acquire().await,
             Err(OpError::Write(WriteError::Overloaded))
         ));
         drop(permit);
-        assert!(copies.acquire().await.is_ok());
+        assert!(limiter.acquire().await.is_ok());
         assert_eq!(
             CopyLimiter::new(usize::MAX).permits.available_permits(),
             COPIES_MAX
@@ -380,7 +382,7 @@ mod tests {
     #[tokio::test]
     async fn failed_or_short_read_fails_copy_with_cause() {
         let mut relay = Relay::new(
-            Box::new(MockSink(vec![
+            Box::new(MockBodyStream(vec![
                 Ok("hello"),
                 Err(ReadError::Unavailable("x".into())),
             ])),
@@ -388,8 +390,8 @@ mod tests {
             Vec::new(),
         );
         assert!(drain(&mut relay).await.is_err());
-        assert!(matches!(relay.failure, Some(ReadError::Unavailable(_))));
-        let mut relay = Relay::new(Box::new(MockSink(vec![Ok("hello")])), 11, Vec::new());
+        assert!(matches!(relay.read_error, Some(ReadError::Unavailable(_))));
+        let mut relay = Relay::new(Box::new(MockBodyStream(vec![Ok("hello")])), 11, Vec::new());
         assert_eq!(drain(&mut relay).await, Err(SourceError::Truncated));
     }
 }

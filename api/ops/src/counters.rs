@@ -118,7 +118,7 @@ pub struct Counters {
 impl Counters {
     /// Returns the name and current value of every counter. Names ending in `_nanos` are times, and
     /// those in `_bytes` are sizes; the rest are counts.
-    pub fn all(&self) -> Vec<(String, u64)> {
+    pub fn snapshot(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
         let mut add =
             |name: String, value: &AtomicU64| all.push((name, value.load(Ordering::Relaxed)));
@@ -230,8 +230,8 @@ impl Stage {
     }
 
     /// Wraps a future so that it is timed.
-    pub fn measure<F: Future>(&self, work: F) -> Measured<'_, F> {
-        Measured {
+    pub fn measure<F: Future>(&self, work: F) -> TimedFuture<'_, F> {
+        TimedFuture {
             stage: self,
             started: None,
             busy_nanos: 0,
@@ -248,26 +248,26 @@ impl Stage {
 }
 
 /// A timed future. It is counted only if it completes.
-pub struct Measured<'a, F> {
+pub struct TimedFuture<'a, F> {
     stage: &'a Stage,
     started: Option<Instant>,
     busy_nanos: u64,
     work: Pin<Box<F>>,
 }
 
-impl<F: Future> Future for Measured<'_, F> {
+impl<F: Future> Future for TimedFuture<'_, F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let now = Instant::now();
         let start = *self.started.get_or_insert(now);
-        let polled = self.work.as_mut().poll(context);
+        let poll_result = self.work.as_mut().poll(context);
         self.busy_nanos += now.elapsed().as_nanos() as u64;
-        if polled.is_ready() {
+        if poll_result.is_ready() {
             self.stage
                 .add(start.elapsed().as_nanos() as u64, self.busy_nanos);
         }
-        polled
+        poll_result
     }
 }
 

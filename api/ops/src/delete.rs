@@ -2,8 +2,8 @@
 
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
-use crate::retention::{has_just_expired, with_governance_bypass};
-use crate::transfer::OpenBucket;
+use crate::retention::{wait_if_just_expired, with_governance_bypass};
+use crate::transfer::AuthorizedBucket;
 use crate::{Backend, OpError, actions, condition_keys, now_ms, reading};
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,20 +38,20 @@ impl Deletion {
         }
     }
 
-    fn command(&self, bucket: &OpenBucket, deleted_ms: u64) -> IndexCommand {
+    fn command(&self, bucket: &AuthorizedBucket, deleted_ms: u64) -> IndexCommand {
         let Self {
             key,
             version,
             conditions,
             bypass_governance,
         } = self.clone();
-        let is_plain = conditions
+        let has_only_object_precondition = conditions
             == Conditions {
                 object: conditions.object.clone(),
                 ..Conditions::default()
             };
-        let leaves_marker = version.is_none() && bucket.has_versions();
-        let kind = if leaves_marker {
+        let creates_marker = version.is_none() && bucket.has_versions();
+        let kind = if creates_marker {
             EventKind::MarkerCreated
         } else {
             EventKind::Deleted
@@ -60,7 +60,7 @@ impl Deletion {
         // The plain command suffices in unversioned buckets, and every level supports it.
         if notification.is_none()
             && !bucket.has_versions()
-            && is_plain
+            && has_only_object_precondition
             && !matches!(version, Some(VersionRef::Id(_)))
         {
             return IndexCommand::DeleteObject {
@@ -90,7 +90,7 @@ impl Deletion {
 
 /// The result of a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Deleted {
+pub struct DeleteOutcome {
     /// Id of the new delete marker or of the deleted version. `None` if the bucket is unversioned
     /// or nothing was deleted.
     pub version_id: Option<VersionId>,
@@ -103,7 +103,7 @@ pub async fn delete_one(
     backend: &dyn Backend,
     access: &AccessRequest,
     deletion: &Deletion,
-) -> Result<Deleted, OpError> {
+) -> Result<DeleteOutcome, OpError> {
     let deleted_ms = now_ms();
     let access = reading::with_conditional_access(
         backend,
@@ -120,22 +120,22 @@ pub async fn delete_one(
     };
     // Taken from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
-    let command = |bucket: &OpenBucket, _: CommandId| {
+    let command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
         deletion.command(bucket, deleted_ms)
     };
     let mut result = backend.commit(&access, &deletion.key, &command).await;
     if matches!(result, Err(OpError::Locked))
-        && has_just_expired(backend, &access, &deletion.key, deletion.version).await
+        && wait_if_just_expired(backend, &access, &deletion.key, deletion.version).await
     {
         result = backend.commit(&access, &deletion.key, &command).await;
     }
     match result? {
-        IndexDone::VersionDeleted { id, is_marker } => Ok(Deleted {
+        IndexDone::VersionDeleted { id, is_marker } => Ok(DeleteOutcome {
             version_id: id.filter(|_| has_versions.into_inner()),
             is_marker,
         }),
-        _ => Ok(Deleted::default()),
+        _ => Ok(DeleteOutcome::default()),
     }
 }
 
@@ -144,8 +144,8 @@ pub async fn delete_many(
     backend: &dyn Backend,
     access: &AccessRequest,
     deletions: Vec<Deletion>,
-) -> Vec<Result<Deleted, OpError>> {
-    let results = deletions.into_iter().map(|deletion| {
+) -> Vec<Result<DeleteOutcome, OpError>> {
+    let delete_futures = deletions.into_iter().map(|deletion| {
         let actions =
             actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
         let version = deletion.version.map(|version| match version {
@@ -153,7 +153,7 @@ pub async fn delete_many(
             VersionRef::Id(id) => id.to_string(),
         });
         let access = access
-            .logged_separately(version.as_deref())
+            .with_separate_audit_entry(version.as_deref())
             .for_actions(actions, Some(deletion.key.as_str()));
         let condition_values = [
             condition_keys::from_version(version.as_deref()),
@@ -162,13 +162,17 @@ pub async fn delete_many(
         let access = access.replacing_condition_keys(&["s3:if-match"], condition_values.concat());
         async move {
             let outcome = delete_one(backend, &access, &deletion).await;
-            if let (Err(error), Some(arrival)) = (&outcome, access.requester().request_context()) {
-                arrival.trail().fail(Rejection::from(error.clone()).code());
+            if let (Err(error), Some(request_context)) =
+                (&outcome, access.requester().request_context())
+            {
+                request_context
+                    .trail()
+                    .record_error(Rejection::from(error.clone()).code());
             }
             outcome
         }
     });
-    futures::stream::iter(results)
+    futures::stream::iter(delete_futures)
         .buffered(CONCURRENT_DELETES_MAX)
         .collect()
         .await

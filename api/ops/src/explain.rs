@@ -38,24 +38,24 @@ pub struct ExplainQuery {
 #[error("{0}")]
 pub struct ExplainError(String);
 
-fn explain_error(text: impl Into<String>) -> ExplainError {
+fn invalid_query(text: impl Into<String>) -> ExplainError {
     ExplainError(text.into())
 }
 
 /// Rejects malformed and reserved condition keys.
-pub fn check_key(key: &str) -> Result<(), ExplainError> {
+pub fn validate_condition_key(key: &str) -> Result<(), ExplainError> {
     if RESERVED_KEYS
         .iter()
         .any(|reserved| reserved.eq_ignore_ascii_case(key))
     {
-        return Err(explain_error(
+        return Err(invalid_query(
             "the time cannot be set; the current time is always used",
         ));
     }
     if key.contains(':') {
         return Ok(());
     }
-    Err(explain_error(format!(
+    Err(invalid_query(format!(
         "expected a condition key and a value, such as {SOURCE_IP}=10.0.0.1"
     )))
 }
@@ -65,8 +65,8 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     query
         .context
         .iter()
-        .try_for_each(|(key, _)| check_key(key))?;
-    let user = credentials(config, &query.user)?;
+        .try_for_each(|(key, _)| validate_condition_key(key))?;
+    let user = find_enabled_access_key(config, &query.user)?;
     let requester = Requester::new(&user.access_key, &user.secret_key);
     if !query.action.to_ascii_lowercase().starts_with("s3:") {
         return explain_without_bucket(config, &requester, query);
@@ -79,7 +79,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     let address = match addresses.last() {
         Some((_, address)) => address
             .parse()
-            .map_err(|_| explain_error(format!("invalid IP address {address}")))?,
+            .map_err(|_| invalid_query(format!("invalid IP address {address}")))?,
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
     let request_context = RequestContext::new(Some(address), "explain");
@@ -94,9 +94,9 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
                 .split_once('/')
                 .map_or((path, None), |(bucket, key)| (bucket, Some(key)));
             let bucket = BucketName::new(bucket)
-                .map_err(|error| explain_error(format!("invalid bucket name {bucket}: {error}")))?;
+                .map_err(|error| invalid_query(format!("invalid bucket name {bucket}: {error}")))?;
             let action = intern_action(&query.action)
-                .ok_or_else(|| explain_error(format!("invalid action name {}", query.action)))?;
+                .ok_or_else(|| invalid_query(format!("invalid action name {}", query.action)))?;
             let access = requester
                 .access_request(bucket, None)
                 .for_actions(&[action], key)
@@ -113,9 +113,9 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     match (request_context.verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
         (None, Err(AccessError::NoSuchBucket)) => {
-            Err(explain_error(format!("no such bucket: {}", query.resource)))
+            Err(invalid_query(format!("no such bucket: {}", query.resource)))
         }
-        (None, _) => Err(explain_error(format!(
+        (None, _) => Err(invalid_query(format!(
             "{} is denied everything: its policies cannot be parsed",
             query.user
         ))),
@@ -147,22 +147,22 @@ fn explain_without_bucket(
 ) -> Result<Verdict, ExplainError> {
     let identity = requester.identity(config);
     let identity = identity
-        .map_err(|_| explain_error(format!("the policies of {} cannot be parsed", query.user)))?;
+        .map_err(|_| invalid_query(format!("the policies of {} cannot be parsed", query.user)))?;
     let mut context = Context::default();
     query
         .context
         .iter()
         .for_each(|(key, value)| context.add(key, value.clone()));
-    let rules = ApplicablePolicies {
+    let policies = ApplicablePolicies {
         identity: &identity.policies,
         boundary: identity.boundary.as_deref(),
-        session: &identity.session,
+        session: &identity.session_policies,
         ..ApplicablePolicies::default()
     };
     let (action, resource) = (query.action.as_str(), query.resource.as_str());
     let principal = &identity.principal;
     let decision = decide(
-        &rules,
+        &policies,
         &Request {
             principal,
             action,
@@ -180,23 +180,23 @@ fn explain_without_bucket(
 }
 
 /// Returns the enabled access key `name`, or an enabled key of the user with that name.
-fn credentials<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
+fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
     let is_enabled = |user: &&User| user.enabled;
     if let Some(user) = config.users.get(name) {
         let enabled = Some(user).filter(is_enabled);
-        return enabled.ok_or_else(|| explain_error(format!("the access key {name} is disabled")));
+        return enabled.ok_or_else(|| invalid_query(format!("the access key {name} is disabled")));
     }
     let directory = directory(config);
     let Ok(user) = directory.user(name) else {
-        return Err(explain_error(format!(
+        return Err(invalid_query(format!(
             "no user has the name or access key {name}"
         )));
     };
     let mut keys = directory
-        .keys_of(user)
+        .user_keys(user)
         .filter_map(|key| config.users.get(key.access_key));
     keys.find(is_enabled).ok_or_else(|| {
-        explain_error(format!(
+        invalid_query(format!(
             "{name} has no enabled access key, so it cannot make requests"
         ))
     })
@@ -230,12 +230,12 @@ mod tests {
             error.to_string(),
             "no user has the name or access key carol"
         );
-        let timed = ExplainQuery {
+        let query_with_time = ExplainQuery {
             context: vec![("aws:CurrentTime".into(), "x".into())],
             ..query("ROOT", "s3:GetObject")
         };
         assert_eq!(
-            explain(&config, &timed).unwrap_err().to_string(),
+            explain(&config, &query_with_time).unwrap_err().to_string(),
             "the time cannot be set; the current time is always used"
         );
     }

@@ -6,7 +6,7 @@ use tenfour_types::Headers;
 use tenfour_types::limits::HEADERS_BYTES_MAX;
 
 /// Standard HTTP headers that are stored with an object.
-const STANDARD: [&str; 6] = [
+const STANDARD_HEADERS: [&str; 6] = [
     "content-type",
     "cache-control",
     "content-disposition",
@@ -22,16 +22,18 @@ const USER_BYTES_MAX: usize = 2 << 10;
 
 /// Whether the lower-case header `name` is stored, as a header or as an attribute.
 pub fn is_stored(name: &str) -> bool {
-    name.starts_with(USER_PREFIX) || STANDARD.contains(&name) || is_attribute(name)
+    name.starts_with(USER_PREFIX) || STANDARD_HEADERS.contains(&name) || is_attribute(name)
 }
 
 /// Rejects oversized headers and invalid attributes.
-pub fn check_size(headers: &Headers) -> Result<(), Rejection> {
-    let user = headers
+pub fn validate(headers: &Headers) -> Result<(), Rejection> {
+    let user_metadata = headers
         .0
         .iter()
         .filter_map(|(name, value)| Some((name.strip_prefix(USER_PREFIX)?, value)));
-    let user_bytes: usize = user.map(|(name, value)| name.len() + value.len()).sum();
+    let user_bytes: usize = user_metadata
+        .map(|(name, value)| name.len() + value.len())
+        .sum();
     if user_bytes > USER_BYTES_MAX {
         let text = format!(
             "Your metadata headers exceed the maximum allowed metadata size of {USER_BYTES_MAX} \
@@ -44,5 +46,5 @@ pub fn check_size(headers: &Headers) -> Result<(), Rejection> {
             format!("The headers to be stored with the object exceed {HEADERS_BYTES_MAX} bytes.");
         return Err(Rejection::new("MetadataTooLarge", text));
     }
-    attributes::check(headers).map(drop)
+    attributes::parse_attributes(headers).map(drop)
 }

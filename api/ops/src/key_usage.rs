@@ -5,7 +5,7 @@
 //! group like any object, so group 0, whose changes all gateways follow, is not involved.
 
 use crate::requester::Requester;
-use crate::transfer::{AccessError, Authorize, OpenBucket};
+use crate::transfer::{AccessError, Authorize, AuthorizedBucket};
 use crate::{Backend, IndexGroup, OpError, now_ms};
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -20,7 +20,7 @@ use tenfour_types::{
 use tokio::sync::Semaphore;
 
 /// The internal bucket for usage records. Ids of client buckets start at 1.
-pub const BUCKET: BucketId = BucketId(0);
+pub const USAGE_BUCKET: BucketId = BucketId(0);
 /// Minimum interval between records of one key.
 const RECORD_INTERVAL: Duration = Duration::from_mins(15);
 /// Delay before retrying a failed write.
@@ -38,14 +38,14 @@ const EMPTY_ETAG: ETag = ETag {
     ],
     parts: None,
 };
-const SERVICE: &str = "service";
-const REGION: &str = "region";
+const SERVICE_HEADER: &str = "service";
+const REGION_HEADER: &str = "region";
 
 /// The last use of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LastUse {
     /// Milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    pub used_at_ms: u64,
     /// `s3`, `iam` or `sts`.
     pub service: String,
     /// The region that the request was signed for.
@@ -83,17 +83,17 @@ impl KeyUsageRecorder {
             return;
         }
         let now = Instant::now();
-        let is_recorded = |next_write: &HashMap<String, Instant>| {
+        let is_recently_recorded = |next_write: &HashMap<String, Instant>| {
             next_write
                 .get(&requester.access_key)
                 .is_some_and(|next_write| *next_write > now)
         };
-        if is_recorded(&self.next_write.read()) {
+        if is_recently_recorded(&self.next_write.read()) {
             return;
         }
         {
             let mut next_write = self.next_write.write();
-            if is_recorded(&next_write) {
+            if is_recently_recorded(&next_write) {
                 return;
             }
             if next_write.len() >= KEYS_MAX {
@@ -106,21 +106,21 @@ impl KeyUsageRecorder {
     }
 
     async fn persist(&self, access_key: String, service: &str) {
-        let at_ms = now_ms();
+        let used_at_ms = now_ms();
         let Ok(_permit) = self.permits.acquire().await else {
             return;
         };
         let Ok(key) = ObjectKey::new(&access_key) else {
             return;
         };
-        let command = |bucket: &OpenBucket, version: CommandId| {
-            let headers = [(SERVICE, service), (REGION, &*self.region)];
+        let command = |bucket: &AuthorizedBucket, version: CommandId| {
+            let headers = [(SERVICE_HEADER, service), (REGION_HEADER, &*self.region)];
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
             let manifest = Manifest {
                 version,
                 size: 0,
                 etag: EMPTY_ETAG,
-                modified_ms: at_ms,
+                modified_ms: used_at_ms,
                 checksums: Vec::new(),
                 headers: Headers(headers.into()),
                 body: Body::Extents(Vec::new()),
@@ -160,10 +160,10 @@ pub async fn last_use(backend: &dyn Backend, access_key: &str) -> Result<Option<
     Ok(parse_last_use(response))
 }
 
-/// Builds the query for a key's record in [`BUCKET`].
+/// Builds the query for a key's record in [`USAGE_BUCKET`].
 pub fn last_use_query(key: &ObjectKey) -> IndexQuery {
     IndexQuery::Object {
-        bucket: BUCKET,
+        bucket: USAGE_BUCKET,
         key: key.clone(),
         range: None,
     }
@@ -183,9 +183,9 @@ pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
             .to_owned()
     };
     Some(LastUse {
-        at_ms: object.manifest.modified_ms,
-        service: header(SERVICE),
-        region: header(REGION),
+        used_at_ms: object.manifest.modified_ms,
+        service: header(SERVICE_HEADER),
+        region: header(REGION_HEADER),
     })
 }
 
@@ -196,7 +196,7 @@ impl Authorize for KeyUsageAuthorizer {
     fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
         let name = BucketName::new("access-keys").map_err(|_| AccessError::NoSuchBucket)?;
         Ok(Bucket {
-            id: BUCKET,
+            id: USAGE_BUCKET,
             name,
             owner: String::new(),
             created_ms: 0,

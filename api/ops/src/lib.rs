@@ -50,10 +50,10 @@ pub use not_ready::NotReady;
 
 use crate::counters::Counters;
 use crate::transfer::{
-    AccessError, Authorize, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source,
-    Stored, WriteError,
+    AccessError, Authorize, AuthorizedBucket, Destination, OpenObject, PutResult, ReadError,
+    ReadRange, Source, WriteError,
 };
-use encryption::EncryptionRules;
+use encryption::EncryptionSettings;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::{KeyError, KeyManager};
@@ -96,8 +96,8 @@ pub trait Backend: Send + Sync + 'static {
         Arc::default()
     }
     /// Returns the gateway's default encryption and SSE-C settings.
-    fn encryption_rules(&self) -> EncryptionRules {
-        EncryptionRules::default()
+    fn encryption_settings(&self) -> EncryptionSettings {
+        EncryptionSettings::default()
     }
     /// Returns the level that all processes of the cluster support.
     fn level(&self) -> Level {
@@ -132,7 +132,7 @@ pub trait Backend: Send + Sync + 'static {
         authorizer: &dyn Authorize,
         destination: Destination,
         source: &mut dyn Source,
-    ) -> Result<Stored, WriteError>;
+    ) -> Result<PutResult, WriteError>;
     /// Reads an object, or one of its versions.
     async fn get(
         &self,
@@ -166,7 +166,7 @@ pub trait Backend: Send + Sync + 'static {
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError>;
     /// Commits a command to group 0, and returns once all groups have committed its fences.
-    async fn cluster(
+    async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
     ) -> Result<tenfour_metadata_client::api::cluster::ClusterDone, OpError>;
@@ -178,9 +178,9 @@ pub trait Backend: Send + Sync + 'static {
 }
 
 /// Builds the command for [`Backend::commit`].
-pub type MakeCommand<'a> = dyn Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync + 'a;
+pub type MakeCommand<'a> = dyn Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync + 'a;
 /// Builds the query for [`Backend::query`].
-pub type MakeQuery<'a> = dyn Fn(&OpenBucket) -> IndexQuery + Send + Sync + 'a;
+pub type MakeQuery<'a> = dyn Fn(&AuthorizedBucket) -> IndexQuery + Send + Sync + 'a;
 
 /// The state that the admin API reports on.
 #[derive(Clone, Copy)]
@@ -226,7 +226,7 @@ pub enum OpError {
     Locked,
     /// A delete marker has no attributes.
     #[error("the version is a delete marker")]
-    IsMarker,
+    IsDeleteMarker,
     #[error("no such upload")]
     NoSuchUpload,
     #[error("precondition failed")]
@@ -274,7 +274,7 @@ impl From<IndexRejection> for OpError {
             IndexRejection::NoSuchKey => Self::NoSuchKey,
             IndexRejection::NoSuchUpload => Self::NoSuchUpload,
             IndexRejection::NoSuchVersion => Self::Read(ReadError::NoSuchVersion),
-            IndexRejection::IsMarker => Self::IsMarker,
+            IndexRejection::IsMarker => Self::IsDeleteMarker,
             IndexRejection::Locked => Self::Locked,
             IndexRejection::InvalidPart(number) => Self::InvalidPart(number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
@@ -320,8 +320,8 @@ impl OpError {
 /// Returns the local wall-clock time in milliseconds since the Unix epoch, as used for listings and
 /// `Last-Modified`.
 pub fn now_ms() -> u64 {
-    let since = std::time::SystemTime::now()
+    let since_epoch = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

@@ -101,13 +101,13 @@ where
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.config();
         let bucket = access.check(&config)?;
-        let (version, found) = list(bucket.id).await?;
+        let (version, page) = list(bucket.id).await?;
         if version <= config.version {
-            return Ok(found);
+            return Ok(page);
         }
-        let newest = backend.refresh_config().await?;
-        if access.check(&newest)?.id == bucket.id && version <= newest.version {
-            return Ok(found);
+        let latest_config = backend.refresh_config().await?;
+        if access.check(&latest_config)?.id == bucket.id && version <= latest_config.version {
+            return Ok(page);
         }
     }
     Err(OpError::Metadata(
@@ -116,15 +116,15 @@ where
 }
 
 /// Encodes a continuation token for the page after `after`.
-pub fn token(after: &str) -> String {
+pub fn encode_token(after: &str) -> String {
     let mut bytes = vec![TOKEN_VERSION];
     bytes.extend_from_slice(after.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
 /// Decodes a continuation token, or returns `None` if it is invalid.
-pub fn parse_token(token: &str) -> Option<String> {
-    let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
+pub fn parse_token(encode_token: &str) -> Option<String> {
+    let bytes = URL_SAFE_NO_PAD.decode(encode_token).ok()?;
     match bytes.split_first() {
         Some((&TOKEN_VERSION, after)) => String::from_utf8(after.to_vec()).ok(),
         _ => None,
@@ -139,7 +139,7 @@ mod tests {
     proptest! {
         #[test]
         fn tokens_survive(after in ".*") {
-            prop_assert_eq!(parse_token(&token(&after)), Some(after));
+            prop_assert_eq!(parse_token(&encode_token(&after)), Some(after));
         }
 
         #[test]

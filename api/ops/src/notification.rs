@@ -18,7 +18,7 @@ const RULES_MAX: usize = 100;
 /// Maximum length of a prefix or suffix, in bytes.
 const FILTER_BYTES_MAX: usize = 1024;
 /// Maximum length of a rule id, in characters.
-const ID_MAX: usize = 255;
+const ID_CHARS_MAX: usize = 255;
 
 /// All event names that S3 defines. Rules may also name those that never occur here.
 const KNOWN_EVENTS: &[&str] = &[
@@ -152,7 +152,7 @@ impl NotificationRules {
         });
         let decoded = rules
             .clone()
-            .find(|rule| matches(&decode(rule.prefix()), &decode(rule.suffix())));
+            .find(|rule| matches(&decode_filter(rule.prefix()), &decode_filter(rule.suffix())));
         decoded.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
     }
 
@@ -194,7 +194,7 @@ impl Rule {
         {
             return Err(RuleError::Event);
         }
-        if self.id.chars().count() > ID_MAX {
+        if self.id.chars().count() > ID_CHARS_MAX {
             return Err(RuleError::LongId);
         }
         if self.prefix().len().max(self.suffix().len()) > FILTER_BYTES_MAX {
@@ -204,21 +204,26 @@ impl Rule {
     }
 
     fn overlaps(&self, other: &Self) -> bool {
-        let starts = |a: &str, b: &str| a.starts_with(b) || b.starts_with(a);
-        let ends = |a: &str, b: &str| a.ends_with(b) || b.ends_with(a);
+        let prefixes_overlap = |a: &str, b: &str| a.starts_with(b) || b.starts_with(a);
+        let suffixes_overlap = |a: &str, b: &str| a.ends_with(b) || b.ends_with(a);
         self.events.iter().any(|event| {
             other
                 .events
                 .iter()
-                .any(|another| events_overlap(event, another))
-        }) && starts(&decode(self.prefix()), &decode(other.prefix()))
-            && ends(&decode(self.suffix()), &decode(other.suffix()))
+                .any(|other_event| events_overlap(event, other_event))
+        }) && prefixes_overlap(
+            &decode_filter(self.prefix()),
+            &decode_filter(other.prefix()),
+        ) && suffixes_overlap(
+            &decode_filter(self.suffix()),
+            &decode_filter(other.suffix()),
+        )
     }
 }
 
 /// Decodes a filter. S3 expects filters encoded like the keys in events, with `+` for a space.
 /// Invalid encodings such as `100%` are taken literally.
-fn decode(filter: &str) -> Cow<'_, str> {
+fn decode_filter(filter: &str) -> Cow<'_, str> {
     let decoded = filter
         .contains(['%', '+'])
         .then(|| percent_decode(filter, true));
@@ -226,13 +231,13 @@ fn decode(filter: &str) -> Cow<'_, str> {
 }
 
 /// Whether some event matches both names.
-fn events_overlap(one: &str, other: &str) -> bool {
+fn events_overlap(first: &str, second: &str) -> bool {
     let covers = |pattern: &str, name: &str| {
         pattern
             .strip_suffix('*')
             .is_some_and(|kind| name.starts_with(kind))
     };
-    one == other || covers(one, other) || covers(other, one)
+    first == second || covers(first, second) || covers(second, first)
 }
 
 #[cfg(test)]
@@ -258,21 +263,27 @@ mod tests {
         ]);
         assert_eq!(rules.check(), Ok(()));
         let rules = NotificationRules::from_text(&rules.to_text());
-        let found = |kind, key| {
+        let matching_id = |kind, key| {
             let key = ObjectKey::new(key).unwrap();
             rules.find(kind, &key).map(|rule| rule.id.clone())
         };
-        assert_eq!(found(EventKind::Copy, "in/a.jpg").as_deref(), Some("made"));
-        assert_eq!(found(EventKind::Copy, "in/a.png"), None);
-        assert_eq!(found(EventKind::Put, "a.jpg"), None);
-        assert_eq!(found(EventKind::Deleted, "a").as_deref(), Some("gone"));
-        assert_eq!(found(EventKind::MarkerCreated, "a"), None);
-        assert_eq!(found(EventKind::Expired, "a"), None);
+        assert_eq!(
+            matching_id(EventKind::Copy, "in/a.jpg").as_deref(),
+            Some("made")
+        );
+        assert_eq!(matching_id(EventKind::Copy, "in/a.png"), None);
+        assert_eq!(matching_id(EventKind::Put, "a.jpg"), None);
+        assert_eq!(
+            matching_id(EventKind::Deleted, "a").as_deref(),
+            Some("gone")
+        );
+        assert_eq!(matching_id(EventKind::MarkerCreated, "a"), None);
+        assert_eq!(matching_id(EventKind::Expired, "a"), None);
     }
 
     #[test]
     fn invalid_rules_are_rejected_like_s3() {
-        let check_pair = |one: Rule, other: Rule| NotificationRules(vec![one, other]).check();
+        let check_pair = |first: Rule, second: Rule| NotificationRules(vec![first, second]).check();
         let created = ["s3:ObjectCreated:*"];
         let put = ["s3:ObjectCreated:Put"];
         assert_eq!(

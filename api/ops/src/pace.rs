@@ -31,7 +31,7 @@ pub struct SlowClientGuard {
     window: Duration,
     rate_min: u64,
     in_grace_period: bool,
-    waited: Duration,
+    wait_time: Duration,
     bytes: u64,
     /// Signals a shortage of the resource that this body holds.
     shortage: Option<Shortage>,
@@ -50,7 +50,7 @@ impl SlowClientGuard {
             window,
             rate_min: RATE_MIN,
             in_grace_period: true,
-            waited: Duration::ZERO,
+            wait_time: Duration::ZERO,
             bytes: 0,
             shortage: None,
         }
@@ -86,7 +86,7 @@ impl SlowClientGuard {
             ready = timeout(self.idle_timeout, next) => ready.ok(),
             () = self.wait_for_eviction(started) => None,
         };
-        self.waited += started.elapsed();
+        self.wait_time += started.elapsed();
         ready
     }
 
@@ -101,25 +101,25 @@ impl SlowClientGuard {
 
     /// Whether there is a shortage, and this body is too slow or has been idle for too long.
     fn should_evict(&self, idle_time: Duration) -> bool {
-        let (waited, grace) = (self.waited + idle_time, SHORTAGE_GRACE.scaled());
+        let (waited, grace) = (self.wait_time + idle_time, SHORTAGE_GRACE.scaled());
         self.shortage.as_ref().is_some_and(Shortage::is_active)
             && waited >= grace
             && (idle_time >= grace || self.bytes < bytes_in(waited, self.rate_min))
     }
 
     /// Records received bytes.
-    pub fn received(&mut self, bytes: usize) {
+    pub fn record_received(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }
 
     /// Checks the rate at the end of a window, and starts the next one.
     fn is_too_slow(&mut self) -> bool {
-        if self.waited < self.window {
+        if self.wait_time < self.window {
             return false;
         }
-        let is_slow = self.bytes < bytes_in(self.waited, self.rate_min);
+        let is_slow = self.bytes < bytes_in(self.wait_time, self.rate_min);
         let in_grace_period = std::mem::replace(&mut self.in_grace_period, false);
-        (self.waited, self.bytes) = (Duration::ZERO, 0);
+        (self.wait_time, self.bytes) = (Duration::ZERO, 0);
         is_slow && !in_grace_period
     }
 }
@@ -134,13 +134,13 @@ fn bytes_in(time: Duration, rate: u64) -> u64 {
 /// Signals to holders of memory or connections that other requests are stalled waiting for them.
 #[derive(Debug, Clone, Default)]
 pub struct Shortage {
-    waiting: Arc<AtomicUsize>,
+    stalled_waiters: Arc<AtomicUsize>,
 }
 
 impl Shortage {
     /// Whether any waiter is currently stalled.
     pub fn is_active(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
+        self.stalled_waiters.load(Ordering::Relaxed) > 0
     }
 
     /// Awaits `acquire`, and signals a shortage once that has taken longer than `max_wait`.
@@ -149,8 +149,8 @@ impl Shortage {
         if let Ok(acquire) = timeout(max_wait, acquire.as_mut()).await {
             return acquire;
         }
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiter = StalledWaiter(&self.waiting);
+        self.stalled_waiters.fetch_add(1, Ordering::Relaxed);
+        let _waiter = StalledWaiter(&self.stalled_waiters);
         acquire.await
     }
 }
@@ -183,9 +183,9 @@ mod tests {
         let mut fast = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         let mut waits = 0;
         while trickle.wait(tokio::time::sleep(TICK)).await.is_some() {
-            trickle.received(1);
+            trickle.record_received(1);
             assert!(fast.wait(tokio::time::sleep(TICK)).await.is_some());
-            fast.received(1 << 20);
+            fast.record_received(1 << 20);
             waits += 1;
             assert!(waits < 100, "the slow client was not detected");
         }
@@ -194,33 +194,35 @@ mod tests {
 
     #[test]
     fn shortage_evicts_slow_and_idle_bodies() {
-        let after = |waited, bytes, shortage| SlowClientGuard {
-            waited,
+        let guard_after = |waited, bytes, shortage| SlowClientGuard {
+            wait_time: waited,
             bytes,
             ..SlowClientGuard::default().with_shortage(shortage)
         };
         let active = Shortage {
-            waiting: Arc::new(AtomicUsize::new(1)),
+            stalled_waiters: Arc::new(AtomicUsize::new(1)),
         };
         let grace = SHORTAGE_GRACE.scaled();
         let typical_link_bytes = bytes_in(grace, 100 << 10);
-        assert!(after(grace, 100_000, active.clone()).should_evict(Duration::ZERO));
-        assert!(!after(grace / 2, 0, active.clone()).should_evict(Duration::ZERO));
-        assert!(!after(grace, typical_link_bytes, active.clone()).should_evict(Duration::ZERO));
-        assert!(after(Duration::ZERO, 1 << 30, active).should_evict(grace));
-        assert!(!after(grace, 100_000, Shortage::default()).should_evict(grace));
+        assert!(guard_after(grace, 100_000, active.clone()).should_evict(Duration::ZERO));
+        assert!(!guard_after(grace / 2, 0, active.clone()).should_evict(Duration::ZERO));
+        assert!(
+            !guard_after(grace, typical_link_bytes, active.clone()).should_evict(Duration::ZERO)
+        );
+        assert!(guard_after(Duration::ZERO, 1 << 30, active).should_evict(grace));
+        assert!(!guard_after(grace, 100_000, Shortage::default()).should_evict(grace));
     }
 
     #[test]
     fn object_upload_tolerates_slow_link() {
-        let after = |bytes| SlowClientGuard {
-            waited: OBJECT_WINDOW * 2,
+        let guard_after = |bytes| SlowClientGuard {
+            wait_time: OBJECT_WINDOW * 2,
             bytes,
             in_grace_period: false,
             ..SlowClientGuard::for_object()
         };
-        assert!(!after(8 * 120 * 1024).is_too_slow());
-        assert!(after(100_000).is_too_slow());
+        assert!(!guard_after(8 * 120 * 1024).is_too_slow());
+        assert!(guard_after(100_000).is_too_slow());
     }
 
     #[tokio::test]
@@ -244,10 +246,10 @@ mod tests {
     #[tokio::test]
     async fn fast_start_does_not_excuse_later_slowness() {
         let mut guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
-        guard.received(1 << 40);
+        guard.record_received(1 << 40);
         let mut waits = 0;
         while guard.wait(tokio::time::sleep(TICK)).await.is_some() {
-            guard.received(1);
+            guard.record_received(1);
             waits += 1;
             assert!(waits < 100, "the slow client was not detected");
         }

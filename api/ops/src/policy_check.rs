@@ -29,7 +29,7 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
 }
 
 /// Describes a policy with a `Deny` that names this ARN and is not bound to ids, if there is one.
-pub fn unbound_deny(config: &Config, arn: &str) -> Option<String> {
+pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
     let denies = |policy: Result<Policy, PolicyError>| {
         policy.is_ok_and(|policy| policy.has_unbound_deny(arn))
     };

@@ -4,10 +4,12 @@
 //! unmodified object yields 304 whatever the range.
 
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
-use crate::conditions::{Conditions, IfRange, Verdict};
+use crate::conditions::{Conditions, IfRange, PreconditionOutcome};
 use crate::encryption::{ReadScope, unlock};
 use crate::requester::{AccessRequest, LookupAccess};
-use crate::transfer::{AccessError, Authorize as _, OpenBucket, OpenObject, ReadError, ReadRange};
+use crate::transfer::{
+    AccessError, Authorize as _, AuthorizedBucket, OpenObject, ReadError, ReadRange,
+};
 use crate::{Backend, IndexGroup, OpError};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -49,7 +51,9 @@ impl ObjectMetadata {
     /// Removes the attributes that the requester may not see.
     pub fn visible_to(self, access: &AccessRequest, config: &Config) -> Self {
         Self {
-            attributes: access.visible(config, &self.attributes).into_owned(),
+            attributes: access
+                .visible_attributes(config, &self.attributes)
+                .into_owned(),
             ..self
         }
     }
@@ -90,12 +94,12 @@ impl ReadRequest {
         access: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
-        let to_read = if matches!(self.range, ReadRange::Part(_)) {
+        let range = if matches!(self.range, ReadRange::Part(_)) {
             self.range
         } else {
             ReadRange::Head
         };
-        self.open(backend, access, key, (to_read, ReadRange::Head))
+        self.open(backend, access, key, (range, ReadRange::Head))
             .await
     }
 
@@ -105,22 +109,22 @@ impl ReadRequest {
         backend: &dyn Backend,
         access: &AccessRequest,
         key: &ObjectKey,
-        to_read: (ReadRange, ReadRange),
+        ranges: (ReadRange, ReadRange),
     ) -> Result<ReadOutcome, OpError> {
-        let scope = match to_read.1 {
+        let scope = match ranges.1 {
             ReadRange::Head if self.checksums => ReadScope::Checksums,
             ReadRange::Head => ReadScope::Metadata,
             _ => ReadScope::Bytes,
         };
-        let customer = self.customer_key.as_ref();
+        let customer_key = self.customer_key.as_ref();
         let not_modified = |object| {
             ReadOutcome::NotModified(
                 ObjectMetadata::from_open_object(object).visible_to(access, &backend.config()),
             )
         };
-        match open(backend, access, key, self.version, to_read.0).await {
+        match open(backend, access, key, self.version, ranges.0).await {
             Ok(mut object) => {
-                unlock(backend, access, &mut object, customer, scope).await?;
+                unlock(backend, access, &mut object, customer_key, scope).await?;
                 if self.is_not_modified(&object.manifest)? {
                     return Ok(not_modified(object));
                 }
@@ -130,7 +134,14 @@ impl ReadRequest {
             }
             Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
                 let mut head = open(backend, access, key, self.version, ReadRange::Head).await?;
-                unlock(backend, access, &mut head, customer, ReadScope::Metadata).await?;
+                unlock(
+                    backend,
+                    access,
+                    &mut head,
+                    customer_key,
+                    ReadScope::Metadata,
+                )
+                .await?;
                 if self.is_not_modified(&head.manifest)? {
                     return Ok(not_modified(head));
                 }
@@ -140,8 +151,8 @@ impl ReadRequest {
             }
             Err(error) => return Err(error.into()),
         }
-        let mut object = open(backend, access, key, self.version, to_read.1).await?;
-        unlock(backend, access, &mut object, customer, scope).await?;
+        let mut object = open(backend, access, key, self.version, ranges.1).await?;
+        unlock(backend, access, &mut object, customer_key, scope).await?;
         if self.is_not_modified(&object.manifest)? {
             return Ok(not_modified(object));
         }
@@ -157,9 +168,9 @@ impl ReadRequest {
 
     fn is_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
         match self.conditions.evaluate(manifest) {
-            Verdict::Satisfied => Ok(false),
-            Verdict::NotModified => Ok(true),
-            Verdict::Failed => Err(OpError::PreconditionFailed),
+            PreconditionOutcome::Satisfied => Ok(false),
+            PreconditionOutcome::NotModified => Ok(true),
+            PreconditionOutcome::Failed => Err(OpError::PreconditionFailed),
         }
     }
 }
@@ -174,19 +185,19 @@ pub async fn open(
     range: ReadRange,
 ) -> Result<OpenObject, ReadError> {
     let mut access = with_object_state(backend, access, key, version).await?;
-    let mut opened = backend.get(&*access, key, version, range).await;
+    let mut result = backend.get(&*access, key, version, range).await;
     // A newer policy depends on the object's attributes, so look them up and retry.
-    if opened.is_err() && access.depends_on_object(&backend.config()) {
+    if result.is_err() && access.depends_on_object(&backend.config()) {
         access = Cow::Owned(
             with_object_state(backend, &access, key, version)
                 .await?
                 .into_owned(),
         );
-        opened = backend.get(&*access, key, version, range).await;
+        result = backend.get(&*access, key, version, range).await;
     }
-    let object = opened.map_err(|error| {
+    let object = result.map_err(|error| {
         if must_hide_absence(backend, &access, key, &error) {
-            denied()
+            access_denied()
         } else {
             error
         }
@@ -238,7 +249,7 @@ pub async fn with_conditional_access(
     }
     // The audit log names a request by the action that is authorized first.
     access.resolve_bucket(backend).await?;
-    let read = authorize_early(
+    let read_access = authorize_early(
         backend,
         access.for_actions(&[GET_OBJECT], Some(key.as_str())),
         Some(key),
@@ -247,10 +258,10 @@ pub async fn with_conditional_access(
     .await?;
     // The commit is authorized again, and cannot look the object up if a newer policy depends on
     // its tags.
-    Ok(access.requiring(read.with_object(read.object_attributes().cloned())))
+    Ok(access.with_prerequisite(read_access.with_object(read_access.object_attributes().cloned())))
 }
 
-fn denied() -> ReadError {
+fn access_denied() -> ReadError {
     AccessError::Denied.into()
 }
 
@@ -314,12 +325,12 @@ pub(super) fn hide_absence(
     error: OpError,
 ) -> OpError {
     let read_error = match &error {
-        OpError::NoSuchKey | OpError::IsMarker => ReadError::NoSuchKey,
+        OpError::NoSuchKey | OpError::IsDeleteMarker => ReadError::NoSuchKey,
         OpError::Read(ReadError::NoSuchVersion) => ReadError::NoSuchVersion,
         _ => return error,
     };
     if must_hide_absence(backend, access, key, &read_error) {
-        denied().into()
+        access_denied().into()
     } else {
         error
     }
@@ -327,7 +338,7 @@ pub(super) fn hide_absence(
 
 /// Lists the parts of a previously opened version, starting after part `after`. Fails with
 /// `NoSuchKey` if the version is gone.
-pub async fn parts(
+pub async fn list_parts(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
@@ -335,7 +346,7 @@ pub async fn parts(
     after: u32,
     limit: u32,
 ) -> Result<PartPage, OpError> {
-    let query = |bucket: &OpenBucket| {
+    let query = |bucket: &AuthorizedBucket| {
         let (bucket, key) = (bucket.id, key.clone());
         IndexQuery::ObjectParts {
             bucket,

@@ -16,7 +16,7 @@ pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
 
 /// Maximum length of an error message in the native protocol, in bytes.
-const TEXT_BYTES_MAX: usize = 1024;
+const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// An S3 error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,9 +82,9 @@ impl Rejection {
 impl From<Rejection> for native::Refusal {
     fn from(error: Rejection) -> Self {
         let mut message = error.message.into_owned();
-        let end = (0..=TEXT_BYTES_MAX.min(message.len()))
+        let end = (0..=MESSAGE_BYTES_MAX.min(message.len()))
             .rev()
-            .find(|at| message.is_char_boundary(*at));
+            .find(|offset| message.is_char_boundary(*offset));
         message.truncate(end.unwrap_or(0));
         Self {
             code: error.code.into_owned(),
@@ -98,7 +98,11 @@ fn rejection(code: &'static str, message: impl Into<Cow<'static, str>>) -> Rejec
     Rejection::new(code, message)
 }
 
-fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, str>>) -> Rejection {
+fn rejection_with_status(
+    code: &'static str,
+    status: u16,
+    message: impl Into<Cow<'static, str>>,
+) -> Rejection {
     Rejection::new(code, message).with_status(status)
 }
 
@@ -123,7 +127,7 @@ fn no_such_key() -> Rejection {
     rejection("NoSuchKey", "The specified key does not exist.")
 }
 
-fn locked() -> Rejection {
+fn object_locked() -> Rejection {
     rejection(
         "AccessDenied",
         "Access Denied because object protected by object lock.",
@@ -173,13 +177,13 @@ impl From<KeyError> for Rejection {
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
                 rejection("NotImplemented", error.to_string())
             }
-            KeyError::NoSuchKey(id) => custom(
+            KeyError::NoSuchKey(id) => rejection_with_status(
                 "KMS.NotFoundException",
                 400,
                 format!("Key '{id}' does not exist"),
             ),
             KeyError::Disabled(id) => {
-                custom("KMS.DisabledException", 400, format!("{id} is disabled."))
+                rejection_with_status("KMS.DisabledException", 400, format!("{id} is disabled."))
             }
             KeyError::Denied(_) => rejection("AccessDenied", format!("Access Denied: {error}")),
             KeyError::Unavailable(_) => unavailable(&error.to_string()),
@@ -207,7 +211,9 @@ impl From<AccessError> for Rejection {
             AccessError::NoSuchBucket => {
                 rejection("NoSuchBucket", "The specified bucket does not exist")
             }
-            AccessError::QuotaExceeded(reason) => custom("QuotaExceeded", 403, reason),
+            AccessError::QuotaExceeded(reason) => {
+                rejection_with_status("QuotaExceeded", 403, reason)
+            }
         }
     }
 }
@@ -234,7 +240,7 @@ impl From<SourceError> for Rejection {
             SourceError::SignatureMismatch => {
                 let text = "The provided 'x-amz-content-sha256' header, or the signature of a chunk, \
                      does not match what was computed.";
-                custom("XAmzContentSHA256Mismatch", 400, text)
+                rejection_with_status("XAmzContentSHA256Mismatch", 400, text)
             }
             SourceError::Malformed(reason) => rejection("InvalidRequest", reason),
             SourceError::NoMemory => slow_down(),
@@ -255,7 +261,7 @@ impl From<WriteError> for Rejection {
             WriteError::PreconditionFailed => precondition_failed(),
             WriteError::NoSuchKey => no_such_key(),
             WriteError::NoSuchUpload => no_such_upload(),
-            WriteError::Locked => locked(),
+            WriteError::Locked => object_locked(),
             WriteError::LevelTooLow(reason) => rejection("NotImplemented", reason),
             WriteError::TooLarge => {
                 let text = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use \
@@ -265,7 +271,7 @@ impl From<WriteError> for Rejection {
             WriteError::Full(reason) => {
                 let text =
                     format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks.");
-                custom("InsufficientStorage", 507, text)
+                rejection_with_status("InsufficientStorage", 507, text)
             }
             WriteError::Overloaded => slow_down(),
             WriteError::Unavailable(_)
@@ -291,7 +297,7 @@ impl From<ReadError> for Rejection {
                 rejection("InvalidRange", "The requested range is not satisfiable")
                     .header("content-range", &format!("bytes */{size}"))
             }
-            ReadError::NoSuchPart => custom(
+            ReadError::NoSuchPart => rejection_with_status(
                 "InvalidPartNumber",
                 416,
                 "The requested partnumber is not satisfiable",
@@ -327,12 +333,12 @@ impl From<ClusterRejection> for Rejection {
             ClusterRejection::VersioningNeeded => {
                 let text = "An Object Lock configuration is present on this bucket, so the versioning \
                      state cannot be changed.";
-                custom("InvalidBucketState", 409, text)
+                rejection_with_status("InvalidBucketState", 409, text)
             }
             ClusterRejection::VersioningOff => {
                 let text = "Versioning must be 'Enabled' on the bucket to apply a Object Lock \
                      configuration";
-                custom("InvalidBucketState", 409, text)
+                rejection_with_status("InvalidBucketState", 409, text)
             }
             ClusterRejection::SettingTooLong
             | ClusterRejection::BucketSettingsTooLarge
@@ -365,8 +371,8 @@ impl From<OpError> for Rejection {
             }
             OpError::NoSuchKey => no_such_key(),
             OpError::NoSuchUpload => no_such_upload(),
-            OpError::Locked => locked(),
-            OpError::IsMarker => {
+            OpError::Locked => object_locked(),
+            OpError::IsDeleteMarker => {
                 let text = "The specified method is not allowed against this resource: the version is a \
                      delete marker.";
                 rejection("MethodNotAllowed", text)

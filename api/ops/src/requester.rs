@@ -148,7 +148,7 @@ pub fn directory(config: &Config) -> Arc<Directory> {
         if keys.peek().is_none() && documents.peek().is_none() {
             return Arc::clone(previous);
         }
-        Arc::new(previous.updated(keys, documents))
+        Arc::new(previous.with_updates(keys, documents))
     })
 }
 
@@ -173,7 +173,7 @@ static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
         principal: Principal::anonymous(),
         policies: Vec::new(),
         boundary: None,
-        session: Vec::new(),
+        session_policies: Vec::new(),
         owner: None,
     })
 });
@@ -298,12 +298,17 @@ impl Requester {
         resource: &str,
     ) -> Result<Arc<Identity>, AccessError> {
         let identity = self.identity(config)?;
-        let rules = ApplicablePolicies {
+        let policies = ApplicablePolicies {
             is_owner: identity.owner.is_some(),
-            ..identity_rules(&identity)
+            ..identity_policies(&identity)
         };
         let context = || Arc::new(self.context(config, &identity));
-        let is_allowed = self.decide(&rules, &identity, AccessQuery { action, resource }, context);
+        let is_allowed = self.decide(
+            &policies,
+            &identity,
+            AccessQuery { action, resource },
+            context,
+        );
         if is_allowed {
             Ok(identity)
         } else {
@@ -320,18 +325,18 @@ impl Requester {
         key: &str,
     ) -> Result<(), AccessError> {
         let identity = self.identity(config)?;
-        let unaudited_requester = self.unaudited();
+        let unaudited = self.unaudited();
         let context = || Arc::new(self.context(config, &identity));
         let query = AccessQuery {
             action,
             resource: key,
         };
-        if unaudited_requester.decide(&identity_rules(&identity), &identity, query, context) {
+        if unaudited.decide(&identity_policies(&identity), &identity, query, context) {
             return Ok(());
         }
-        let verdict = unaudited_requester
+        let verdict = unaudited
             .request_context
-            .and_then(|unaudited_requester| unaudited_requester.verdict());
+            .and_then(|unaudited| unaudited.verdict());
         if let Some((request_context, verdict)) = self.request_context.as_ref().zip(verdict) {
             request_context.record_verdict(verdict);
         }
@@ -341,16 +346,16 @@ impl Requester {
     /// Decides, and records the verdict for the audit log.
     fn decide(
         &self,
-        rules: &ApplicablePolicies<'_>,
+        policies: &ApplicablePolicies<'_>,
         identity: &Identity,
         AccessQuery { action, resource }: AccessQuery<'_>,
         context: impl FnOnce() -> Arc<Context>,
     ) -> bool {
         static EMPTY_CONTEXT: LazyLock<Arc<Context>> = LazyLock::new(Arc::default);
-        let has_policies = !rules.identity.is_empty()
-            || !rules.session.is_empty()
-            || rules.boundary.is_some()
-            || rules.resource.is_some();
+        let has_policies = !policies.identity.is_empty()
+            || !policies.session.is_empty()
+            || policies.boundary.is_some()
+            || policies.resource.is_some();
         let context = if has_policies {
             context()
         } else {
@@ -358,7 +363,7 @@ impl Requester {
         };
         let principal = &identity.principal;
         let decision = decide(
-            rules,
+            policies,
             &Request {
                 principal,
                 action,
@@ -375,7 +380,7 @@ impl Requester {
         if let Some(request_context) = self
             .request_context
             .as_ref()
-            .filter(|known| !known.is_recorded(action, resource, &decision))
+            .filter(|context| !context.is_recorded(action, resource, &decision))
         {
             request_context.record_verdict(Verdict {
                 principal: identity.principal.arn.clone(),
@@ -398,7 +403,7 @@ impl Requester {
                 .for_each(|(key, value)| context.add(key, value.clone()));
         }
         for (name, value) in directory(config)
-            .tags_of(&identity.principal)
+            .principal_tags(&identity.principal)
             .into_iter()
             .flatten()
         {
@@ -446,11 +451,11 @@ fn overwrite(context: &mut Context, values: &[ConditionValue]) {
 }
 
 /// Returns the identity's own policies.
-fn identity_rules(identity: &Identity) -> ApplicablePolicies<'_> {
+fn identity_policies(identity: &Identity) -> ApplicablePolicies<'_> {
     ApplicablePolicies {
         identity: &identity.policies,
         boundary: identity.boundary.as_deref(),
-        session: &identity.session,
+        session: &identity.session_policies,
         ..ApplicablePolicies::default()
     }
 }

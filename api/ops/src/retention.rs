@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
 /// Rejects object lock headers that are invalid for the new version.
-pub async fn admit(
+pub async fn validate_lock_headers(
     backend: &dyn Backend,
     access: &AccessRequest,
     headers: &Headers,
@@ -19,9 +19,9 @@ pub async fn admit(
         return Ok(());
     }
     require_object_lock(backend, access).await?;
-    attributes::check(headers)?
+    attributes::parse_attributes(headers)?
         .retention
-        .map_or(Ok(()), require_future)
+        .map_or(Ok(()), require_future_date)
 }
 
 /// Fails if the bucket does not have object lock enabled.
@@ -72,14 +72,14 @@ pub async fn set(
     // The metadata service accepts any stricter retention. But changing GOVERNANCE to COMPLIANCE
     // rules out any later bypass, so S3 requires the bypass permission for that change.
     if !bypass_governance && retention.is_some_and(|new| new.mode == RetentionMode::Compliance) {
-        let found = reading::open(backend, &access, key, version, ReadRange::Head).await?;
+        let object = reading::open(backend, &access, key, version, ReadRange::Head).await?;
         let is_governed =
             |old: Retention| old.mode == RetentionMode::Governance && old.until_ms > now_ms();
-        if found.attributes.retention.is_some_and(is_governed) {
+        if object.attributes.retention.is_some_and(is_governed) {
             return Err(OpError::Locked);
         }
         // Change the version that was checked, even if a PUT replaces it meanwhile.
-        version = Some(VersionRef::Id(found.attributes.id));
+        version = Some(VersionRef::Id(object.attributes.id));
     }
     let change = AttributeChange::Retention {
         retention,
@@ -87,7 +87,7 @@ pub async fn set(
     };
     let attempt = || amend::change_attributes(backend, &access, key, version, change.clone());
     match attempt().await {
-        Err(OpError::Locked) if has_just_expired(backend, &access, key, version).await => {
+        Err(OpError::Locked) if wait_if_just_expired(backend, &access, key, version).await => {
             attempt().await.map(drop)
         }
         result => result.map(drop),
@@ -96,15 +96,15 @@ pub async fn set(
 
 /// Whether a request that was rejected as locked should be retried: the retention has expired by
 /// the local clock, and the cluster time, which lags behind, has now caught up.
-pub(super) async fn has_just_expired(
+pub(super) async fn wait_if_just_expired(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> bool {
     let lookup = LookupAccess(access);
-    let found = backend.get(&lookup, key, version, ReadRange::Head).await;
-    let retention = found.ok().and_then(|found| found.attributes.retention);
+    let object = backend.get(&lookup, key, version, ReadRange::Head).await;
+    let retention = object.ok().and_then(|object| object.attributes.retention);
     match retention.filter(|retention| retention.until_ms <= now_ms()) {
         Some(retention) => {
             backend
@@ -117,7 +117,7 @@ pub(super) async fn has_just_expired(
 
 /// Rejects a retention date in the past. A wrong local clock cannot unlock anything here, since
 /// locks are enforced by cluster time.
-pub fn require_future(retention: Retention) -> Result<(), Rejection> {
+pub fn require_future_date(retention: Retention) -> Result<(), Rejection> {
     if retention.until_ms > now_ms() {
         return Ok(());
     }

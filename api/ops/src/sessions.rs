@@ -62,9 +62,9 @@ pub enum TokenError {
 
 /// Session keys, derived from a secret that only the gateways share.
 pub struct SessionKeyring {
-    tokens: Zeroizing<[u8; 32]>,
-    secrets: [u8; 32],
-    digests: [u8; 32],
+    token_key: Zeroizing<[u8; 32]>,
+    secret_derivation_key: [u8; 32],
+    digest_key: [u8; 32],
 }
 
 /// JSON form of the key document.
@@ -108,13 +108,15 @@ pub fn session(
         .then(|| URL_SAFE_NO_PAD.decode(token).ok())
         .flatten();
     let sealed = sealed.ok_or(TokenError::Invalid)?;
-    let Some(session) = keys(config).and_then(|keys| keys.open(&sealed)) else {
+    let Some(session) = keys(config).and_then(|keys| keys.decrypt(&sealed)) else {
         let config_version = sealed
             .get(1..HEADER_BYTES)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u64::from_le_bytes);
-        let ahead = config_version.and_then(|version| version.checked_sub(config.version.0));
-        let is_newer = ahead.is_some_and(|versions| (1..VERSIONS_AHEAD_MAX).contains(&versions));
+        let versions_ahead =
+            config_version.and_then(|version| version.checked_sub(config.version.0));
+        let is_newer =
+            versions_ahead.is_some_and(|versions| (1..VERSIONS_AHEAD_MAX).contains(&versions));
         return Err(if is_newer {
             TokenError::Newer
         } else {
@@ -159,27 +161,27 @@ impl SessionKeyring {
     fn new(secret: &[u8; 32]) -> Self {
         let derive = |context| blake3::derive_key(context, secret);
         Self {
-            tokens: derive(TOKEN_CONTEXT).into(),
-            secrets: derive(SECRET_CONTEXT),
-            digests: derive(DIGEST_CONTEXT),
+            token_key: derive(TOKEN_CONTEXT).into(),
+            secret_derivation_key: derive(SECRET_CONTEXT),
+            digest_key: derive(DIGEST_CONTEXT),
         }
     }
 
     /// Returns the digest that represents a user's secret key in its sessions.
     pub fn digest(&self, secret_key: &str) -> String {
-        let hash = blake3::keyed_hash(&self.digests, secret_key.as_bytes());
+        let hash = blake3::keyed_hash(&self.digest_key, secret_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..DIGEST_BYTES])
     }
 
     /// Derives a session's secret key from its access key.
     pub fn secret_key(&self, access_key: &str) -> String {
-        let hash = blake3::keyed_hash(&self.secrets, access_key.as_bytes());
+        let hash = blake3::keyed_hash(&self.secret_derivation_key, access_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
     }
 
     /// Creates the token for a session issued under `config`. Returns `None` if it would be too
     /// long.
-    pub fn token(
+    pub fn issue_token(
         &self,
         session: &Session,
         config: &Config,
@@ -187,11 +189,11 @@ impl SessionKeyring {
     ) -> Option<String> {
         let mut sealed = vec![FORMAT];
         sealed.extend_from_slice(&config.version.0.to_le_bytes());
-        let head = sealed.clone();
+        let header = sealed.clone();
         let mut content = serde_json::to_vec(session).ok()?;
-        let (cipher, short_nonce) = xchacha20_poly1305(&self.tokens, &nonce)?;
+        let (cipher, short_nonce) = xchacha20_poly1305(&self.token_key, &nonce)?;
         let tag = cipher
-            .seal_in_place_separate_tag(short_nonce, Aad::from(head), &mut content)
+            .seal_in_place_separate_tag(short_nonce, Aad::from(header), &mut content)
             .ok()?;
         sealed.extend_from_slice(&nonce);
         sealed.extend_from_slice(&content);
@@ -199,18 +201,18 @@ impl SessionKeyring {
         Some(URL_SAFE_NO_PAD.encode(sealed)).filter(|token| token.len() <= TOKEN_BYTES_MAX)
     }
 
-    fn open(&self, sealed: &[u8]) -> Option<Session> {
-        let (head, rest) = sealed.split_first_chunk::<HEADER_BYTES>()?;
+    fn decrypt(&self, sealed: &[u8]) -> Option<Session> {
+        let (header, rest) = sealed.split_first_chunk::<HEADER_BYTES>()?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_BYTES>()?;
         let (content, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
         let mut content = content.to_vec();
-        let (cipher, short_nonce) = xchacha20_poly1305(&self.tokens, nonce)?;
+        let (cipher, short_nonce) = xchacha20_poly1305(&self.token_key, nonce)?;
         cipher
-            .open_in_place_separate_tag(short_nonce, Aad::from(head), tag, &mut content)
+            .open_in_place_separate_tag(short_nonce, Aad::from(header), tag, &mut content)
             .ok()?;
         serde_json::from_slice(&content)
             .ok()
-            .filter(|_| head[0] == FORMAT)
+            .filter(|_| header[0] == FORMAT)
     }
 }
 
@@ -297,7 +299,7 @@ mod tests {
         let config = config(7, 1);
         let token = keys(&config)
             .unwrap()
-            .token(&sample_session(), &config, [9; 24])
+            .issue_token(&sample_session(), &config, [9; 24])
             .unwrap();
         assert_eq!(
             session(&config, &token, "ASIAEXAMPLE", 999),
@@ -316,8 +318,8 @@ mod tests {
     /// The vector of draft-irtf-cfrg-xchacha, appendix A.3.1.
     #[test]
     fn xchacha20_poly1305_matches_the_specification() {
-        let key = std::array::from_fn(|at| 0x80 + at as u8);
-        let nonce = std::array::from_fn(|at| 0x40 + at as u8);
+        let key = std::array::from_fn(|index| 0x80 + index as u8);
+        let nonce = std::array::from_fn(|index| 0x40 + index as u8);
         let aad = Aad::from(b"PQRS\xc0\xc1\xc2\xc3\xc4\xc5\xc6\xc7");
         let mut text =
             *b"Ladies and Gentlemen of the class of '99: If I could offer you only one tip \
@@ -334,15 +336,15 @@ mod tests {
         let config = config(7, 1);
         let token = keys(&config)
             .unwrap()
-            .token(&sample_session(), &config, [9; 24])
+            .issue_token(&sample_session(), &config, [9; 24])
             .unwrap();
         let sealed = URL_SAFE_NO_PAD.decode(&token).unwrap();
-        for at in 0..sealed.len() {
-            let mut changed = sealed.clone();
-            changed[at] ^= 1;
+        for index in 0..sealed.len() {
+            let mut tampered = sealed.clone();
+            tampered[index] ^= 1;
             assert!(
-                session(&config, &URL_SAFE_NO_PAD.encode(changed), "ASIAEXAMPLE", 1).is_err(),
-                "{at}"
+                session(&config, &URL_SAFE_NO_PAD.encode(tampered), "ASIAEXAMPLE", 1).is_err(),
+                "{index}"
             );
         }
         for token in [
@@ -367,7 +369,7 @@ mod tests {
         let token_for = |config: &Config| {
             keys(config)
                 .unwrap()
-                .token(&sample_session(), config, [9; 24])
+                .issue_token(&sample_session(), config, [9; 24])
                 .unwrap()
         };
         assert_eq!(
@@ -392,13 +394,13 @@ mod tests {
     fn rotating_user_secret_ends_session() {
         let mut config = config(7, 1);
         let keys = keys(&config).unwrap();
-        let of = SessionSubject::User {
+        let subject = SessionSubject::User {
             access_key: "alice".into(),
             secret_digest: keys.digest("leaked"),
         };
         let (session, secret) = (
             Session {
-                of,
+                of: subject,
                 ..sample_session()
             },
             keys.secret_key("ASIAEXAMPLE"),
@@ -426,10 +428,15 @@ mod tests {
     #[test]
     fn oversized_session_gets_no_token() {
         let config = config(7, 1);
-        let long = Session {
+        let oversized_session = Session {
             policies: vec!["x".repeat(TOKEN_BYTES_MAX)],
             ..sample_session()
         };
-        assert_eq!(keys(&config).unwrap().token(&long, &config, [9; 24]), None);
+        assert_eq!(
+            keys(&config)
+                .unwrap()
+                .issue_token(&oversized_session, &config, [9; 24]),
+            None
+        );
     }
 }

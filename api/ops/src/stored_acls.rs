@@ -30,19 +30,19 @@ pub fn are_enabled(settings: &BucketSettings) -> bool {
 
 /// Returns the effective ACL of a bucket.
 pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
-    let read = || {
+    let parse_acl = || {
         let text = settings
             .documents
             .get(ACL)
             .filter(|_| are_enabled(settings));
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
-    let cached = settings.memo.get_or_init(read);
+    let cached = settings.memo.get_or_init(parse_acl);
     // The cached ACL may name a previous owner: a deleted user's buckets pass to root.
     if cached.owner == bucket.owner {
         cached
     } else {
-        Arc::new(read())
+        Arc::new(parse_acl())
     }
 }
 
@@ -70,9 +70,9 @@ pub fn find_grant(
     }
     let ignores_public = ignores_public();
     let requester = (&identity.principal, identity.owner.as_deref());
-    let by_bucket =
+    let bucket_grant =
         bucket_acl(bucket, settings).allows(AclTarget::Bucket, requester, action, ignores_public);
-    by_bucket.or_else(|| {
+    bucket_grant.or_else(|| {
         object_acl(bucket, settings, object?).allows(
             AclTarget::Object,
             requester,

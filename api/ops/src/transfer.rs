@@ -46,7 +46,7 @@ pub struct EventOrigin {
     pub user: String,
     /// The client's address.
     pub address: String,
-    pub request: String,
+    pub request_id: String,
     /// The kind of event raised when the request stores an object.
     pub event_kind: EventKind,
 }
@@ -54,7 +54,7 @@ pub struct EventOrigin {
 /// A bucket that a request has been authorized to use, with its settings from the same
 /// configuration version.
 #[derive(Clone, Debug)]
-pub struct OpenBucket {
+pub struct AuthorizedBucket {
     pub bucket: Bucket,
     pub settings: Arc<BucketSettings>,
     /// Set if the bucket has a notification configuration.
@@ -63,7 +63,7 @@ pub struct OpenBucket {
     pub writer: Option<Arc<str>>,
 }
 
-impl Deref for OpenBucket {
+impl Deref for AuthorizedBucket {
     type Target = Bucket;
 
     fn deref(&self) -> &Bucket {
@@ -71,7 +71,7 @@ impl Deref for OpenBucket {
     }
 }
 
-impl OpenBucket {
+impl AuthorizedBucket {
     /// Pairs a bucket with its settings in `config`.
     pub fn new(bucket: Bucket, config: &Config) -> Self {
         let settings = config.settings_of(bucket.id);
@@ -110,7 +110,7 @@ impl OpenBucket {
         let EventOrigin {
             user,
             address,
-            request,
+            request_id: request,
             ..
         } = self.event_origin.as_deref().cloned().unwrap_or_default();
         let (bucket, owner) = (self.name.to_string(), self.owner.clone());
@@ -141,12 +141,12 @@ impl OpenBucket {
         mut attributes: Attributes,
         now_ms: u64,
     ) -> Option<NewVersion> {
-        let default = self.settings.object_lock.and_then(|lock| lock.default);
-        let default = default.filter(|_| attributes.retention.is_none());
-        if let Some(default) = default {
-            let until_ms = now_ms.saturating_add(default.days().saturating_mul(DAY_MS));
+        let default_retention = self.settings.object_lock.and_then(|lock| lock.default);
+        let default_retention = default_retention.filter(|_| attributes.retention.is_none());
+        if let Some(default_retention) = default_retention {
+            let until_ms = now_ms.saturating_add(default_retention.days().saturating_mul(DAY_MS));
             attributes.retention = Some(Retention {
-                mode: default.mode,
+                mode: default_retention.mode,
                 until_ms,
             });
         }
@@ -170,7 +170,7 @@ impl OpenBucket {
             nonce: rand::random(),
             attributes,
             notification,
-            is_retained_by_default: default.is_some(),
+            is_retained_by_default: default_retention.is_some(),
         })
     }
 }
@@ -207,7 +207,7 @@ pub trait Source: Send {
         Ok(())
     }
     /// Reads at least one byte into `into`, or returns 0 at the end.
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError>;
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError>;
     /// Whether the MD5 must be computed even if the ETag does not use it.
     fn wants_md5(&self) -> bool {
         false
@@ -228,7 +228,7 @@ pub trait Source: Send {
     /// Called once, after exactly [`Source::size`] bytes. Verifies the client's claims (length,
     /// Content-MD5, `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed if it
     /// fails.
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError>;
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError>;
 }
 
 /// Digests that the consumer of a [`Source`] has computed.
@@ -243,7 +243,7 @@ pub struct ComputedDigests {
 
 /// The ETag and checksums of a complete body.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Summary {
+pub struct BodySummary {
     pub etag: ETag,
     /// Checksums that were verified against the client's values, or computed by the gateway.
     pub checksums: Vec<Checksum>,
@@ -303,11 +303,11 @@ impl Destination {
 
 /// Result of a PUT, which is now durable and visible.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stored {
+pub struct PutResult {
     pub version: CommandId,
     /// The S3 version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
-    pub summary: Summary,
+    pub summary: BodySummary,
     /// Milliseconds since the Unix epoch.
     pub modified_ms: u64,
     /// Transports used for the shards.
@@ -335,9 +335,9 @@ impl ReadRange {
     pub fn resolve(self, size: u64) -> Option<(u64, u64)> {
         match self {
             Self::Head | Self::All | Self::Part(_) => Some((0, size)),
-            Self::From(first, end) => {
+            Self::From(start, end) => {
                 let end = end.unwrap_or(size).min(size);
-                (first < end).then_some((first, end))
+                (start < end).then_some((start, end))
             }
             Self::Last(bytes) => (bytes > 0).then(|| (size.saturating_sub(bytes), size)),
         }
@@ -345,7 +345,7 @@ impl ReadRange {
 }
 
 /// An object being read.
-pub struct OpenObject<B = Box<dyn Sink>> {
+pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub manifest: Arc<Manifest>,
     pub attributes: Attributes,
     /// The S3 version id, in a versioned bucket.
@@ -361,7 +361,7 @@ pub struct OpenObject<B = Box<dyn Sink>> {
     pub body: B,
 }
 
-impl<B: Sink + 'static> OpenObject<B> {
+impl<B: BodyStream + 'static> OpenObject<B> {
     /// Erases the type of the body.
     pub fn boxed(self) -> OpenObject {
         let Self {
@@ -387,7 +387,7 @@ impl<B: Sink + 'static> OpenObject<B> {
 
 /// The body of an outgoing object.
 #[async_trait::async_trait]
-pub trait Sink: Send {
+pub trait BodyStream: Send {
     /// Supplies the key of an encrypted object. Must be called before the first read.
     fn unlock(&mut self, _: DataKey) {}
     /// Returns the next chunk, or `None` at the end.

@@ -41,7 +41,7 @@ impl TransientKind {
     }
 
     /// Length of a checksum in bytes.
-    pub const fn bytes(self) -> usize {
+    pub const fn digest_len(self) -> usize {
         match self {
             Self::Md5 | Self::Xxhash128 => 16,
             Self::Sha512 => 64,
@@ -66,7 +66,7 @@ pub struct TransientChecksum {
 }
 
 /// Hashes a body incrementally, to verify it against the client's checksum.
-pub struct TransientCheck {
+pub struct TransientVerifier {
     expected: TransientChecksum,
     state: State,
 }
@@ -78,7 +78,7 @@ enum State {
     Xxhash3(Box<Xxh3>),
 }
 
-impl TransientCheck {
+impl TransientVerifier {
     pub fn new(expected: TransientChecksum) -> Self {
         let state = match expected.kind {
             TransientKind::Md5 => State::Md5(Md5::new()),
@@ -104,7 +104,7 @@ impl TransientCheck {
     /// announced as a trailer.
     pub fn finish(
         self,
-        trailing: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
+        trailer: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
     ) -> Result<(), SourceError> {
         let kind = self.expected.kind;
         let value = match self.state {
@@ -116,7 +116,7 @@ impl TransientCheck {
             }
             State::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
         };
-        let expected = self.expected.value.map_or_else(|| trailing(kind), Ok)?;
+        let expected = self.expected.value.map_or_else(|| trailer(kind), Ok)?;
         if expected == value {
             Ok(())
         } else {
@@ -145,12 +145,12 @@ mod tests {
     fn check(
         kind: TransientKind,
         value: Option<Vec<u8>>,
-        trailing: Vec<u8>,
+        trailer: Vec<u8>,
     ) -> Result<(), SourceError> {
-        let mut check = TransientCheck::new(TransientChecksum { kind, value });
+        let mut check = TransientVerifier::new(TransientChecksum { kind, value });
         check.update(b"1234");
         check.update(b"56789");
-        check.finish(|_| Ok(trailing))
+        check.finish(|_| Ok(trailer))
     }
 
     #[test]
@@ -162,13 +162,16 @@ mod tests {
                     value.len(),
                     TransientKind::parse(&kind.name().to_uppercase())
                 ),
-                (kind.bytes(), Some(kind))
+                (kind.digest_len(), Some(kind))
             );
             assert_eq!(check(kind, Some(value.clone()), Vec::new()), Ok(()));
             assert_eq!(check(kind, None, value.clone()), Ok(()));
             let rejected = Err(SourceError::ChecksumMismatch(kind.name()));
-            assert_eq!(check(kind, Some(vec![0; kind.bytes()]), value), rejected);
-            assert_eq!(check(kind, None, vec![0; kind.bytes()]), rejected);
+            assert_eq!(
+                check(kind, Some(vec![0; kind.digest_len()]), value),
+                rejected
+            );
+            assert_eq!(check(kind, None, vec![0; kind.digest_len()]), rejected);
         }
     }
 }

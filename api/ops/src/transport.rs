@@ -8,7 +8,7 @@ use tenfour_rdma::Provider;
 pub const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
 /// Flag for data served from the gateway's cache, without any shard transfer.
-const CACHED: u8 = 1 << 7;
+const CACHE_FLAG: u8 = 1 << 7;
 
 /// A set of transports between the gateway and the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -17,7 +17,7 @@ pub struct Transports(u8);
 impl Transports {
     /// The set for data served from the gateway's cache.
     pub fn cached() -> Self {
-        Self(CACHED)
+        Self(CACHE_FLAG)
     }
 
     pub fn insert(&mut self, provider: Provider) {
@@ -47,11 +47,11 @@ impl FromIterator<Provider> for Transports {
 /// Formats as, for example, `shm`, `verbs,tcp` or `cache`.
 impl fmt::Display for Transports {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let present = PROVIDERS
+        let providers = PROVIDERS
             .iter()
             .filter(|provider| self.0 & 1 << index_of(**provider) != 0);
-        let cached = (self.0 & CACHED != 0).then(|| "cache".to_owned());
-        let names: Vec<String> = present.map(Provider::to_string).chain(cached).collect();
+        let cached = (self.0 & CACHE_FLAG != 0).then(|| "cache".to_owned());
+        let names: Vec<String> = providers.map(Provider::to_string).chain(cached).collect();
         out.write_str(&names.join(","))
     }
 }
@@ -114,9 +114,9 @@ mod tests {
 
     #[test]
     fn transports_display_deduplicated_in_fixed_order() {
-        let none = Transports::default();
-        assert!(none.is_empty());
-        assert_eq!(none.to_string(), "");
+        let empty = Transports::default();
+        assert!(empty.is_empty());
+        assert_eq!(empty.to_string(), "");
         let mut transports: Transports = [Provider::Tcp, Provider::Shm, Provider::Tcp]
             .into_iter()
             .collect();

@@ -4,7 +4,7 @@ use crate::checksum::{from_parts, multipart_etag, name};
 use crate::encryption::request_headers::KEY_ID;
 use crate::encryption::{WriteEncryption, response_headers};
 use crate::requester::{AccessRequest, LookupAccess};
-use crate::transfer::{Authorize, OpenBucket, WriteError};
+use crate::transfer::{Authorize, AuthorizedBucket, WriteError};
 use crate::{Backend, IndexGroup, OpError, attributes, condition_keys, now_ms, reading};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub async fn create(
     checksum: Option<(ChecksumKind, bool)>,
 ) -> Result<UploadId, OpError> {
     write_encryption.add_to_headers(&mut headers);
-    attributes::admit(&headers, backend.level())
+    attributes::check_feature_level(&headers, backend.level())
         .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
@@ -44,7 +44,7 @@ pub async fn create(
     let initiator = access
         .writer(&backend.config())
         .filter(|_| backend.level() >= VERSIONS);
-    let command = |bucket: &OpenBucket, id: CommandId| {
+    let command = |bucket: &AuthorizedBucket, id: CommandId| {
         *command_id.lock() = Some(id);
         let mut headers = headers.clone();
         // The object is owned by the upload's initiator, regardless of who completes it.
@@ -75,7 +75,7 @@ pub async fn create(
 }
 
 /// Returns one page of an upload's parts.
-pub async fn parts(
+pub async fn list_parts(
     backend: &dyn Backend,
     authorizer: &dyn Authorize,
     key: &ObjectKey,
@@ -83,7 +83,7 @@ pub async fn parts(
     after: u32,
     limit: u32,
 ) -> Result<PartView, OpError> {
-    let query = |bucket: &OpenBucket| IndexQuery::Parts {
+    let query = |bucket: &AuthorizedBucket| IndexQuery::Parts {
         bucket: bucket.id,
         key: key.clone(),
         upload,
@@ -113,7 +113,7 @@ pub async fn with_upload_context(
     let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload.parse()) else {
         return access;
     };
-    let view = parts(backend, &LookupAccess(&access), &key, upload, 0, 1).await;
+    let view = list_parts(backend, &LookupAccess(&access), &key, upload, 0, 1).await;
     let headers = view.map(|view| view.upload.headers).unwrap_or_default();
     let encryption_headers =
         response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
@@ -126,7 +126,7 @@ pub async fn with_upload_context(
     };
     access
         .with_condition_keys(condition_keys::from_headers(header))
-        .initiated_by(initiator(&headers))
+        .with_initiator(initiator(&headers))
 }
 
 /// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the
@@ -142,14 +142,14 @@ pub fn initiator(headers: &Headers) -> Option<String> {
 /// derived from its parts.
 pub fn part_checksum_kind(
     view: &UploadView,
-    chosen: Option<ChecksumKind>,
+    requested_kind: Option<ChecksumKind>,
 ) -> Result<ChecksumKind, OpError> {
-    match (view.checksum, chosen) {
-        (Some((kind, _)), Some(chosen)) if chosen != kind => {
-            let (kind, chosen) = (name(kind), name(chosen));
+    match (view.checksum, requested_kind) {
+        (Some((kind, _)), Some(requested_kind)) if requested_kind != kind => {
+            let (kind, requested_kind) = (name(kind), name(requested_kind));
             Err(OpError::Invalid(format!(
                 "Checksum Type mismatch occurred, expected checksum Type: {kind}, actual checksum \
-                 Type: {chosen}"
+                 Type: {requested_kind}"
             )))
         }
         (upload_checksum, _) => Ok(upload_checksum.unwrap_or(DEFAULT_CHECKSUM).0),
@@ -163,7 +163,7 @@ pub async fn abort(
     key: &ObjectKey,
     upload: UploadId,
 ) -> Result<(), OpError> {
-    let command = |bucket: &OpenBucket, _: CommandId| IndexCommand::AbortUpload {
+    let command = |bucket: &AuthorizedBucket, _: CommandId| IndexCommand::AbortUpload {
         bucket: bucket.id,
         key: key.clone(),
         upload,
@@ -186,7 +186,7 @@ pub struct ListedPart {
 #[derive(Debug, Clone, Default)]
 pub struct Completion {
     /// The parts, in ascending order.
-    pub parts: Vec<ListedPart>,
+    pub list_parts: Vec<ListedPart>,
     /// Condition on the existing object.
     pub precondition: Precondition,
     /// Expected checksum of the whole object.
@@ -217,13 +217,13 @@ pub async fn complete(
     upload: UploadId,
     completion: &Completion,
 ) -> Result<Completed, OpError> {
-    check_order(&completion.parts)?;
+    check_order(&completion.list_parts)?;
     let access =
         reading::with_conditional_access(backend, access, key, &completion.precondition).await?;
     let access = &access.with_event_kind(EventKind::Complete);
     let manifest = match all_parts(backend, access, key, upload).await {
         Ok((view, stored)) => {
-            let manifest = assemble(&view, &stored, completion)?;
+            let manifest = build_manifest(&view, &stored, completion)?;
             backend.admit_completion(access, key).await?;
             manifest
         }
@@ -236,16 +236,16 @@ pub async fn complete(
         WriteEncryption::for_completion(backend, access, attributes.encryption.as_deref()).await?;
     // Taken from the bucket against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
-    let command = |bucket: &OpenBucket, version: CommandId| {
+    let command = |bucket: &AuthorizedBucket, version: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-        let new = bucket.new_version(key, attributes.clone(), manifest.modified_ms);
+        let new_version = bucket.new_version(key, attributes.clone(), manifest.modified_ms);
         let (bucket, key, precondition) = (bucket.id, key.clone(), completion.precondition.clone());
         let manifest = Manifest {
             version,
             headers: headers.clone(),
             ..manifest.clone()
         };
-        match new {
+        match new_version {
             None => IndexCommand::CompleteUpload {
                 bucket,
                 key,
@@ -253,26 +253,26 @@ pub async fn complete(
                 precondition,
                 manifest,
             },
-            Some(new) => IndexCommand::CompleteVersion {
+            Some(new_version) => IndexCommand::CompleteVersion {
                 bucket,
                 key,
                 upload,
                 precondition,
                 manifest,
-                new,
+                new: new_version,
             },
         }
     };
     let authorizer = write_encryption.guard(access);
-    let done = backend.commit(&authorizer, key, &command).await;
-    let done = done.map_err(|error| {
+    let commit_result = backend.commit(&authorizer, key, &command).await;
+    let commit_result = commit_result.map_err(|error| {
         if authorizer.has_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error
         }
     })?;
-    let (etag, id) = match done {
+    let (etag, id) = match commit_result {
         IndexDone::Completed { etag, .. } => (etag, None),
         IndexDone::CompletedVersion { etag, id, .. } => (etag, Some(id)),
         _ => return Err(OpError::unexpected("CompleteUpload")),
@@ -287,13 +287,13 @@ pub async fn complete(
     })
 }
 
-fn check_order(parts: &[ListedPart]) -> Result<(), OpError> {
-    if parts.is_empty() || parts.len() > PARTS_MAX as usize {
+fn check_order(list_parts: &[ListedPart]) -> Result<(), OpError> {
+    if list_parts.is_empty() || list_parts.len() > PARTS_MAX as usize {
         return Err(OpError::Invalid(
             "You must specify at least one part, and at most 10,000.".into(),
         ));
     }
-    let ascending = parts
+    let ascending = list_parts
         .windows(2)
         .all(|pair| matches!(pair, [a, b] if a.number < b.number));
     if ascending {
@@ -309,40 +309,42 @@ async fn all_parts(
     key: &ObjectKey,
     upload: UploadId,
 ) -> Result<(UploadView, BTreeMap<u32, Part>), OpError> {
-    let mut all = BTreeMap::new();
+    let mut parts_by_number = BTreeMap::new();
     loop {
-        let after = all.last_key_value().map_or(0, |(&number, _)| number);
-        let page = parts(backend, access, key, upload, after, PARTS_PAGE_SIZE).await?;
-        let more = page.has_more && !page.parts.is_empty();
-        all.extend(page.parts.into_iter().map(|part| (part.number, part)));
-        if !more {
-            return Ok((page.upload, all));
+        let after = parts_by_number
+            .last_key_value()
+            .map_or(0, |(&number, _)| number);
+        let page = list_parts(backend, access, key, upload, after, PARTS_PAGE_SIZE).await?;
+        let has_more = page.has_more && !page.parts.is_empty();
+        parts_by_number.extend(page.parts.into_iter().map(|part| (part.number, part)));
+        if !has_more {
+            return Ok((page.upload, parts_by_number));
         }
     }
 }
 
 /// Validates the client's part list, size and checksum, and builds the object's manifest.
-fn assemble(
+fn build_manifest(
     view: &UploadView,
     stored: &BTreeMap<u32, Part>,
     completion: &Completion,
 ) -> Result<Manifest, OpError> {
-    let mut parts = Vec::with_capacity(completion.parts.len());
-    for listed_part in &completion.parts {
+    let mut list_parts = Vec::with_capacity(completion.list_parts.len());
+    for listed_part in &completion.list_parts {
         let part = stored
             .get(&listed_part.number)
             .filter(|part| part_matches(listed_part, part));
-        parts.push(part.ok_or(OpError::InvalidPart(listed_part.number))?);
+        list_parts.push(part.ok_or(OpError::InvalidPart(listed_part.number))?);
     }
-    if let Some(small) = parts
+    if let Some(undersized_part) = list_parts
         .iter()
         .rev()
         .skip(1)
         .find(|part| part.size < PART_BYTES_MIN)
     {
-        return Err(OpError::PartTooSmall(small.number));
+        return Err(OpError::PartTooSmall(undersized_part.number));
     }
-    let size = parts
+    let size = list_parts
         .iter()
         .fold(0_u64, |sum, part| sum.saturating_add(part.size));
     if size > OBJECT_BYTES_MAX {
@@ -353,7 +355,7 @@ fn assemble(
             "The provided 'x-amz-mp-object-size' header does not match the parts.".into(),
         ));
     }
-    let checksum = checksum(view, &parts, completion)?;
+    let checksum = checksum(view, &list_parts, completion)?;
     let to_part_ref = |part: &&Part| PartRef {
         number: part.number,
         version: part.version,
@@ -362,13 +364,13 @@ fn assemble(
     Ok(Manifest {
         version: NO_COMMAND,
         size,
-        etag: multipart_etag(parts.iter().map(|part| part.etag)),
+        etag: multipart_etag(list_parts.iter().map(|part| part.etag)),
         modified_ms: now_ms(),
         checksums: checksum.into_iter().collect(),
         headers: view.headers.clone(),
         body: Body::Parts {
             upload: view.upload,
-            parts: parts.iter().map(to_part_ref).collect(),
+            parts: list_parts.iter().map(to_part_ref).collect(),
         },
     })
 }
@@ -393,7 +395,7 @@ fn part_matches(listed: &ListedPart, part: &Part) -> bool {
 /// Derives the object's checksum from its parts, and verifies it against the client's.
 fn checksum(
     view: &UploadView,
-    parts: &[&Part],
+    list_parts: &[&Part],
     completion: &Completion,
 ) -> Result<Option<Checksum>, OpError> {
     let (kind, full_object) = view.checksum.unwrap_or(DEFAULT_CHECKSUM);
@@ -411,21 +413,21 @@ fn checksum(
             .find(|checksum| checksum.kind == kind)
             .cloned()
     };
-    let sums: Vec<(u64, Option<Checksum>)> = parts
+    let part_checksums: Vec<(u64, Option<Checksum>)> = list_parts
         .iter()
         .map(|part| (part.size, find_checksum(part)))
         .collect();
-    let sums: Vec<(u64, Option<&Checksum>)> = sums
+    let part_checksums: Vec<(u64, Option<&Checksum>)> = part_checksums
         .iter()
         .map(|(size, sum)| (*size, sum.as_ref()))
         .collect();
-    let whole = from_parts(kind, full_object, &sums);
-    match (&completion.checksum, &whole) {
-        (None, _) => Ok(whole),
-        (Some(declared), Some(whole))
-            if declared.kind == whole.kind && declared.value == whole.value =>
+    let object_checksum = from_parts(kind, full_object, &part_checksums);
+    match (&completion.checksum, &object_checksum) {
+        (None, _) => Ok(object_checksum),
+        (Some(declared), Some(object_checksum))
+            if declared.kind == object_checksum.kind && declared.value == object_checksum.value =>
         {
-            Ok(Some(whole.clone()))
+            Ok(Some(object_checksum.clone()))
         }
         (Some(declared), _) => Err(OpError::ChecksumMismatch(name(declared.kind))),
     }
@@ -434,17 +436,17 @@ fn checksum(
 /// A manifest for an upload that does not exist, or no longer does. The state machine never stores
 /// it.
 fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
-    let parts = completion.parts.iter();
+    let list_parts = completion.list_parts.iter();
     Manifest {
         version: NO_COMMAND,
         size: 0,
-        etag: multipart_etag(parts.clone().filter_map(|part| part.etag)),
+        etag: multipart_etag(list_parts.clone().filter_map(|part| part.etag)),
         modified_ms: now_ms(),
         checksums: Vec::new(),
         headers: Headers::default(),
         body: Body::Parts {
             upload,
-            parts: parts
+            parts: list_parts
                 .map(|part| PartRef {
                     number: part.number,
                     version: NO_COMMAND,
@@ -511,65 +513,79 @@ mod tests {
         }
     }
 
-    fn run(
-        parts: &[Part],
+    fn validate_and_build(
+        list_parts: &[Part],
         completion: &Completion,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<Manifest, String> {
-        let stored = parts
+        let stored = list_parts
             .iter()
             .map(|part| (part.number, part.clone()))
             .collect();
-        check_order(&completion.parts)
-            .and_then(|()| assemble(&view(checksum), &stored, completion))
+        check_order(&completion.list_parts)
+            .and_then(|()| build_manifest(&view(checksum), &stored, completion))
             .map_err(|error| error.to_string())
     }
 
     #[test]
     fn parts_become_one_manifest() {
-        let parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
+        let list_parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
         let completion = Completion {
-            parts: parts.iter().map(listed_part).collect(),
+            list_parts: list_parts.iter().map(listed_part).collect(),
             ..Completion::default()
         };
-        let manifest = run(&parts, &completion, None).unwrap();
+        let manifest = validate_and_build(&list_parts, &completion, None).unwrap();
         assert_eq!(
             (manifest.size, manifest.etag.parts),
             (PART_BYTES_MIN + 5, Some(2))
         );
         assert_eq!(manifest.checksums.len(), 1);
         assert_eq!(manifest.checksums[0].parts, None);
-        let composite = run(&parts, &completion, Some((ChecksumKind::Sha1, false))).unwrap();
+        let composite =
+            validate_and_build(&list_parts, &completion, Some((ChecksumKind::Sha1, false)))
+                .unwrap();
         assert_eq!(composite.checksums[0].parts, Some(2));
     }
 
     #[test]
-    fn unknown_parts_are_rejected() {
-        let parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
-        let all: Vec<ListedPart> = parts.iter().map(listed_part).collect();
-        let with = |parts: Vec<ListedPart>| Completion {
-            parts,
+    fn invalid_part_lists_are_rejected() {
+        let list_parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
+        let all: Vec<ListedPart> = list_parts.iter().map(listed_part).collect();
+        let completion_with = |list_parts: Vec<ListedPart>| Completion {
+            list_parts,
             ..Completion::default()
         };
         assert_eq!(
-            run(&parts, &with(all.clone()), None).unwrap_err(),
+            validate_and_build(&list_parts, &completion_with(all.clone()), None).unwrap_err(),
             "part 1 is too small"
         );
-        assert!(run(&parts, &with(vec![all[0].clone()]), None).is_ok());
+        assert!(
+            validate_and_build(&list_parts, &completion_with(vec![all[0].clone()]), None).is_ok()
+        );
         assert_eq!(
-            run(&parts, &with(vec![all[1].clone(), all[0].clone()]), None).unwrap_err(),
+            validate_and_build(
+                &list_parts,
+                &completion_with(vec![all[1].clone(), all[0].clone()]),
+                None
+            )
+            .unwrap_err(),
             OpError::InvalidPartOrder.to_string()
         );
         assert_eq!(
-            run(&parts, &with(vec![all[0].clone(), all[0].clone()]), None).unwrap_err(),
+            validate_and_build(
+                &list_parts,
+                &completion_with(vec![all[0].clone(), all[0].clone()]),
+                None
+            )
+            .unwrap_err(),
             OpError::InvalidPartOrder.to_string()
         );
         let other = ListedPart {
-            etag: Some(parts[0].etag),
+            etag: Some(list_parts[0].etag),
             ..all[1].clone()
         };
         assert_eq!(
-            run(&parts, &with(vec![other]), None).unwrap_err(),
+            validate_and_build(&list_parts, &completion_with(vec![other]), None).unwrap_err(),
             OpError::InvalidPart(2).to_string()
         );
         let absent = ListedPart {
@@ -577,41 +593,44 @@ mod tests {
             ..all[0].clone()
         };
         assert_eq!(
-            run(&parts, &with(vec![absent]), None).unwrap_err(),
+            validate_and_build(&list_parts, &completion_with(vec![absent]), None).unwrap_err(),
             OpError::InvalidPart(9).to_string()
         );
         let wrong = ListedPart {
-            checksums: parts[1].checksums.clone(),
+            checksums: list_parts[1].checksums.clone(),
             ..all[0].clone()
         };
         assert_eq!(
-            run(&parts, &with(vec![wrong]), None).unwrap_err(),
+            validate_and_build(&list_parts, &completion_with(vec![wrong]), None).unwrap_err(),
             OpError::InvalidPart(1).to_string()
         );
-        assert!(run(&parts, &with(Vec::new()), None).is_err());
+        assert!(validate_and_build(&list_parts, &completion_with(Vec::new()), None).is_err());
     }
 
     #[test]
     fn declared_size_and_checksum_are_verified() {
-        let parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
+        let list_parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
         let base = Completion {
-            parts: parts.iter().map(listed_part).collect(),
+            list_parts: list_parts.iter().map(listed_part).collect(),
             ..Completion::default()
         };
-        let whole = run(&parts, &base, None).unwrap().checksums.remove(0);
+        let whole = validate_and_build(&list_parts, &base, None)
+            .unwrap()
+            .checksums
+            .remove(0);
         let right = Completion {
             checksum: Some(whole.clone()),
             size: Some(PART_BYTES_MIN + 5),
             ..base.clone()
         };
-        assert!(run(&parts, &right, None).is_ok());
+        assert!(validate_and_build(&list_parts, &right, None).is_ok());
         let wrong = Checksum {
             value: vec![0; 8],
             ..whole
         };
         assert!(
-            run(
-                &parts,
+            validate_and_build(
+                &list_parts,
                 &Completion {
                     checksum: Some(wrong),
                     ..base.clone()
@@ -621,8 +640,8 @@ mod tests {
             .is_err()
         );
         assert!(
-            run(
-                &parts,
+            validate_and_build(
+                &list_parts,
                 &Completion {
                     size: Some(1),
                     ..base.clone()
@@ -632,8 +651,8 @@ mod tests {
             .is_err()
         );
         assert!(
-            run(
-                &parts,
+            validate_and_build(
+                &list_parts,
                 &Completion {
                     full_object: Some(false),
                     ..base

@@ -1,7 +1,7 @@
 //! ListMultipartUploads: merges the uploads of all index groups, ordered by key and upload id.
 
 use crate::requester::AccessRequest;
-use crate::transfer::OpenBucket;
+use crate::transfer::AuthorizedBucket;
 use crate::{Backend, IndexGroup, OpError};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::MetadataError;
@@ -23,7 +23,7 @@ pub struct UploadsRequest {
 
 /// One page of uploads in progress.
 #[derive(Debug, Clone, Default)]
-pub struct Uploads {
+pub struct UploadsPage {
     /// Ordered by key and upload id.
     pub uploads: Vec<UploadView>,
     /// Common prefixes.
@@ -37,9 +37,9 @@ pub async fn list(
     backend: &dyn Backend,
     access: &AccessRequest,
     request: &UploadsRequest,
-) -> Result<Uploads, OpError> {
+) -> Result<UploadsPage, OpError> {
     let limit = request.limit.min(LIST_KEYS_MAX as u32) as usize;
-    let mut listing = Uploads::default();
+    let mut listing = UploadsPage::default();
     // If the marker is under a common prefix, skip that prefix: an earlier page returned it.
     let previous_prefix = request
         .after
@@ -49,7 +49,7 @@ pub async fn list(
         .as_deref()
         .map(skip_prefix)
         .or_else(|| request.after.clone());
-    let mut last = request.after.clone();
+    let mut last_marker = request.after.clone();
     loop {
         let batch = batch(backend, access, request, after.clone()).await?;
         if batch.is_empty() {
@@ -67,18 +67,18 @@ pub async fn list(
                 continue;
             }
             if listing.uploads.len() + listing.prefixes.len() == limit {
-                listing.next = last;
+                listing.next = last_marker;
                 return Ok(listing);
             }
             match prefix {
                 Some(prefix) => {
                     after = Some(skip_prefix(&prefix));
-                    last = Some((prefix.clone(), None));
+                    last_marker = Some((prefix.clone(), None));
                     listing.prefixes.insert(prefix);
                 }
                 None => {
                     after = Some((upload.key.clone(), Some(upload.upload)));
-                    last.clone_from(&after);
+                    last_marker.clone_from(&after);
                     listing.uploads.push(upload);
                 }
             }
@@ -96,8 +96,8 @@ fn common_prefix(key: &str, request: &UploadsRequest) -> Option<String> {
         .delimiter
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty())?;
-    let at = key.strip_prefix(&request.prefix)?.find(delimiter)?;
-    key.get(..request.prefix.len() + at + delimiter.len())
+    let delimiter_offset = key.strip_prefix(&request.prefix)?.find(delimiter)?;
+    key.get(..request.prefix.len() + delimiter_offset + delimiter.len())
         .map(str::to_owned)
 }
 
@@ -110,7 +110,7 @@ async fn batch(
 ) -> Result<Vec<UploadView>, OpError> {
     let (mut merged, groups) = (Vec::new(), backend.index_groups());
     for group in groups.iter().copied() {
-        let query = |bucket: &OpenBucket| IndexQuery::Uploads {
+        let query = |bucket: &AuthorizedBucket| IndexQuery::Uploads {
             bucket: bucket.id,
             prefix: request.prefix.clone(),
             after: after.clone(),

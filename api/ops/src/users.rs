@@ -16,43 +16,46 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 /// Refreshes the configuration at a limited rate, sharing one query among all waiters.
 pub struct ConfigRefresher {
     backend: Arc<dyn Backend>,
-    last: Mutex<Option<RefreshAttempt>>,
+    last_attempt: Mutex<Option<RefreshAttempt>>,
 }
 
 struct RefreshAttempt {
-    started: Instant,
+    started_at: Instant,
     /// When it failed, and why.
-    failed: Option<(Instant, OpError)>,
+    failure: Option<(Instant, OpError)>,
 }
 
 impl ConfigRefresher {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self {
             backend,
-            last: Mutex::new(None),
+            last_attempt: Mutex::new(None),
         }
     }
 
     /// Returns a configuration that was current at some point after this call started. Callers that
     /// waited on a failed query share its error instead of retrying, since each query may take
     /// long.
-    pub async fn refreshed(&self) -> Result<Arc<Config>, OpError> {
-        let called = Instant::now();
-        let mut last = self.last.lock().await;
+    pub async fn refresh(&self) -> Result<Arc<Config>, OpError> {
+        let called_at = Instant::now();
+        let mut last = self.last_attempt.lock().await;
         match &*last {
             Some(RefreshAttempt {
-                failed: Some((at, error)),
+                failure: Some((failed_at, error)),
                 ..
-            }) if *at >= called => {
+            }) if *failed_at >= called_at => {
                 return Err(error.clone());
             }
             Some(RefreshAttempt {
-                started,
-                failed: None,
-            }) if *started >= called => {
+                started_at: started,
+                failure: None,
+            }) if *started >= called_at => {
                 return Ok(self.backend.config());
             }
-            Some(RefreshAttempt { started, .. }) => {
+            Some(RefreshAttempt {
+                started_at: started,
+                ..
+            }) => {
                 tokio::time::sleep_until(*started + MIN_REFRESH_INTERVAL).await;
             }
             None => {}
@@ -63,7 +66,10 @@ impl ConfigRefresher {
             .as_ref()
             .err()
             .map(|error| (Instant::now(), error.clone()));
-        *last = Some(RefreshAttempt { started, failed });
+        *last = Some(RefreshAttempt {
+            started_at: started,
+            failure: failed,
+        });
         response
     }
 }

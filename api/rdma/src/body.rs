@@ -17,7 +17,7 @@ use std::time::Duration;
 use tenfour_ops::checksum::{Hashers, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::transfer::{ComputedDigests, Source, SourceError, Summary, WriteError};
+use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
 use tenfour_rdma::{Buffer, Completion, Grant, Open, Remote};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// Total time that a client may keep the gateway waiting before its transfer rate is checked.
-const PACE_WINDOW: Duration = Duration::from_secs(10);
+const RATE_CHECK_WINDOW: Duration = Duration::from_secs(10);
 /// Time that a rejected PUT's transfers have to finish, so that the client's connection survives.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -36,14 +36,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
-pub(super) struct Expected {
+pub(super) struct ExpectedDigests {
     digest: [u8; 32],
     md5: Option<[u8; 16]>,
     checksum: Option<Checksum>,
     kind: ChecksumKind,
 }
 
-impl Expected {
+impl ExpectedDigests {
     /// `kind` is the checksum algorithm to store if the client gives no checksum.
     pub(super) fn from_content(content: &Content, kind: ChecksumKind) -> Result<Self, Rejection> {
         let checksum = content.checksum.clone();
@@ -72,10 +72,10 @@ pub(super) struct Body<'a> {
     size: u64,
     bytes_read: u64,
     transfer: Transfer<'a>,
-    pace: SlowClientGuard,
+    slow_client_guard: SlowClientGuard,
     hashers: Option<Hashers>,
     digest: blake3::Hasher,
-    expected: Expected,
+    expected: ExpectedDigests,
 }
 
 enum Transfer<'a> {
@@ -89,9 +89,9 @@ struct Push<'a> {
     id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Granted chunks that the client has not yet reported as written, oldest first.
-    open: VecDeque<(u32, Grant<Open>, Permit)>,
+    open_grants: VecDeque<(u32, Grant<Open>, Permit)>,
     next_chunk: u32,
-    granted: u64,
+    granted_bytes: u64,
     current: Option<ReceivedChunk>,
 }
 
@@ -113,7 +113,7 @@ impl<'a> Body<'a> {
     pub(super) fn open(
         context: &'a SessionContext,
         content: Content,
-        expected: Expected,
+        expected: ExpectedDigests,
         state: &'a mut RequestState,
     ) -> Result<Self, Rejection> {
         let size = content.size;
@@ -135,15 +135,15 @@ impl<'a> Body<'a> {
                 Transfer::Push(Push {
                     id: state.id,
                     follow_ups,
-                    open,
+                    open_grants: open,
                     next_chunk: 0,
-                    granted: 0,
+                    granted_bytes: 0,
                     current: None,
                 })
             }
             TransferMode::Pull(ranges) => {
-                let offered: u64 = ranges.iter().map(|range| u64::from(range.bytes)).sum();
-                if ranges.len() > PULL_RANGES_MAX || offered != size {
+                let offered_bytes: u64 = ranges.iter().map(|range| u64::from(range.bytes)).sum();
+                if ranges.len() > PULL_RANGES_MAX || offered_bytes != size {
                     return Err(SourceError::Truncated.into());
                 }
                 let ranges = ranges.into_iter().filter(|range| range.bytes > 0).collect();
@@ -159,7 +159,10 @@ impl<'a> Body<'a> {
             size,
             bytes_read: 0,
             transfer,
-            pace: SlowClientGuard::new(context.shared.idle_timeout.scaled(), PACE_WINDOW.scaled()),
+            slow_client_guard: SlowClientGuard::new(
+                context.shared.idle_timeout.scaled(),
+                RATE_CHECK_WINDOW.scaled(),
+            ),
             hashers: Some(Hashers::new([expected.kind])),
             digest: blake3::Hasher::new(),
             expected,
@@ -186,13 +189,17 @@ impl<'a> Body<'a> {
 impl Push<'_> {
     /// Grants as many chunks as memory allows. Waits for memory only if the client has no open
     /// chunk.
-    async fn grant(&mut self, context: &SessionContext, size: u64) -> Result<(), SourceError> {
-        while self.open.len() < CHUNKS_OPEN_MAX && self.granted < size {
-            let bytes = usize::try_from(size - self.granted)
+    async fn grant_chunks(
+        &mut self,
+        context: &SessionContext,
+        size: u64,
+    ) -> Result<(), SourceError> {
+        while self.open_grants.len() < CHUNKS_OPEN_MAX && self.granted_bytes < size {
+            let bytes = usize::try_from(size - self.granted_bytes)
                 .unwrap_or(usize::MAX)
                 .min(CHUNK_BYTES);
             let Some((mut buffer, permit)) =
-                lease_chunk(&context.allocator, bytes, self.open.is_empty()).await?
+                lease_chunk(&context.allocator, bytes, self.open_grants.is_empty()).await?
             else {
                 return Ok(());
             };
@@ -207,9 +214,9 @@ impl Push<'_> {
                     .grant_write(buffer, 0..bytes, GRANT_TTL.scaled());
             let grant = grant.map_err(|_| SourceError::Truncated)?;
             let (id, chunk, remote) = (self.id, self.next_chunk, grant.remote());
-            self.open.push_back((chunk, grant, permit));
+            self.open_grants.push_back((chunk, grant, permit));
             self.next_chunk += 1;
-            self.granted += bytes as u64;
+            self.granted_bytes += bytes as u64;
             context
                 .outgoing
                 .send(&ToClient::WriteHere { id, chunk, remote })
@@ -225,7 +232,7 @@ impl Push<'_> {
         size: u64,
         pace: &mut SlowClientGuard,
     ) -> Result<ReceivedChunk, SourceError> {
-        self.grant(context, size).await?;
+        self.grant_chunks(context, size).await?;
         let written = pace
             .wait(self.follow_ups.recv())
             .await
@@ -234,7 +241,7 @@ impl Push<'_> {
             return Err(SourceError::Truncated);
         };
         let first = self
-            .open
+            .open_grants
             .pop_front()
             .filter(|(number, ..)| *number == chunk);
         let Some((_, grant, permit)) = first else {
@@ -252,9 +259,9 @@ impl Push<'_> {
     }
 
     async fn drain(&mut self) {
-        while !self.open.is_empty() {
+        while !self.open_grants.is_empty() {
             match self.follow_ups.recv().await {
-                Some(FollowUp::Written(_)) => drop(self.open.pop_front()),
+                Some(FollowUp::Written(_)) => drop(self.open_grants.pop_front()),
                 Some(_) => {}
                 None => return,
             }
@@ -275,7 +282,7 @@ impl Pull {
                 return Ok(());
             };
             let length = bytes as u32;
-            let from = range.sub(0, length).ok_or(SourceError::Truncated)?;
+            let source = range.sub(0, length).ok_or(SourceError::Truncated)?;
             match range
                 .sub(length, range.bytes - length)
                 .filter(|remaining| remaining.bytes > 0)
@@ -283,7 +290,7 @@ impl Pull {
                 Some(remaining) => *range = remaining,
                 None => drop(self.ranges.pop_front()),
             }
-            let read = context.outgoing.connection.post_read(buffer, from).await;
+            let read = context.outgoing.connection.post_read(buffer, source).await;
             self.reads
                 .push_back((read.map_err(|_| SourceError::Truncated)?, bytes, permit));
         }
@@ -369,19 +376,23 @@ impl Source for Body<'_> {
             Transfer::Inline(buffer, remaining) => copy(buffer, remaining, into),
             Transfer::Push(push) => {
                 if push.current.is_none() {
-                    push.current = Some(push.next(self.context, self.size, &mut self.pace).await?);
+                    push.current = Some(
+                        push.next(self.context, self.size, &mut self.slow_client_guard)
+                            .await?,
+                    );
                 }
                 copy_chunk(&mut push.current, into)
             }
             Transfer::Pull(pull) => {
                 if pull.current.is_none() {
-                    pull.current = Some(pull.next(self.context, &mut self.pace).await?);
+                    pull.current =
+                        Some(pull.next(self.context, &mut self.slow_client_guard).await?);
                 }
                 copy_chunk(&mut pull.current, into)
             }
         };
         let data = into.get(..bytes).unwrap_or_default();
-        self.pace.received(data.len());
+        self.slow_client_guard.record_received(data.len());
         self.bytes_read += data.len() as u64;
         self.digest.update(data);
         if let Some(hashers) = &mut self.hashers {
@@ -398,7 +409,7 @@ impl Source for Body<'_> {
         self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         let hashers = self
             .hashers
             .take()
@@ -417,7 +428,7 @@ impl Source for Body<'_> {
             Some(declared) if !checksums.contains(declared) => {
                 Err(SourceError::ChecksumMismatch(name(declared.kind)))
             }
-            _ => Ok(Summary {
+            _ => Ok(BodySummary {
                 etag: digests.etag,
                 checksums,
             }),

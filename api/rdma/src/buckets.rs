@@ -2,7 +2,7 @@
 //! suffix on the bucket name (`tenfour_types::native::buckets`).
 
 use crate::context::{RequestState, SessionContext};
-use crate::listing::{EntryStream, Listing, invalid_token};
+use crate::listing::{EntryStream, ListingParams, invalid_token};
 use crate::objects::{access_request, for_operation};
 use tenfour_access::acl_request::RequestedAcl as Acl;
 use tenfour_metadata_client::api::Bucket;
@@ -20,7 +20,7 @@ const NO_ETAG: ETag = ETag {
 
 impl SessionContext {
     /// Handles a request for a bucket itself, or for all buckets if the name is empty.
-    pub(super) async fn bucket(
+    pub(super) async fn handle_bucket_request(
         &self,
         (name, expected_owner): (&str, Option<&str>),
         operation: Operation,
@@ -35,7 +35,7 @@ impl SessionContext {
                 window,
             } if name.is_empty() => {
                 self.list_buckets(
-                    Listing {
+                    ListingParams {
                         prefix,
                         delimiter,
                         from,
@@ -95,7 +95,7 @@ impl SessionContext {
     /// creation time.
     async fn list_buckets(
         &self,
-        listing: Listing,
+        listing: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let after = match listing.from {
@@ -103,23 +103,23 @@ impl SessionContext {
             From::After(name) | From::Token(name) if BucketName::new(&name).is_ok() => name,
             From::After(_) | From::Token(_) => return Err(invalid_token()),
         };
-        let (_, all) = buckets::list(&*self.shared.backend, &self.requester).await?;
+        let (_, all_buckets) = buckets::list(&*self.shared.backend, &self.requester).await?;
         let is_in_range = |name: &str| name.starts_with(&listing.prefix) && name > after.as_str();
-        let mut found: Vec<_> = all
+        let mut page: Vec<_> = all_buckets
             .into_iter()
             .filter(|bucket| is_in_range(bucket.name.as_str()))
             .map(name_and_creation_time)
             .collect();
         let limit = usize::try_from(listing.limit).unwrap_or(usize::MAX);
-        let is_truncated = found.len() > limit;
-        found.truncate(limit);
-        let next = found
+        let is_truncated = page.len() > limit;
+        page.truncate(limit);
+        let next = page
             .last()
             .filter(|_| is_truncated)
             .map(|(name, _)| name.clone());
-        let entries = found.len() as u64;
+        let entries = page.len() as u64;
         let mut stream = EntryStream::new(self, listing.window, state)?;
-        for (key, modified_ms) in found {
+        for (key, modified_ms) in page {
             let entry = Entry::Object {
                 key,
                 size: 0,

@@ -38,14 +38,14 @@ impl Outgoing {
     pub(super) async fn write_then_send(
         &self,
         source: Frozen,
-        to: Remote,
+        destination: Remote,
         message: &ToClient,
     ) -> Result<Completion<()>, OperationError> {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, message)?;
         let completion = self
             .connection
-            .post_write_then_send(source, to, frame)
+            .post_write_then_send(source, destination, frame)
             .await?;
         sealer.advance();
         Ok(completion)
@@ -57,11 +57,11 @@ fn frame(sealer: &Sealer, message: &ToClient) -> Result<Bytes, OperationError> {
     if message.len() > BODY_BYTES_MAX {
         return Err(OperationError::MessageTooLong);
     }
-    let head = sealer
+    let header = sealer
         .header(&message)
         .map_err(|_| OperationError::MessageTooLong)?;
     let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
-    frame.put_slice(&head);
+    frame.put_slice(&header);
     frame.put_slice(&message);
     Ok(frame.freeze())
 }

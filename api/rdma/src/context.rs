@@ -44,10 +44,10 @@ pub(super) struct SessionContext {
     pub(super) outgoing: Outgoing,
     pub(super) allocator: ClientAllocator,
     /// Limits the number of partly received part lists.
-    pub(super) part_lists: Semaphore,
+    pub(super) part_list_permits: Semaphore,
     pub(super) slots: Slots,
     /// Requests in flight by id, with the queues for their follow-up messages.
-    pub(super) running: Mutex<HashMap<u32, Option<FollowUpSender>>>,
+    pub(super) in_flight: Mutex<HashMap<u32, Option<FollowUpSender>>>,
     pub(super) user_connection: UserConnection,
 }
 
@@ -156,7 +156,7 @@ impl SessionContext {
         final_write: FinalWrite,
     ) {
         if self.shared.audit.is_enabled() {
-            self.log(&state, &result);
+            self.write_audit_record(&state, &result);
         }
         let outcome = Outcome::from_result(&result, state.started);
         let RequestState {
@@ -176,10 +176,14 @@ impl SessionContext {
             fabric,
             result: result.map_err(native::Refusal::from),
         };
-        self.running.lock().remove(&id);
-        let sent = match final_write {
-            Some((source, to, permit)) => {
-                match self.outgoing.write_then_send(source, to, &reply).await {
+        self.in_flight.lock().remove(&id);
+        let send_result = match final_write {
+            Some((source, destination, permit)) => {
+                match self
+                    .outgoing
+                    .write_then_send(source, destination, &reply)
+                    .await
+                {
                     // Shared memory counts against the user's share until the device has released
                     // it; a private pool needs no such accounting.
                     Ok(completion) if permit.is_some() => completion.await,
@@ -189,7 +193,7 @@ impl SessionContext {
             }
             None => self.outgoing.send(&reply).await,
         };
-        if let Err(error) = sent {
+        if let Err(error) = send_result {
             tracing::debug!(%error, "failed to send a response");
         }
         if let Some(metrics) = metrics {
@@ -200,14 +204,14 @@ impl SessionContext {
     }
 
     /// Writes the audit record. The native protocol has error codes, but no HTTP status.
-    fn log(
+    fn write_audit_record(
         &self,
         RequestState { started, audit, .. }: &RequestState,
         result: &Result<Response, Rejection>,
     ) {
         let duration = started.elapsed();
         let duration_ms = u64::try_from(duration.as_millis()).unwrap_or_default();
-        let sent = match result {
+        let bytes_sent = match result {
             Ok(Response::Read {
                 range: (first, end),
                 ..
@@ -223,14 +227,14 @@ impl SessionContext {
             transport: "rdma",
             access_key: Some(&self.requester.access_key),
             verdict: verdict.as_ref(),
-            entry: 0,
+            entry_index: 0,
             version_id: None,
             method: audit.method,
             path: &audit.path,
             status: result.is_ok().then_some(200),
             error: result.as_ref().err().map(Rejection::code),
             bytes_in: None,
-            bytes_out: sent,
+            bytes_out: bytes_sent,
             duration,
             user_agent: None,
             is_shed: audit.audit_unavailable,

@@ -45,7 +45,7 @@ impl FollowUpKind {
     }
 
     /// Maximum number of follow-up messages of this kind that a conforming client has outstanding.
-    pub(super) fn queued_max(self) -> usize {
+    pub(super) fn queue_capacity(self) -> usize {
         match self {
             Self::Written => CHUNKS_OPEN_MAX,
             Self::Parts => (PARTS_MAX as usize).div_ceil(PARTS_PER_MESSAGE_MAX),

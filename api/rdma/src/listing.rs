@@ -18,12 +18,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// Maximum encoded size of an entry excluding its key, in bytes.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// Flush threshold in bytes; leaves space for one more entry.
-const MESSAGE_BYTES: usize = BODY_BYTES_MAX - ENTRY_BYTES - KEY_BYTES_MAX - 64;
+const FLUSH_THRESHOLD_BYTES: usize = BODY_BYTES_MAX - ENTRY_OVERHEAD_BYTES - KEY_BYTES_MAX - 64;
 
 /// The parameters of a listing request.
-pub(super) struct Listing {
+pub(super) struct ListingParams {
     pub(super) prefix: String,
     pub(super) delimiter: String,
     pub(super) from: From,
@@ -35,7 +35,7 @@ impl SessionContext {
     pub(super) async fn list(
         &self,
         access: &AccessRequest,
-        listing: Listing,
+        listing: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let access = &listing_access(access, "ListObjectsV2", &listing);
@@ -45,10 +45,10 @@ impl SessionContext {
             From::After(key) => Some(key).filter(|key| !key.is_empty()),
             From::Token(token) => Some(listing::parse_token(&token).ok_or_else(invalid_token)?),
         };
-        let mut sent = 0;
+        let mut entries_sent = 0;
         loop {
-            let limit =
-                u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let limit = u32::try_from((listing.limit - entries_sent).min(LIST_KEYS_MAX as u64))
+                .unwrap_or(u32::MAX);
             let request = PageRequest {
                 prefix: listing.prefix.clone(),
                 delimiter: Some(listing.delimiter.clone())
@@ -56,24 +56,21 @@ impl SessionContext {
                 after: after.take(),
                 limit,
             };
-            let found = listing::page(&*self.shared.backend, access, &request).await?;
-            after = found
-                .entries
-                .last()
-                .map(|entry| entry.sort_key().to_owned());
-            sent += found.entries.len() as u64;
-            for entry in found.entries {
+            let page = listing::page(&*self.shared.backend, access, &request).await?;
+            after = page.entries.last().map(|entry| entry.sort_key().to_owned());
+            entries_sent += page.entries.len() as u64;
+            for entry in page.entries {
                 stream.push(to_wire_entry(entry)).await?;
             }
-            if !found.has_more || sent >= listing.limit {
+            if !page.has_more || entries_sent >= listing.limit {
                 stream.flush().await?;
-                let next = if found.has_more {
-                    after.as_deref().map(listing::token)
+                let next = if page.has_more {
+                    after.as_deref().map(listing::encode_token)
                 } else {
                     None
                 };
                 return Ok(Response::Listed {
-                    entries: sent,
+                    entries: entries_sent,
                     next,
                 });
             }
@@ -84,7 +81,7 @@ impl SessionContext {
     pub(super) async fn list_versions(
         &self,
         access: &AccessRequest,
-        listing: Listing,
+        listing: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let access = &listing_access(access, "ListObjectVersions", &listing);
@@ -94,10 +91,10 @@ impl SessionContext {
             From::After(key) => Some((key, None)).filter(|(key, _)| !key.is_empty()),
             From::Token(token) => Some(parse_version_token(&token).ok_or_else(invalid_token)?),
         };
-        let mut sent = 0;
+        let mut entries_sent = 0;
         loop {
-            let limit =
-                u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let limit = u32::try_from((listing.limit - entries_sent).min(LIST_KEYS_MAX as u64))
+                .unwrap_or(u32::MAX);
             let request = PageRequest {
                 prefix: listing.prefix.clone(),
                 delimiter: Some(listing.delimiter.clone())
@@ -105,25 +102,25 @@ impl SessionContext {
                 after: None,
                 limit,
             };
-            let found =
+            let page =
                 listing::versions(&*self.shared.backend, access, &request, after.take()).await?;
-            after = found.entries.last().map(|entry| match entry {
+            after = page.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(entry) => {
                     (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
                 }
                 VersionListEntry::CommonPrefix(prefix) => (prefix.clone(), None),
             });
-            sent += found.entries.len() as u64;
-            for entry in found.entries {
+            entries_sent += page.entries.len() as u64;
+            for entry in page.entries {
                 stream.push(to_wire_version(entry)).await?;
             }
-            if !found.is_truncated || sent >= listing.limit {
+            if !page.is_truncated || entries_sent >= listing.limit {
                 stream.flush().await?;
                 let next = after
-                    .filter(|_| found.is_truncated)
+                    .filter(|_| page.is_truncated)
                     .map(|(key, version)| version_token(&key, version));
                 return Ok(Response::Listed {
-                    entries: sent,
+                    entries: entries_sent,
                     next,
                 });
             }
@@ -131,7 +128,11 @@ impl SessionContext {
     }
 }
 
-fn listing_access(access: &AccessRequest, operation: &str, listing: &Listing) -> AccessRequest {
+fn listing_access(
+    access: &AccessRequest,
+    operation: &str,
+    listing: &ListingParams,
+) -> AccessRequest {
     let condition_keys = [
         ("s3:prefix", listing.prefix.clone()),
         ("s3:delimiter", listing.delimiter.clone()),
@@ -297,9 +298,9 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
     }
 
     pub(super) async fn push(&mut self, entry: E) -> Result<(), Rejection> {
-        self.bytes += entry.name().len() + ENTRY_BYTES;
+        self.bytes += entry.name().len() + ENTRY_OVERHEAD_BYTES;
         self.entries.push(entry);
-        if self.bytes > MESSAGE_BYTES {
+        if self.bytes > FLUSH_THRESHOLD_BYTES {
             self.flush().await
         } else {
             Ok(())

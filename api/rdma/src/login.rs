@@ -35,12 +35,12 @@ pub(super) enum LoginError {
     #[error("malformed login message: {0}")]
     Malformed(#[from] DecodeError),
     #[error("expected a login message")]
-    Unexpected,
+    UnexpectedMessage,
     #[error("refused")]
     Rejected,
     /// Both ends support encryption and this one requested it, but the connection is not encrypted.
     #[error("encryption was downgraded by something between the client and this gateway")]
-    PlainText,
+    EncryptionDowngraded,
     #[error("connection error: {0}")]
     Connection(#[from] ConnectionError),
     #[error("fabric operation failed: {0}")]
@@ -67,13 +67,13 @@ impl Authenticator {
     }
 
     /// Runs the login, and returns the authenticated client and the session keys.
-    pub(super) async fn admit(
+    pub(super) async fn authenticate(
         &self,
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
     ) -> Result<(Client, SessionKeys), LoginError> {
-        let admitting = self.exchange(connection, greetings);
-        timeout(Duration::from_millis(LOGIN_DEADLINE_MS).scaled(), admitting)
+        let exchange = self.exchange(connection, greetings);
+        timeout(Duration::from_millis(LOGIN_DEADLINE_MS).scaled(), exchange)
             .await
             .map_err(|_| LoginError::TimedOut)?
     }
@@ -84,7 +84,7 @@ impl Authenticator {
         greetings: (&Greeting, &Greeting),
     ) -> Result<(Client, SessionKeys), LoginError> {
         let Received::Message(message) = connection.recv().await? else {
-            return Err(LoginError::Unexpected);
+            return Err(LoginError::UnexpectedMessage);
         };
         let login = Login::from_bytes(&message)?;
         let (name, binding) = (
@@ -93,7 +93,7 @@ impl Authenticator {
         );
         let transport =
             TransportBinding::new(&name, binding, connection.wanted_encryption(), greetings.0);
-        let transport = transport.ok_or(LoginError::PlainText)?;
+        let transport = transport.ok_or(LoginError::EncryptionDowngraded)?;
         match self.verify(&login, greetings, transport).await {
             Ok((client, secrets)) => {
                 send_response(
@@ -119,18 +119,18 @@ impl Authenticator {
         let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
         let is_recent =
             day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
-        let is_plausible = login.is_well_formed() && is_recent && login.region == self.region;
+        let is_login_valid = login.is_well_formed() && is_recent && login.region == self.region;
         let check_proof =
-            |config: &Config| self.check_proof(config, login, greetings, transport, is_plausible);
+            |config: &Config| self.check_proof(config, login, greetings, transport, is_login_valid);
         if let Ok(verified) = check_proof(&self.backend.config()) {
             return Ok(verified);
         }
-        let newest = self
+        let refreshed_config = self
             .refresher
-            .refreshed()
+            .refresh()
             .await
             .map_err(|error: OpError| Rejection::from(error))?;
-        check_proof(&newest).map_err(native::Refusal::from)
+        check_proof(&refreshed_config).map_err(native::Refusal::from)
     }
 
     fn check_proof(
@@ -139,7 +139,7 @@ impl Authenticator {
         login: &Login,
         greetings: (&Greeting, &Greeting),
         transport: TransportBinding,
-        is_plausible: bool,
+        is_login_valid: bool,
     ) -> Result<(Client, Secrets), Rejection> {
         let (access_key, token) = login.credentials();
         let user = config
@@ -151,14 +151,14 @@ impl Authenticator {
         let known_secret = user.map(|user| user.secret_key.clone()).or(session_secret);
         let secret = known_secret.as_ref().unwrap_or(&self.dummy_secret);
         let key = SigningKey::derive(secret, &login.date, &login.region);
-        let names = (
+        let credential_scope = (
             login.access_key.as_str(),
             login.date.as_str(),
             login.region.as_str(),
         );
-        let secrets = Secrets::new(key, greetings.0, greetings.1, transport, names);
-        let is_proved = secrets.verify_client_proof(login.proof);
-        if !(is_proved && is_plausible && known_secret.is_some()) {
+        let secrets = Secrets::new(key, greetings.0, greetings.1, transport, credential_scope);
+        let is_proof_valid = secrets.verify_client_proof(login.proof);
+        if !(is_proof_valid && is_login_valid && known_secret.is_some()) {
             return Err(invalid_credentials());
         }
         let session = match token.filter(|_| user.is_none()) {
@@ -192,13 +192,13 @@ fn invalid_credentials() -> Rejection {
 fn session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Rejection> {
     match sessions::session(config, token, access_key, now_ms() / 1000) {
         Ok(session) => Ok(Arc::new(session)),
-        Err(TokenError::Expired) => Err(expired()),
+        Err(TokenError::Expired) => Err(expired_token_error()),
         Err(TokenError::Invalid | TokenError::Newer) => Err(invalid_credentials()),
     }
 }
 
 /// The error for expired temporary credentials.
-pub(super) fn expired() -> Rejection {
+pub(super) fn expired_token_error() -> Rejection {
     Rejection::new("ExpiredToken", "The provided token has expired.")
 }
 

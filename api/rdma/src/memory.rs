@@ -84,7 +84,7 @@ impl Memory {
         if provider != Provider::Shm {
             return Some(ClientMemory {
                 domain: self.shared.clone(),
-                private_pool: None,
+                private_pool_permit: None,
             });
         }
         let permit = self.private_pool_permits.clone().try_acquire_owned().ok()?;
@@ -94,7 +94,7 @@ impl Memory {
             .ok()?;
         Some(ClientMemory {
             domain,
-            private_pool: Some(permit),
+            private_pool_permit: Some(permit),
         })
     }
 
@@ -112,7 +112,7 @@ impl Memory {
 pub(super) struct ClientMemory {
     pub(super) domain: Domain,
     /// Set if the client has a private pool.
-    private_pool: Option<OwnedSemaphorePermit>,
+    private_pool_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl ClientMemory {
@@ -125,7 +125,7 @@ impl Drop for ClientMemory {
     /// A private pool counts against the budget until it is entirely free, since a client that
     /// vanished may still be reading.
     fn drop(&mut self) {
-        let Some(permit) = self.private_pool.take() else {
+        let Some(permit) = self.private_pool_permit.take() else {
             return;
         };
         let pool = self.domain.pool().clone();
@@ -175,7 +175,7 @@ impl ClientAllocator {
             let permit = match self.share.clone() {
                 Some(share) => Some(
                     share
-                        .acquire_many_owned(units(bytes))
+                        .acquire_many_owned(bytes_to_units(bytes))
                         .await
                         .map_err(|_| Exhausted)?,
                 ),
@@ -192,7 +192,7 @@ impl ClientAllocator {
     /// Leases a buffer only if it is available now and no other request is waiting.
     pub(super) fn try_lease(&self, bytes: usize) -> Option<(Buffer, Permit)> {
         let permit = match self.share.clone() {
-            Some(share) => Some(share.try_acquire_many_owned(units(bytes)).ok()?),
+            Some(share) => Some(share.try_acquire_many_owned(bytes_to_units(bytes)).ok()?),
             None => None,
         };
         Some((self.pool.try_lease(bytes)?, permit))
@@ -200,12 +200,12 @@ impl ClientAllocator {
 
     /// Leases a slot, but only if more than half of the pool is free, since the client keeps the
     /// slot while it is connected.
-    pub(super) fn try_slot(&self, bytes: usize) -> Option<Buffer> {
+    pub(super) fn try_lease_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()
     }
 }
 
-fn units(bytes: usize) -> u32 {
+fn bytes_to_units(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
 }

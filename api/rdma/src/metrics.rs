@@ -18,15 +18,15 @@ pub(super) struct RequestMetricsRecorder {
     operation: Operation,
     bucket: Option<Arc<BucketCounters>>,
     path: String,
-    received: u64,
+    bytes_received: u64,
 }
 
 /// The outcome of a request.
 pub(super) struct Outcome {
     status: u16,
     error: Option<String>,
-    sent: u64,
-    first_byte: Duration,
+    bytes_sent: u64,
+    time_to_first_byte: Duration,
 }
 
 impl RequestMetricsRecorder {
@@ -45,10 +45,10 @@ impl RequestMetricsRecorder {
         Self {
             operation: Operation::from_native(&request.operation, bucket_resource.is_some()),
             bucket: counts_bucket
-                .then(|| requests.bucket(name, exists))
+                .then(|| requests.bucket_counters(name, exists))
                 .flatten(),
             path: format!("/{name}/{}", request.key),
-            received,
+            bytes_received: received,
         }
     }
 
@@ -66,14 +66,14 @@ impl RequestMetricsRecorder {
             transport: RequestTransport::Rdma,
             status: Some(outcome.status),
             error: outcome.error.as_deref(),
-            first_byte: Some(outcome.first_byte),
+            time_to_first_byte: Some(outcome.time_to_first_byte),
             duration: elapsed,
-            received: if outcome.error.is_none() {
-                self.received
+            bytes_received: if outcome.error.is_none() {
+                self.bytes_received
             } else {
                 0
             },
-            sent: outcome.sent,
+            bytes_sent: outcome.bytes_sent,
             bucket: self.bucket.as_deref(),
         };
         requests.latencies(&record, || SlowRequest {
@@ -98,8 +98,8 @@ impl Outcome {
         Self {
             status,
             error,
-            sent,
-            first_byte: started.elapsed(),
+            bytes_sent: sent,
+            time_to_first_byte: started.elapsed(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Object operations over RDMA: put, get, head and delete.
 
-use crate::body::{Body, Expected};
+use crate::body::{Body, ExpectedDigests};
 use crate::context::{FinalWrite, RequestState, SessionContext};
 use crate::encryption;
 use crate::memory::Permit;
@@ -8,13 +8,15 @@ use std::collections::VecDeque;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::{Precondition, index as metadata};
 use tenfour_ops::conditions::{Conditions, ETagMatch, IfRange};
-use tenfour_ops::delete::{self, Deleted, Deletion};
+use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
-use tenfour_ops::headers::{check_size, is_stored};
+use tenfour_ops::headers::{is_stored, validate};
 use tenfour_ops::reading::{self, ObjectMetadata, ReadOutcome};
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{Destination, OpenObject, ReadError, ReadRange, Stored, Summary};
+use tenfour_ops::transfer::{
+    BodySummary, Destination, OpenObject, PutResult, ReadError, ReadRange,
+};
 use tenfour_ops::{OpError, actions, attributes, condition_keys, retention};
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
 use tenfour_types::limits::PARTS_MAX;
@@ -43,10 +45,10 @@ pub(super) fn for_operation(
     access: &AccessRequest,
     operation: &str,
     key: Option<&str>,
-    versions: VersionSelector<'_>,
+    version_selector: VersionSelector<'_>,
     headers: &Headers,
 ) -> AccessRequest {
-    let version = if let VersionSelector::Id(id) = versions {
+    let version = if let VersionSelector::Id(id) = version_selector {
         Some(id)
     } else {
         None
@@ -87,7 +89,7 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
             format!("The header {name} contains control characters."),
         ));
     }
-    check_size(&headers)?;
+    validate(&headers)?;
     Ok(headers)
 }
 
@@ -109,8 +111,8 @@ pub(super) fn precondition(wire: native::Precondition) -> Precondition {
 }
 
 /// Returns the requested version, or `None` for the current one.
-fn parse_version(versions: VersionSelector<'_>) -> Result<Option<VersionRef>, Rejection> {
-    let VersionSelector::Id(text) = versions else {
+fn parse_version(version_selector: VersionSelector<'_>) -> Result<Option<VersionRef>, Rejection> {
+    let VersionSelector::Id(text) = version_selector else {
         return Ok(None);
     };
     let invalid = |_| Rejection::new("InvalidArgument", "Invalid version id specified");
@@ -119,7 +121,7 @@ fn parse_version(versions: VersionSelector<'_>) -> Result<Option<VersionRef>, Re
 
 fn build_read_request(
     read: Read,
-    versions: VersionSelector<'_>,
+    version_selector: VersionSelector<'_>,
     key: Option<CustomerKey>,
 ) -> Result<reading::ReadRequest, Rejection> {
     let tag = |tag| match tag {
@@ -128,8 +130,8 @@ fn build_read_request(
     };
     let wire = read.conditions;
     let conditions = Conditions {
-        matches: wire.matches.map(tag),
-        none_matches: wire.none_matches.map(tag),
+        if_match: wire.matches.map(tag),
+        if_none_match: wire.none_matches.map(tag),
         modified_since: wire.modified_since,
         unmodified_since: wire.unmodified_since,
     };
@@ -153,7 +155,7 @@ fn build_read_request(
             return Err(Rejection::new("InvalidArgument", text));
         }
     };
-    let version = parse_version(versions)?;
+    let version = parse_version(version_selector)?;
     Ok(reading::ReadRequest {
         version,
         range: requested_range,
@@ -194,7 +196,7 @@ impl SessionContext {
     pub(super) async fn head(
         &self,
         access: &AccessRequest,
-        (key, versions): (&str, VersionSelector<'_>),
+        (key, version_selector): (&str, VersionSelector<'_>),
         read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
@@ -202,12 +204,12 @@ impl SessionContext {
             access,
             "HeadObject",
             Some(key),
-            versions,
+            version_selector,
             &Headers::default(),
         );
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
-        let read_request = build_read_request(read, versions, state.customer_key.take())?;
+        let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
         match read_request
             .head(&*self.shared.backend, access, &key)
             .await?
@@ -215,9 +217,12 @@ impl SessionContext {
             ReadOutcome::NotModified(object_metadata) => Ok(Response::NotModified {
                 object: self.head_info(access, &object_metadata, None),
             }),
-            ReadOutcome::Reading(requested_range, reading) => {
-                let (parts, range) = (part_count(requested_range, reading.parts), reading.range);
-                let object_metadata = ObjectMetadata::from_open_object(reading)
+            ReadOutcome::Reading(requested_range, open_object) => {
+                let (parts, range) = (
+                    part_count(requested_range, open_object.parts),
+                    open_object.range,
+                );
+                let object_metadata = ObjectMetadata::from_open_object(open_object)
                     .visible_to(access, &self.shared.backend.config());
                 let size = object_metadata.manifest.size;
                 let range = match requested_range {
@@ -256,12 +261,12 @@ impl SessionContext {
     pub(super) async fn get(
         &self,
         access: &AccessRequest,
-        (key, versions): (&str, VersionSelector<'_>),
-        (read, into): (Read, Option<Remote>),
+        (key, version_selector): (&str, VersionSelector<'_>),
+        (read, destination): (Read, Option<Remote>),
         state: &mut RequestState,
     ) -> (Result<Response, Rejection>, FinalWrite) {
         match self
-            .read_into(access, (key, versions), (read, into), state)
+            .read_into(access, (key, version_selector), (read, destination), state)
             .await
         {
             Ok((response, final_write)) => (Ok(response), final_write),
@@ -272,21 +277,21 @@ impl SessionContext {
     async fn read_into(
         &self,
         access: &AccessRequest,
-        (key, versions): (&str, VersionSelector<'_>),
-        (read, into): (Read, Option<Remote>),
+        (key, version_selector): (&str, VersionSelector<'_>),
+        (read, destination): (Read, Option<Remote>),
         state: &mut RequestState,
     ) -> Result<(Response, FinalWrite), Rejection> {
         let access = for_operation(
             access,
             "GetObject",
             Some(key),
-            versions,
+            version_selector,
             &Headers::default(),
         );
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
-        let read_request = build_read_request(read, versions, state.customer_key.take())?;
-        let (requested_range, reading) = match read_request
+        let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
+        let (requested_range, open_object) = match read_request
             .get(&*self.shared.backend, access, &key)
             .await?
         {
@@ -298,7 +303,7 @@ impl SessionContext {
                     None,
                 ));
             }
-            ReadOutcome::Reading(requested_range, reading) => (requested_range, reading),
+            ReadOutcome::Reading(requested_range, open_object) => (requested_range, open_object),
         };
         let OpenObject {
             manifest,
@@ -308,10 +313,10 @@ impl SessionContext {
             range,
             transports,
             mut body,
-        } = reading;
+        } = open_object;
         state.transports = transports;
         let bytes = range.1 - range.0;
-        let capacity = into.map_or(0, |into| u64::from(into.bytes));
+        let capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
         if bytes > capacity {
             let text = format!(
                 "The range has {bytes} bytes, but the client's buffer has {capacity}. Provide a \
@@ -319,7 +324,7 @@ impl SessionContext {
             );
             return Err(Rejection::new("InvalidRequest", text));
         }
-        let mut writer = Writer::new(self, into, bytes);
+        let mut writer = Writer::new(self, destination, bytes);
         while writer.remaining() > 0 {
             match body.next().await {
                 Some(data) => writer.push(&data?).await?,
@@ -350,7 +355,7 @@ impl SessionContext {
     pub(super) async fn put(
         &self,
         access: &AccessRequest,
-        (key, versions): (&str, VersionSelector<'_>),
+        (key, version_selector): (&str, VersionSelector<'_>),
         (mut headers, wire_precondition): (Headers, native::Precondition),
         content: Content,
         state: &mut RequestState,
@@ -368,7 +373,7 @@ impl SessionContext {
         let mut headers = validate_headers(headers)?;
         let precondition = precondition(wire_precondition);
         let access = &access.with_condition_keys(condition_keys::from_precondition(&precondition));
-        retention::admit(&*self.shared.backend, access, &headers).await?;
+        retention::validate_lock_headers(&*self.shared.backend, access, &headers).await?;
         let write_encryption =
             WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
         write_encryption.add_to_headers(&mut headers);
@@ -376,25 +381,31 @@ impl SessionContext {
         let access =
             &reading::with_conditional_access(&*self.shared.backend, access, &key, &precondition)
                 .await?;
-        let to = Destination::Object {
+        let destination = Destination::Object {
             key,
             headers,
             precondition,
         };
-        if let VersionSelector::Id(_) = versions {
+        if let VersionSelector::Id(_) = version_selector {
             let text = "A PUT creates a new version and cannot specify a version id.";
             return Err(Rejection::new("InvalidArgument", text));
         }
         let kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM);
-        let Stored {
+        let PutResult {
             summary,
             version_id,
             ..
         } = self
-            .store(access, (to, &write_encryption), content, kind, state)
+            .store(
+                access,
+                (destination, &write_encryption),
+                content,
+                kind,
+                state,
+            )
             .await?;
-        let Summary { etag, checksums } = summary;
-        Ok(match versions {
+        let BodySummary { etag, checksums } = summary;
+        Ok(match version_selector {
             VersionSelector::Report => {
                 let version = version_id.map(|id| id.to_string());
                 Response::VersionStored {
@@ -412,15 +423,15 @@ impl SessionContext {
     pub(super) async fn store(
         &self,
         access: &AccessRequest,
-        (to, write_encryption): (Destination, &WriteEncryption),
+        (destination, write_encryption): (Destination, &WriteEncryption),
         content: Content,
         kind: ChecksumKind,
         state: &mut RequestState,
-    ) -> Result<Stored, Rejection> {
-        let expected = Expected::from_content(&content, kind)?;
+    ) -> Result<PutResult, Rejection> {
+        let expected = ExpectedDigests::from_content(&content, kind)?;
         let mut body = Body::open(self, content, expected, state)?;
         let stored = write_encryption
-            .store(&*self.shared.backend, access, to, &mut body)
+            .store(&*self.shared.backend, access, destination, &mut body)
             .await;
         if stored.is_err() {
             body.drain().await;
@@ -435,33 +446,33 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         key: &str,
-        wire: native::Precondition,
-        versions: VersionSelector<'_>,
+        wire_precondition: native::Precondition,
+        version_selector: VersionSelector<'_>,
     ) -> Result<Response, Rejection> {
         let conditions = metadata::Conditions {
-            object: precondition(wire),
+            object: precondition(wire_precondition),
             ..Default::default()
         };
         let access = for_operation(
             access,
             "DeleteObject",
             Some(key),
-            versions,
+            version_selector,
             &Headers::default(),
         );
         let access =
             &access.with_condition_keys(condition_keys::from_precondition(&conditions.object));
-        let version = parse_version(versions)?;
+        let version = parse_version(version_selector)?;
         let deletion = Deletion {
             version,
             conditions,
             ..Deletion::unconditional(object_key(key)?)
         };
-        let Deleted {
+        let DeleteOutcome {
             version_id,
             is_marker,
         } = delete::delete_one(&*self.shared.backend, access, &deletion).await?;
-        Ok(match versions {
+        Ok(match version_selector {
             VersionSelector::None => Response::Deleted,
             _ => Response::VersionDeleted {
                 version: version_id.map(|id| id.to_string()),
@@ -484,12 +495,12 @@ fn part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
 struct Writer<'a> {
     context: &'a SessionContext,
     destination: Option<Remote>,
-    bytes: u64,
+    total_bytes: u64,
     /// Bytes copied into chunks, including the current one.
-    copied: u64,
+    copied_bytes: u64,
     chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
-    posted: VecDeque<(Completion<()>, Permit)>,
+    pending_writes: VecDeque<(Completion<()>, Permit)>,
     hasher: blake3::Hasher,
 }
 
@@ -501,21 +512,21 @@ struct Chunk {
 }
 
 impl<'a> Writer<'a> {
-    fn new(context: &'a SessionContext, into: Option<Remote>, bytes: u64) -> Self {
+    fn new(context: &'a SessionContext, destination: Option<Remote>, bytes: u64) -> Self {
         let hasher = blake3::Hasher::new();
         Self {
             context,
-            destination: into,
-            bytes,
-            copied: 0,
+            destination,
+            total_bytes: bytes,
+            copied_bytes: 0,
             chunk: None,
-            posted: VecDeque::new(),
+            pending_writes: VecDeque::new(),
             hasher,
         }
     }
 
     fn remaining(&self) -> u64 {
-        self.bytes - self.copied
+        self.total_bytes - self.copied_bytes
     }
 
     async fn push(&mut self, mut data: &[u8]) -> Result<(), Rejection> {
@@ -528,9 +539,9 @@ impl<'a> Writer<'a> {
             }
             let mut chunk = match self.chunk.take() {
                 Some(chunk) if chunk.filled < chunk.buffer.len() => chunk,
-                full => {
-                    if let Some(full) = full {
-                        self.post(full).await?;
+                previous_chunk => {
+                    if let Some(previous_chunk) = previous_chunk {
+                        self.post(previous_chunk).await?;
                     }
                     self.next_chunk().await?
                 }
@@ -542,7 +553,7 @@ impl<'a> Writer<'a> {
             }
             self.hasher.update(head);
             chunk.filled += head.len();
-            self.copied += head.len() as u64;
+            self.copied_bytes += head.len() as u64;
             self.chunk = Some(chunk);
             data = rest;
         }
@@ -555,9 +566,9 @@ impl<'a> Writer<'a> {
         let bytes = usize::try_from(self.remaining())
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
-        let offset = self.copied;
+        let offset = self.copied_bytes;
         loop {
-            if self.posted.len() < CHUNKS_OPEN_MAX
+            if self.pending_writes.len() < CHUNKS_OPEN_MAX
                 && let Some((buffer, permit)) = self.context.allocator.try_lease(bytes)
             {
                 return Ok(Chunk {
@@ -567,7 +578,7 @@ impl<'a> Writer<'a> {
                     offset,
                 });
             }
-            let Some((completion, permit)) = self.posted.pop_front() else {
+            let Some((completion, permit)) = self.pending_writes.pop_front() else {
                 let (buffer, permit) = self
                     .context
                     .allocator
@@ -587,16 +598,16 @@ impl<'a> Writer<'a> {
     }
 
     async fn post(&mut self, chunk: Chunk) -> Result<(), Rejection> {
-        let Some(to) = self.remote_range(&chunk) else {
+        let Some(destination) = self.remote_range(&chunk) else {
             return Err(connection_lost(OperationError::LocalProtection));
         };
         let completion = self
             .context
             .outgoing
             .connection
-            .post_write(chunk.buffer.freeze(), to, None)
+            .post_write(chunk.buffer.freeze(), destination, None)
             .await;
-        self.posted
+        self.pending_writes
             .push_back((completion.map_err(connection_lost)?, chunk.permit));
         Ok(())
     }
@@ -611,10 +622,10 @@ impl<'a> Writer<'a> {
     /// Returns the digest of all data, and the last chunk, which is posted with the response.
     fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last = self.chunk.take();
-        let to = last.as_ref().and_then(|chunk| self.remote_range(chunk));
+        let destination = last.as_ref().and_then(|chunk| self.remote_range(chunk));
         let last = last
-            .zip(to)
-            .map(|(chunk, to)| (chunk.buffer.freeze(), to, chunk.permit));
+            .zip(destination)
+            .map(|(chunk, destination)| (chunk.buffer.freeze(), destination, chunk.permit));
         (*self.hasher.finalize().as_bytes(), last)
     }
 }

@@ -47,14 +47,14 @@ pub struct RdmaServer {
     memory: Arc<Memory>,
     listeners: Vec<Listener>,
     config: RdmaConfig,
-    connections: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
 }
 
 /// A live view of the server's resource usage, for tests and `status`.
 #[derive(Clone)]
 pub struct RdmaServerStatus {
     memory: Arc<Memory>,
-    connections: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
     connections_max: usize,
 }
 
@@ -65,8 +65,8 @@ impl RdmaServerStatus {
     }
 
     /// Returns the number of connections, including unauthenticated ones.
-    pub fn connections(&self) -> usize {
-        self.connections_max - self.connections.available_permits()
+    pub fn connection_permits(&self) -> usize {
+        self.connections_max - self.connection_permits.available_permits()
     }
 }
 
@@ -109,7 +109,7 @@ impl RdmaServer {
             memory,
             listeners,
             config,
-            connections,
+            connection_permits: connections,
         })
     }
 
@@ -125,7 +125,7 @@ impl RdmaServer {
     pub fn status(&self) -> RdmaServerStatus {
         RdmaServerStatus {
             memory: self.memory.clone(),
-            connections: self.connections.clone(),
+            connection_permits: self.connection_permits.clone(),
             connections_max: self.config.connections_max,
         }
     }
@@ -151,15 +151,15 @@ impl RdmaServer {
             memory,
             listeners,
             config,
-            connections,
+            connection_permits: connections,
         } = self;
-        let (stop, stopped) = watch::channel(false);
+        let (stop_sender, stop_receiver) = watch::channel(false);
         let (config_sender, config_updates) = watch::channel(shared.backend.config());
         let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), config_sender));
-        let (sender, mut incoming_receiver) = mpsc::channel(1);
-        let mut accepting = JoinSet::new();
+        let (incoming_sender, mut incoming_receiver) = mpsc::channel(1);
+        let mut accept_tasks = JoinSet::new();
         for listener in listeners {
-            accepting.spawn(accept(listener, sender.clone()));
+            accept_tasks.spawn(accept(listener, incoming_sender.clone()));
         }
         let unauthenticated = UnauthenticatedPeers::new(config.unauthenticated_max);
         let mut sessions = JoinSet::new();
@@ -191,10 +191,14 @@ impl RdmaServer {
                 permit,
                 peer,
             };
-            sessions.spawn(pending_client.run(incoming, stopped.clone(), config_updates.clone()));
+            sessions.spawn(pending_client.run(
+                incoming,
+                stop_receiver.clone(),
+                config_updates.clone(),
+            ));
         }
-        accepting.abort_all();
-        let _ = stop.send(true);
+        accept_tasks.abort_all();
+        let _ = stop_sender.send(true);
         while sessions.join_next().await.is_some() {}
         config_watcher.abort();
     }
@@ -223,7 +227,7 @@ impl PendingClient {
     async fn run(
         self,
         incoming: Incoming,
-        mut stopped: watch::Receiver<bool>,
+        mut stop_receiver: watch::Receiver<bool>,
         config: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
     ) {
         let Ok(client_greeting) = Greeting::decode(incoming.private_data()) else {
@@ -232,11 +236,11 @@ impl PendingClient {
         };
         let server_greeting =
             Greeting::new(rand::random()).with_encryption(self.encryption != WireEncryption::Never);
-        let accepted = incoming.accept_into(
+        let accept_future = incoming.accept_into(
             &self.client_memory.domain,
             server_greeting.encode().to_vec(),
         );
-        let connection = match self.peer.unless_evicted(accepted).await {
+        let connection = match self.peer.unless_evicted(accept_future).await {
             Some(Ok(connection)) => connection,
             Some(Err(error)) => {
                 return tracing::debug!(%error, "failed to accept a client connection");
@@ -248,14 +252,14 @@ impl PendingClient {
             }
         };
         let is_authenticated = AtomicBool::new(false);
-        let session = self.admit(
+        let session = self.authenticate(
             &connection,
             (&client_greeting, &server_greeting),
             &is_authenticated,
         );
         let session = tokio::select! {
             session = self.peer.unless_evicted(session) => session.flatten(),
-            () = wait_for_stop(&mut stopped) => None,
+            () = wait_for_stop(&mut stop_receiver) => None,
         };
         let Self {
             client_memory,
@@ -265,7 +269,7 @@ impl PendingClient {
         } = self;
         drop(peer);
         if let Some(session) = session {
-            session.run(stopped, config).await;
+            session.run(stop_receiver, config).await;
         }
         connection.close().await;
         drop(connection);
@@ -277,19 +281,19 @@ impl PendingClient {
         );
     }
 
-    async fn admit(
+    async fn authenticate(
         &self,
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
         is_authenticated: &AtomicBool,
     ) -> Option<Session> {
-        let (client, keys) = match self.authenticator.admit(connection, greetings).await {
+        let (client, keys) = match self.authenticator.authenticate(connection, greetings).await {
             Ok(admitted) => admitted,
             Err(LoginError::Rejected) => {
                 tracing::info!(connection = connection.id(), "login rejected");
                 return None;
             }
-            Err(error @ LoginError::PlainText) => {
+            Err(error @ LoginError::EncryptionDowngraded) => {
                 tracing::warn!(connection = connection.id(), %error, "rejected a client");
                 return None;
             }

@@ -7,7 +7,7 @@
 use crate::channel::Outgoing;
 use crate::context::{FinalWrite, RequestState, ServerState, SessionContext, SlotRequest};
 use crate::follow_up::{FollowUp, FollowUpKind};
-use crate::login::{Client, expired};
+use crate::login::{Client, expired_token_error};
 use crate::memory::{ClientAllocator, ClientMemory};
 use crate::slots::Slots;
 use parking_lot::Mutex;
@@ -97,16 +97,16 @@ impl Session {
         memory: &ClientMemory,
     ) -> Option<Self> {
         let outgoing = Outgoing::new(connection.clone(), keys.to_client);
-        let Some(user_connection) = shared.users.join(&client.account()) else {
+        let Some(user_connection) = shared.users.register_connection(&client.account()) else {
             send_close_notice(&outgoing, slow_down()).await;
             return None;
         };
         let has_private_pool = connection.provider() == Provider::Shm;
         let share = (!has_private_pool).then(|| user_connection.memory.clone());
         let allocator = ClientAllocator::new(memory.pool().clone(), share);
-        let (slots, granted) = Slots::grant(connection.clone(), &allocator);
+        let (slots, granted_slots) = Slots::grant(connection.clone(), &allocator);
         let welcome = Welcome {
-            slots: granted,
+            slots: granted_slots,
             requests_max: REQUESTS_MAX as u32,
             carrier: connection.provider().to_string(),
         };
@@ -119,9 +119,9 @@ impl Session {
                 .with_condition_keys(condition_keys(&connection)),
             outgoing,
             allocator,
-            part_lists: Semaphore::new(super::uploads::PART_LISTS_MAX),
+            part_list_permits: Semaphore::new(super::uploads::PART_LISTS_MAX),
             slots,
-            running: Mutex::default(),
+            in_flight: Mutex::default(),
             user_connection,
         };
         let opener = Opener::new(keys.to_gateway);
@@ -139,14 +139,14 @@ impl Session {
     /// the gateway stops.
     pub(super) async fn run(
         mut self,
-        stopped: watch::Receiver<bool>,
+        stop_receiver: watch::Receiver<bool>,
         config: watch::Receiver<Arc<Config>>,
     ) {
         let id = self.context.outgoing.connection.id();
-        let end = self.serve(stopped, config).await;
+        let end_reason = self.serve(stop_receiver, config).await;
         // Abort running requests. A commit that was already sent continues in its own task.
         self.tasks.shutdown().await;
-        match end {
+        match end_reason {
             SessionEnd::Terminated(error) => {
                 tracing::info!(
                     connection = id,
@@ -155,36 +155,40 @@ impl Session {
                 );
                 send_close_notice(&self.context.outgoing, error).await;
             }
-            end @ (SessionEnd::Protocol(_) | SessionEnd::Frame(_) | SessionEnd::Decode(_)) => {
+            end_reason @ (SessionEnd::Protocol(_)
+            | SessionEnd::Frame(_)
+            | SessionEnd::Decode(_)) => {
                 tracing::warn!(
                     connection = id,
                     user = self.context.requester.access_key,
-                    %end,
+                    end = %end_reason,
                     "closing a client's connection"
                 );
             }
-            end => tracing::debug!(connection = id, %end, "client session ended"),
+            end_reason => {
+                tracing::debug!(connection = id, end = %end_reason, "client session ended")
+            }
         }
     }
 
     async fn serve(
         &mut self,
-        mut stopped: watch::Receiver<bool>,
+        mut stop_receiver: watch::Receiver<bool>,
         mut config: watch::Receiver<Arc<Config>>,
     ) -> SessionEnd {
         let connection = self.context.outgoing.connection.clone();
         let mut max_age = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
-        let mut grace = std::pin::pin!(sleep(Duration::MAX));
+        let mut shutdown_deadline = std::pin::pin!(sleep(Duration::MAX));
         let mut expiry =
             std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
         loop {
-            let step = tokio::select! {
+            let result = tokio::select! {
                 received = connection.recv(), if self.tasks.len() < TASKS_MAX => match received {
                     Ok(Received::Message(frame)) => self.handle_message(&frame),
                     Ok(Received::Immediate { value, bytes }) => self.handle_slot(value, bytes).await,
                     Err(error) => Err(error.into()),
                 },
-                Some(ended) = self.tasks.join_next() => match ended {
+                Some(join_result) = self.tasks.join_next() => match join_result {
                     Err(error) if error.is_panic() => Err(SessionEnd::Protocol("a request handler panicked")),
                     _ => Ok(()),
                 },
@@ -195,19 +199,19 @@ impl Session {
                     self.check_still_authorized(&self.context.shared.backend.config())
                 }
                 () = &mut max_age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
-                () = &mut expiry => Err(SessionEnd::Terminated(expired())),
-                () = wait_for_stop(&mut stopped), if !self.is_stopping => {
+                () = &mut expiry => Err(SessionEnd::Terminated(expired_token_error())),
+                () = wait_for_stop(&mut stop_receiver), if !self.is_stopping => {
                     self.is_stopping = true;
-                    grace.as_mut().reset(tokio::time::Instant::now() + self.context.shared.shutdown_timeout.scaled());
+                    shutdown_deadline.as_mut().reset(tokio::time::Instant::now() + self.context.shared.shutdown_timeout.scaled());
                     Ok(())
                 }
-                () = &mut grace, if self.is_stopping => Err(SessionEnd::Terminated(shutting_down())),
+                () = &mut shutdown_deadline, if self.is_stopping => Err(SessionEnd::Terminated(shutting_down_error())),
             };
-            if let Err(end) = step {
-                return end;
+            if let Err(end_reason) = result {
+                return end_reason;
             }
             if self.is_stopping && self.tasks.is_empty() {
-                return SessionEnd::Terminated(shutting_down());
+                return SessionEnd::Terminated(shutting_down_error());
             }
         }
     }
@@ -282,13 +286,13 @@ impl Session {
         let (follow_up_sender, follow_up_receiver) =
             match FollowUpKind::for_operation(&request.operation) {
                 Some(kind) => {
-                    let (sender, follow_up_receiver) = mpsc::channel(kind.queued_max());
+                    let (sender, follow_up_receiver) = mpsc::channel(kind.queue_capacity());
                     (Some((kind, sender)), Some(follow_up_receiver))
                 }
                 None => (None, None),
             };
         {
-            let mut running = self.context.running.lock();
+            let mut running = self.context.in_flight.lock();
             if running.len() >= REQUESTS_MAX {
                 return Err(SessionEnd::Protocol("too many concurrent requests"));
             }
@@ -313,7 +317,9 @@ impl Session {
                 return context.finish(state, Err(slow_down()), None).await;
             };
             if is_stopping {
-                return context.finish(state, Err(shutting_down()), None).await;
+                return context
+                    .finish(state, Err(shutting_down_error()), None)
+                    .await;
             }
             match context.customer_key(&request, key) {
                 Ok(key) => state.customer_key = key,
@@ -328,7 +334,7 @@ impl Session {
     }
 
     fn handle_follow_up(&self, id: u32, follow_up: FollowUp) -> Result<(), SessionEnd> {
-        match self.context.running.lock().get(&id) {
+        match self.context.in_flight.lock().get(&id) {
             Some(Some((kind, _))) if !kind.accepts(&follow_up) => Err(SessionEnd::Protocol(
                 "wrong kind of follow-up message for this request",
             )),
@@ -363,11 +369,11 @@ impl SessionContext {
         if let Some(name) = native::buckets::parse_resource(&bucket) {
             let bucket_ref = (name, expected_owner.as_deref());
             return (
-                Box::pin(self.bucket(bucket_ref, operation, state)).await,
+                Box::pin(self.handle_bucket_request(bucket_ref, operation, state)).await,
                 None,
             );
         }
-        let (bucket, versions) = VersionSelector::split(&bucket);
+        let (bucket, version_selector) = VersionSelector::split(&bucket);
         let access = match super::objects::access_request(self, bucket, expected_owner.as_deref()) {
             Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
             Err(error) => return (Err(error), None),
@@ -376,10 +382,11 @@ impl SessionContext {
         // largest operation's.
         let result = match operation {
             Operation::Get { read, into } => {
-                return Box::pin(self.get(&access, (&key, versions), (read, into), state)).await;
+                return Box::pin(self.get(&access, (&key, version_selector), (read, into), state))
+                    .await;
             }
             Operation::Head(read) => {
-                Box::pin(self.head(&access, (&key, versions), read, state)).await
+                Box::pin(self.head(&access, (&key, version_selector), read, state)).await
             }
             Operation::Put {
                 headers,
@@ -388,7 +395,7 @@ impl SessionContext {
             } => {
                 Box::pin(self.put(
                     &access,
-                    (&key, versions),
+                    (&key, version_selector),
                     (headers, precondition),
                     content,
                     state,
@@ -396,7 +403,7 @@ impl SessionContext {
                 .await
             }
             Operation::Delete { precondition } => {
-                Box::pin(self.delete(&access, &key, precondition, versions)).await
+                Box::pin(self.delete(&access, &key, precondition, version_selector)).await
             }
             Operation::List {
                 prefix,
@@ -405,14 +412,14 @@ impl SessionContext {
                 limit,
                 window,
             } => {
-                let listing = super::listing::Listing {
+                let listing = super::listing::ListingParams {
                     prefix,
                     delimiter,
                     from,
                     limit,
                     window,
                 };
-                match versions {
+                match version_selector {
                     VersionSelector::None => Box::pin(self.list(&access, listing, state)).await,
                     _ => Box::pin(self.list_versions(&access, listing, state)).await,
                 }
@@ -435,7 +442,7 @@ impl SessionContext {
                 size,
             } => {
                 let params = super::uploads::CompletionParams {
-                    count,
+                    part_count: count,
                     precondition,
                     checksum,
                     full_object,
@@ -443,7 +450,7 @@ impl SessionContext {
                 };
                 Box::pin(self.complete_upload(
                     &access,
-                    (&key, versions),
+                    (&key, version_selector),
                     &upload,
                     params,
                     parts,
@@ -468,7 +475,7 @@ fn has_inline_body(operation: &Operation) -> bool {
     }
 }
 
-fn shutting_down() -> Rejection {
+fn shutting_down_error() -> Rejection {
     Rejection::new("ServiceUnavailable", SHUTTING_DOWN_MESSAGE).with_retry(Retry::Later)
 }
 
@@ -485,6 +492,6 @@ async fn send_close_notice(outgoing: &Outgoing, error: Rejection) {
 }
 
 /// Returns when the server is asked to stop, or is dropped.
-pub(super) async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
-    let _ = stopped.wait_for(|stop| *stop).await;
+pub(super) async fn wait_for_stop(stop_receiver: &mut watch::Receiver<bool>) {
+    let _ = stop_receiver.wait_for(|stop| *stop).await;
 }

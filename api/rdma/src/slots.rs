@@ -20,21 +20,21 @@ pub(super) struct Slots {
 impl Slots {
     /// Grants as many slots as spare memory allows, possibly none.
     pub(super) fn grant(connection: Connection, allocator: &ClientAllocator) -> (Self, Vec<Slot>) {
-        let this = Self {
+        let slots = Self {
             connection,
             grants: Mutex::default(),
         };
-        let mut granted = Vec::new();
+        let mut granted_slots = Vec::new();
         for index in 0..SLOTS_MAX {
-            let Some(mut buffer) = allocator.try_slot(SLOT_BYTES) else {
+            let Some(mut buffer) = allocator.try_lease_slot(SLOT_BYTES) else {
                 break;
             };
             // Erase other clients' data. After that, the slot holds only what this client wrote.
             buffer.fill(0);
-            this.grants.lock().push(None);
-            granted.extend(this.regrant(index as u16, buffer));
+            slots.grants.lock().push(None);
+            granted_slots.extend(slots.regrant(index as u16, buffer));
         }
-        (this, granted)
+        (slots, granted_slots)
     }
 
     /// Revokes a slot's grant and returns its contents; `None` if it was not granted.

@@ -8,7 +8,7 @@ use tenfour_ops::checksum::is_combinable;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{Destination, SourceError, Summary};
+use tenfour_ops::transfer::{BodySummary, Destination, SourceError};
 use tenfour_ops::upload::{self, Completion, ListedPart};
 use tenfour_ops::{OpError, condition_keys, retention};
 use tenfour_types::limits::PARTS_MAX;
@@ -23,7 +23,7 @@ pub(super) const PART_LISTS_MAX: usize = 4;
 
 /// The parameters of CompleteUpload, except for the parts.
 pub(super) struct CompletionParams {
-    pub(super) count: u32,
+    pub(super) part_count: u32,
     pub(super) precondition: native::Precondition,
     pub(super) checksum: Option<Checksum>,
     pub(super) full_object: Option<bool>,
@@ -31,7 +31,7 @@ pub(super) struct CompletionParams {
 }
 
 /// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
-fn upload_id(text: &str) -> Result<UploadId, Rejection> {
+fn parse_upload_id(text: &str) -> Result<UploadId, Rejection> {
     text.parse().map_err(|_| OpError::NoSuchUpload.into())
 }
 
@@ -67,7 +67,7 @@ impl SessionContext {
             encryption::take_requested_encryption(&mut headers, state.customer_key.take())?;
         let headers = validate_headers(headers)?;
         let key = object_key(key)?;
-        retention::admit(&*self.shared.backend, access, &headers).await?;
+        retention::validate_lock_headers(&*self.shared.backend, access, &headers).await?;
         let write_encryption =
             WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
         let id = upload::create(
@@ -101,20 +101,20 @@ impl SessionContext {
         );
         let access = encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let access = &upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
-        let (key, upload) = (object_key(key)?, upload_id(upload)?);
+        let (key, upload) = (object_key(key)?, parse_upload_id(upload)?);
         if !(1..=PARTS_MAX).contains(&number) {
             let text = "Part number must be an integer between 1 and 10000, inclusive";
             return Err(Rejection::new("InvalidArgument", text));
         }
-        let view = upload::parts(&*self.shared.backend, access, &key, upload, 0, 1)
+        let view = upload::list_parts(&*self.shared.backend, access, &key, upload, 0, 1)
             .await?
             .upload;
-        let chosen = content
+        let requested_kind = content
             .checksum
             .as_ref()
             .map(|declared| declared.kind)
             .or(content.checksum_kind);
-        let kind = upload::part_checksum_kind(&view, chosen)?;
+        let kind = upload::part_checksum_kind(&view, requested_kind)?;
         let write_encryption = WriteEncryption::for_part(
             &*self.shared.backend,
             access,
@@ -122,22 +122,28 @@ impl SessionContext {
             state.customer_key.take(),
         )
         .await?;
-        let to = Destination::Part {
+        let destination = Destination::Part {
             key,
             upload,
             number,
         };
         let stored = self
-            .store(access, (to, &write_encryption), content, kind, state)
+            .store(
+                access,
+                (destination, &write_encryption),
+                content,
+                kind,
+                state,
+            )
             .await?;
-        let Summary { etag, checksums } = stored.summary;
+        let BodySummary { etag, checksums } = stored.summary;
         Ok(Response::Stored { etag, checksums })
     }
 
     pub(super) async fn complete_upload(
         &self,
         access: &AccessRequest,
-        (key, versions): (&str, VersionSelector<'_>),
+        (key, version_selector): (&str, VersionSelector<'_>),
         upload: &str,
         params: CompletionParams,
         parts: Vec<NamedPart>,
@@ -153,14 +159,19 @@ impl SessionContext {
         );
         let access = upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
         let access = &access.with_condition_keys(condition_keys::from_precondition(&precondition));
-        let (key, upload) = (object_key(key)?, upload_id(upload)?);
-        if params.count == 0 || params.count > PARTS_MAX || parts.len() > params.count as usize {
+        let (key, upload) = (object_key(key)?, parse_upload_id(upload)?);
+        if params.part_count == 0
+            || params.part_count > PARTS_MAX
+            || parts.len() > params.part_count as usize
+        {
             let text = "You must specify at least one part, and at most 10,000.";
             return Err(Rejection::new("InvalidRequest", text));
         }
-        let parts = self.all_parts(params.count as usize, parts, state).await?;
+        let parts = self
+            .receive_part_list(params.part_count as usize, parts, state)
+            .await?;
         let completion = Completion {
-            parts: parts.into_iter().map(to_listed_part).collect(),
+            list_parts: parts.into_iter().map(to_listed_part).collect(),
             precondition,
             checksum: params.checksum,
             full_object: params.full_object,
@@ -174,7 +185,7 @@ impl SessionContext {
             version_id,
             ..
         } = completed;
-        Ok(match versions {
+        Ok(match version_selector {
             VersionSelector::None => Response::Completed { etag, checksum },
             _ => {
                 let version = version_id.map(|id| id.to_string());
@@ -187,7 +198,7 @@ impl SessionContext {
         })
     }
 
-    async fn all_parts(
+    async fn receive_part_list(
         &self,
         count: usize,
         mut parts: Vec<NamedPart>,
@@ -199,13 +210,16 @@ impl SessionContext {
         let Some(follow_ups) = &mut state.follow_ups else {
             return Err(SourceError::Truncated.into());
         };
-        let _permit = self.part_lists.try_acquire().map_err(|_| slow_down())?;
+        let _permit = self
+            .part_list_permits
+            .try_acquire()
+            .map_err(|_| slow_down())?;
         while parts.len() < count {
             match timeout(self.shared.idle_timeout.scaled(), follow_ups.recv()).await {
-                Ok(Some(FollowUp::Parts(more)))
-                    if !more.is_empty() && more.len() <= PARTS_PER_MESSAGE_MAX =>
+                Ok(Some(FollowUp::Parts(more_parts)))
+                    if !more_parts.is_empty() && more_parts.len() <= PARTS_PER_MESSAGE_MAX =>
                 {
-                    parts.extend(more);
+                    parts.extend(more_parts);
                 }
                 Ok(Some(_)) => {
                     return Err(SourceError::Malformed("expected a list of parts".into()).into());
@@ -238,7 +252,7 @@ impl SessionContext {
             &*self.shared.backend,
             access,
             &object_key(key)?,
-            upload_id(upload)?,
+            parse_upload_id(upload)?,
         )
         .await?;
         Ok(Response::Aborted)

@@ -60,7 +60,7 @@ impl ConnectedUsers {
     }
 
     /// Registers a connection of a user; `None` if the user has too many.
-    pub(super) fn join(&self, access_key: &str) -> Option<UserConnection> {
+    pub(super) fn register_connection(&self, access_key: &str) -> Option<UserConnection> {
         let mut limits = self.limits.lock();
         let user_limits = match limits.get(access_key).and_then(Weak::upgrade) {
             Some(user_limits) => user_limits,
@@ -107,9 +107,9 @@ pub(super) async fn watch_config(
             }
         }
         let config = backend.config();
-        config_sender.send_if_modified(|known| {
-            let is_newer = config.version != known.version;
-            *known = config;
+        config_sender.send_if_modified(|current_config| {
+            let is_newer = config.version != current_config.version;
+            *current_config = config;
             is_newer
         });
     }

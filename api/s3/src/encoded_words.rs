@@ -23,8 +23,8 @@ pub fn decode(value: &str) -> Cow<'_, str> {
     }
     let (mut text, mut rest, mut follows_word) = (String::with_capacity(value.len()), value, false);
     while !rest.is_empty() {
-        let (space, from_token) = split_at_first(rest, |letter| !is_space(letter));
-        let (token, next) = split_at_first(from_token, is_space);
+        let (space, after_space) = split_at_first(rest, |ch| !is_space(ch));
+        let (token, after_token) = split_at_first(after_space, is_space);
         let word = decode_word(token);
         // Long text is split into several words, and the whitespace between them is not part of it.
         if !(follows_word && word.is_some()) {
@@ -32,13 +32,13 @@ pub fn decode(value: &str) -> Cow<'_, str> {
         }
         follows_word = word.is_some();
         text.push_str(word.as_deref().unwrap_or(token));
-        rest = next;
+        rest = after_token;
     }
     Cow::Owned(text)
 }
 
-fn is_space(letter: char) -> bool {
-    matches!(letter, ' ' | '\t')
+fn is_space(ch: char) -> bool {
+    matches!(ch, ' ' | '\t')
 }
 
 fn split_at_first(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
@@ -66,7 +66,7 @@ fn decode_word(token: &str) -> Option<String> {
         "iso-8859-1" => bytes.into_iter().map(char::from).collect(),
         _ => return None,
     };
-    (!text.contains(|letter: char| letter.is_ascii_control())).then_some(text)
+    (!text.contains(|ch: char| ch.is_ascii_control())).then_some(text)
 }
 
 /// Decodes the Q encoding, as in `caf=C3=A9_noir`.

@@ -18,13 +18,13 @@ pub fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, s
 }
 
 /// The error for an unsupported feature.
-pub fn not_implemented(what: &str) -> Rejection {
-    let text = format!("{what} is not supported: send the request without it.");
+pub fn not_implemented(feature: &str) -> Rejection {
+    let text = format!("{feature} is not supported: send the request without it.");
     rejection(S3ErrorCode::NotImplemented, text)
 }
 
 /// Converts an error to the S3 library's type.
-pub fn s3(error: impl Into<Rejection>) -> S3Error {
+pub fn to_s3_error(error: impl Into<Rejection>) -> S3Error {
     let rejection: Rejection = error.into();
     // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its
     // own code.
@@ -46,9 +46,10 @@ pub fn s3(error: impl Into<Rejection>) -> S3Error {
         let extra_headers = rejection.headers().iter();
         let extra_headers = extra_headers
             .filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
-        let all = base_headers.into_iter().chain(extra_headers);
+        let headers = base_headers.into_iter().chain(extra_headers);
         error.set_headers(
-            all.map(|(name, value)| (HeaderName::from_static(name), value))
+            headers
+                .map(|(name, value)| (HeaderName::from_static(name), value))
                 .collect(),
         );
     }
@@ -56,7 +57,7 @@ pub fn s3(error: impl Into<Rejection>) -> S3Error {
 }
 
 /// Response header with a bucket's region.
-pub const REGION: &str = "x-amz-bucket-region";
+pub const BUCKET_REGION_HEADER: &str = "x-amz-bucket-region";
 
 #[cfg(test)]
 mod tests {
@@ -67,7 +68,7 @@ mod tests {
     use tenfour_ops::transfer::{AccessError, ReadError, SourceError, WriteError};
 
     fn status(error: impl Into<Rejection>) -> (String, u16) {
-        let error = s3(error);
+        let error = to_s3_error(error);
         (
             error.code().as_str().to_owned(),
             error.status_code().map_or(0, |status| status.as_u16()),
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn messages_escape_characters_that_xml_forbids() {
-        let error = s3(rejection(
+        let error = to_s3_error(rejection(
             S3ErrorCode::MalformedPolicy,
             "Invalid principal: a\u{1}b",
         ));
@@ -154,10 +155,10 @@ mod tests {
     #[test]
     fn retryable_errors_have_retry_after() {
         for error in [WriteError::Overloaded, WriteError::Metadata("gone".into())] {
-            let error = s3(error);
+            let error = to_s3_error(error);
             assert_eq!(error.headers().unwrap().get("retry-after").unwrap(), "1");
         }
-        let range = s3(ReadError::Range { size: 7 });
+        let range = to_s3_error(ReadError::Range { size: 7 });
         assert_eq!(
             range.headers().unwrap().get("content-range").unwrap(),
             "bytes */7"

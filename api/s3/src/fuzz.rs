@@ -4,13 +4,13 @@
 //! Each function accepts arbitrary bytes, panics if an invariant is violated, and returns whether
 //! the input parsed. What the S3 library parses itself (policies, signatures) is not fuzzed here.
 
-use crate::body::chunk_signer::ChunkSigner;
+use crate::body::chunk_signer::ChunkVerifier;
 use crate::body::chunked::{Decoder, FramingError, Step};
 use crate::body::expected::{self, ExpectedDigests, trailer_checksum};
 use crate::body::form_file::FileScanner;
 use crate::query::{Query, percent_decode, percent_encode};
 use crate::request::form::Form;
-use crate::request::guard::{Admitted, admit};
+use crate::request::guard::{AdmittedRequest, admit};
 use crate::request::normalize::xml::normalize;
 use crate::request::signature::{RequestRules, SigV2, SignatureKind};
 use crate::request::{headers, normalize};
@@ -22,11 +22,11 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri};
 use tenfour_ops::checksum::KINDS;
 use tenfour_ops::conditions::parse_etag;
-use tenfour_ops::listing::{parse_token, token};
+use tenfour_ops::listing::{encode_token, parse_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
 /// Number of leading input bytes that choose where the body is split.
-const CUTS: usize = 4;
+const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET: &str = "secret";
 const DATE: &str = "20261123T000000Z";
@@ -37,23 +37,23 @@ type Decoded = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
 
 /// Checks that an `aws-chunked` body decodes identically however it is split into frames.
 pub fn chunked(bytes: &[u8]) -> bool {
-    let Some((cuts, body)) = bytes.split_first_chunk::<CUTS>() else {
+    let Some((cuts, body)) = bytes.split_first_chunk::<SPLIT_POINT_COUNT>() else {
         return false;
     };
     let decoders: [fn() -> Decoder; 3] = [
         || Decoder::new(None, false),
-        || Decoder::new(Some(ChunkSigner::new(SECRET, DATE, SCOPE, SEED)), false),
-        || Decoder::new(Some(ChunkSigner::new(SECRET, DATE, SCOPE, SEED)), true),
+        || Decoder::new(Some(ChunkVerifier::new(SECRET, DATE, SCOPE, SEED)), false),
+        || Decoder::new(Some(ChunkVerifier::new(SECRET, DATE, SCOPE, SEED)), true),
     ];
-    let mut any = false;
+    let mut any_decoded = false;
     for decoder in decoders {
         let unsplit = decode(decoder(), body, &[]);
         assert_eq!(decode(decoder(), body, cuts), unsplit, "cut at {cuts:?}");
-        any |= unsplit.is_ok();
+        any_decoded |= unsplit.is_ok();
     }
     if let Ok((data, trailers)) = decode(Decoder::new(None, false), body, &[]) {
         assert!(data.len() <= body.len());
-        let trailing: Vec<String> = trailers
+        let trailer_lines: Vec<String> = trailers
             .iter()
             .map(|(name, value)| format!("{name}:{value}"))
             .collect();
@@ -68,7 +68,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
         } else {
             b"\r\n0\r\n"
         });
-        reencoded.extend_from_slice(trailing.join("\n").as_bytes());
+        reencoded.extend_from_slice(trailer_lines.join("\n").as_bytes());
         assert_eq!(
             decode(Decoder::new(None, false), &reencoded, cuts),
             Ok((data, trailers.clone()))
@@ -76,11 +76,11 @@ pub fn chunked(bytes: &[u8]) -> bool {
         for kind in KINDS {
             assert!(
                 trailer_checksum(kind, &trailers)
-                    .map_or(true, |sum| sum.value.len() == kind.bytes())
+                    .map_or(true, |checksum| checksum.value.len() == kind.bytes())
             );
         }
     }
-    any
+    any_decoded
 }
 
 fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
@@ -94,10 +94,10 @@ fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
     for end in ends {
         let mut frame = Bytes::copy_from_slice(body.get(start..end).unwrap_or_default());
         start = end;
-        while let Step::Data(ready) = decoder.step(&mut frame)? {
-            let taken = frame.split_to(ready);
-            data.extend_from_slice(&taken);
-            decoder.consume(&taken)?;
+        while let Step::Data(available) = decoder.step(&mut frame)? {
+            let chunk = frame.split_to(available);
+            data.extend_from_slice(&chunk);
+            decoder.consume(&chunk)?;
         }
     }
     decoder.finish()?;
@@ -107,7 +107,7 @@ fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
 /// Parses a request head (method and URI, then one header per line), and checks that no request is
 /// admitted with unsigned control headers.
 pub fn request(bytes: &[u8]) -> bool {
-    let Some(parts) = head(bytes) else {
+    let Some(parts) = parse_request_head(bytes) else {
         return false;
     };
     let domain = || Some("s3.example".to_owned());
@@ -117,37 +117,40 @@ pub fn request(bytes: &[u8]) -> bool {
         domain: domain(),
         is_tls: false,
     };
-    let [off, presigned, on] = [SigV2::Off, SigV2::Presigned, SigV2::On]
+    let [v2_disabled, v2_presigned_only, v2_enabled] = [SigV2::Off, SigV2::Presigned, SigV2::On]
         .map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
-    for admitted in [&off, &presigned, &on].into_iter().flatten() {
+    for admitted in [&v2_disabled, &v2_presigned_only, &v2_enabled]
+        .into_iter()
+        .flatten()
+    {
         check_admitted(&parts, admitted);
     }
-    let is_v2 = |admitted: &Admitted| {
+    let is_v2 = |admitted: &AdmittedRequest| {
         matches!(
             admitted.signature,
             SignatureKind::PresignedV2 | SignatureKind::HeaderV2
         )
     };
-    assert!(!off.as_ref().is_some_and(is_v2));
+    assert!(!v2_disabled.as_ref().is_some_and(is_v2));
     assert!(
-        !presigned
+        !v2_presigned_only
             .as_ref()
             .is_some_and(|admitted| admitted.signature == SignatureKind::HeaderV2)
     );
     assert!(
-        off.is_none() || (off == presigned && off == on),
+        v2_disabled.is_none() || (v2_disabled == v2_presigned_only && v2_disabled == v2_enabled),
         "the SigV2 setting changed the result for another signature type"
     );
     read_headers(&parts);
-    on.is_some()
+    v2_enabled.is_some()
 }
 
-fn head(bytes: &[u8]) -> Option<Parts> {
+fn parse_request_head(bytes: &[u8]) -> Option<Parts> {
     let mut lines = bytes.split(|byte| *byte == b'\n');
-    let mut first = lines.next()?.splitn(2, |byte| *byte == b' ');
+    let mut request_line = lines.next()?.splitn(2, |byte| *byte == b' ');
     let mut request = Request::new(());
-    *request.method_mut() = Method::from_bytes(first.next()?).ok()?;
-    *request.uri_mut() = Uri::try_from(first.next()?).ok()?;
+    *request.method_mut() = Method::from_bytes(request_line.next()?).ok()?;
+    *request.uri_mut() = Uri::try_from(request_line.next()?).ok()?;
     for line in lines.take(HEADERS_MAX).filter(|line| !line.is_empty()) {
         let colon = line.iter().position(|byte| *byte == b':')?;
         let (name, value) = line.split_at(colon);
@@ -160,7 +163,7 @@ fn head(bytes: &[u8]) -> Option<Parts> {
     Some(request.into_parts().0)
 }
 
-fn check_admitted(parts: &Parts, admitted: &Admitted) {
+fn check_admitted(parts: &Parts, admitted: &AdmittedRequest) {
     let query = Query::parse(parts.uri.query());
     let has = |name: &str| query.as_ref().is_some_and(|query| query.has(name));
     let signature_locations = [
@@ -183,12 +186,12 @@ fn check_admitted(parts: &Parts, admitted: &Admitted) {
         admitted.signature
     );
     if admitted.signature == SignatureKind::Anonymous {
-        let deletes =
+        let is_delete =
             parts.method == Method::DELETE || parts.method == Method::POST && has("delete");
         assert!(
             matches!(parts.method, Method::GET | Method::HEAD)
                 || admitted.payload.is_some()
-                || deletes,
+                || is_delete,
             "unsigned requests may only read, upload and delete"
         );
     }
@@ -238,10 +241,10 @@ fn read_headers(parts: &Parts) {
     marked.headers = parts.headers.clone();
     normalize::mark(&mut marked, false);
     if let Some(uri) = normalize::strip_signature(&parts.uri) {
-        let left = Query::parse(uri.query());
+        let stripped_query = Query::parse(uri.query());
         let signature = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
         assert!(
-            left.is_none_or(|query| !query.has_any(&signature)),
+            stripped_query.is_none_or(|query| !query.has_any(&signature)),
             "a signature remains in {uri}"
         );
     }
@@ -252,7 +255,7 @@ fn read_headers(parts: &Parts) {
         .headers
         .get("x-amz-copy-source-range")
         .and_then(|value| value.to_str().ok())
-        && let Ok((first, end)) = translate::copy_range(text)
+        && let Ok((first, end)) = translate::parse_copy_range(text)
     {
         assert!(first < end);
     }
@@ -307,8 +310,12 @@ pub fn text(bytes: &[u8]) -> bool {
         Some(text)
     );
     let query = Query::parse(Some(text)).is_some();
-    let token = parse_token(text).is_some_and(|after| {
-        assert_eq!(token(&after), text, "token encoding is not canonical");
+    let token = parse_token(text).is_some_and(|start_after| {
+        assert_eq!(
+            encode_token(&start_after),
+            text,
+            "token encoding is not canonical"
+        );
         true
     });
     let etag = parse_etag(text).is_some_and(|etag| {
@@ -319,18 +326,18 @@ pub fn text(bytes: &[u8]) -> bool {
         );
         true
     });
-    let mut sums = KINDS
+    let mut checksums = KINDS
         .into_iter()
         .filter_map(|kind| expected::parse(kind, bytes));
-    let sum = sums.any(|sum| {
+    let checksum = checksums.any(|checksum| {
         assert_eq!(
-            expected::to_header_value(&sum),
+            expected::to_header_value(&checksum),
             text,
             "checksum encoding is not canonical"
         );
         true
     });
-    query | token | etag | sum | translate::copy_range(text).is_ok()
+    query | token | etag | checksum | translate::parse_copy_range(text).is_ok()
 }
 
 #[cfg(test)]
@@ -345,8 +352,8 @@ mod tests {
 
     /// Builds a body with signed chunks, and signed trailers if there are any.
     fn signed(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
-        let key = ChunkSigner::new(SECRET, DATE, SCOPE, SEED);
-        let sign = |text: String| hex::encode(key.key().sign(text.as_bytes()));
+        let signer = ChunkVerifier::new(SECRET, DATE, SCOPE, SEED);
+        let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
         let empty = sha256_hex(b"");
         let (mut body, mut previous) = (vec![9, 90, 40, 200], SEED.to_owned());
         for chunk in chunks {
@@ -483,7 +490,7 @@ mod tests {
     fn text_encodings_are_canonical() {
         let seeds = [
             ("query", b"list-type=2&prefix=a%2Fb+c&acl&&x=1=2".to_vec()),
-            ("token", token("photos/ä").into_bytes()),
+            ("token", encode_token("photos/ä").into_bytes()),
             ("etag", b"abababababababababababababababab-12".to_vec()),
             ("crc32", b"NSRBwg==".to_vec()),
             ("copy-range", b"bytes=0-9".to_vec()),

@@ -35,5 +35,5 @@ pub trait ConsoleRoutes: Send + Sync {
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
     /// Adds headers to responses from the APIs and S3, so that stored files cannot run scripts in
     /// the console's origin.
-    fn sandbox(&self, headers: &mut HeaderMap);
+    fn add_sandbox_headers(&self, headers: &mut HeaderMap);
 }

@@ -16,18 +16,18 @@ const STRIPE: StripeId = StripeId {
     lease: LeaseId(1),
     counter: 1,
 };
-const SLICE: Duration = Duration::from_millis(250);
+const RUN_DURATION: Duration = Duration::from_millis(250);
 
 /// Throughput in bytes per second.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rates {
+pub(super) struct CipherThroughput {
     pub(super) encrypt: f64,
     pub(super) decrypt: f64,
     /// `None` if `openssl` is not installed.
     pub(super) openssl: Option<f64>,
 }
 
-impl Rates {
+impl CipherThroughput {
     /// Takes about 1.5 s on one core.
     pub(super) fn measure() -> Result<Self> {
         Ok(Self {
@@ -38,12 +38,12 @@ impl Rates {
     }
 }
 
-/// Calls `stripe` repeatedly for `SLICE`, and returns bytes per second. Each call must process one
+/// Calls `stripe` repeatedly for `RUN_DURATION`, and returns bytes per second. Each call must process one
 /// full stripe.
-fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
+fn rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (started, mut bytes) = (Instant::now(), 0);
-    while started.elapsed() < SLICE {
-        stripe()?;
+    while started.elapsed() < RUN_DURATION {
+        process_stripe()?;
         bytes += STRIPE_BYTES;
     }
     Ok(bytes as f64 / started.elapsed().as_secs_f64())
@@ -51,13 +51,13 @@ fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
 
 /// Encrypts from a receive buffer into a stripe, as a PUT does.
 fn encrypt() -> Result<f64> {
-    let (key, plain) = (DataKey::random(), vec![7; PLAIN_BYTES]);
+    let (key, plaintext) = (DataKey::random(), vec![7; PLAIN_BYTES]);
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
     rate(|| {
         let mut sealer = key.sealer(STRIPE, 0);
         let mut slots = stripe.chunks_mut(PACKAGE_BYTES).peekable();
         while let Some(slot) = slots.next() {
-            sealer.seal_into(&plain, slots.peek().is_none(), slot);
+            sealer.seal_into(&plaintext, slots.peek().is_none(), slot);
         }
         black_box(&stripe);
         Ok(())
@@ -73,14 +73,14 @@ fn decrypt() -> Result<f64> {
         offset: 0,
         bytes: STRIPE_BYTES as u32,
     };
-    let mut plain = vec![0; PLAIN_BYTES];
+    let mut plaintext = vec![0; PLAIN_BYTES];
     rate(|| {
         let opener = key.opener(&extent);
         for (number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
             opener
-                .open(number, package, &mut plain)
+                .open(number, package, &mut plaintext)
                 .context("failed to decrypt a package that was just encrypted")?;
-            black_box(&plain);
+            black_box(&plaintext);
         }
         Ok(())
     })

@@ -14,7 +14,7 @@ use super::processes::Processes;
 use super::transport::{Transport, Worker};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use cipher::Rates;
+use cipher::CipherThroughput;
 use indicatif::ProgressBar;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
 /// Duration of each run against a bucket. Must be well above the 10 ms resolution of CPU times.
-const SLICE: Duration = Duration::from_secs(1);
+const RUN_DURATION: Duration = Duration::from_secs(1);
 /// Maximum amount of data left in each bucket.
 const STORED_BYTES_MAX: ByteSize = ByteSize::mib(1024);
-const SSE: &str = "x-amz-server-side-encryption";
+const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
     <SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
 
@@ -79,9 +79,9 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
              gateway's process id with --pids"
         );
     }
-    ensure_unencrypted(&plain.bucket().await?).await?;
+    ensure_unencrypted(&plain.ensure_bucket_client().await?).await?;
     let encrypted = plain.with_bucket(format!("{}-sse", plain.bucket_name()));
-    encrypt_by_default(&encrypted.bucket().await?).await?;
+    enable_default_encryption(&encrypted.ensure_bucket_client().await?).await?;
     let (mut rows, mut loads) = (Vec::new(), Vec::new());
     let plain_transports = transports(&plain, &arguments).await?;
     for pair in plain_transports
@@ -107,7 +107,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
                     .push(run_alternating(loads, row.operation, round, &plain.processes).await?);
             }
         }
-        rates.push(tokio::task::spawn_blocking(Rates::measure).await??);
+        rates.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
     }
     bar.finish_and_clear();
     let report = report::Report::new(rows.as_flattened(), &rates, arguments.size);
@@ -119,12 +119,12 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     Ok(())
 }
 
-async fn encrypt_by_default(bucket: &S3) -> Result<()> {
-    let default = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
-    let set = bucket
-        .ask("PUT", None, &[("encryption", "")], &[], default)
+async fn enable_default_encryption(bucket: &S3) -> Result<()> {
+    let configuration = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
+    let result = bucket
+        .ask("PUT", None, &[("encryption", "")], &[], configuration)
         .await;
-    set.map(drop).with_context(|| {
+    result.map(drop).with_context(|| {
         format!(
             "failed to enable default encryption on bucket {}",
             bucket.bucket()
@@ -133,7 +133,7 @@ async fn encrypt_by_default(bucket: &S3) -> Result<()> {
 }
 
 async fn ensure_unencrypted(plain: &S3) -> Result<()> {
-    let stored = plain
+    let response = plain
         .ask(
             "PUT",
             Some("bench/encryption/probe"),
@@ -142,7 +142,7 @@ async fn ensure_unencrypted(plain: &S3) -> Result<()> {
             Bytes::new(),
         )
         .await?;
-    if stored.header(SSE).is_some() {
+    if response.header(SSE_HEADER).is_some() {
         bail!(
             "bucket {} is encrypted too, by its default or by the gateway's `encrypt` option: an \
              unencrypted bucket is needed as the baseline",
@@ -157,14 +157,15 @@ async fn transports(
     gateway: &TargetGateway,
     arguments: &EncryptionArguments,
 ) -> Result<Vec<Transport>> {
-    let mut transports = vec![Transport::http(gateway.bucket().await?)];
-    let memory = (arguments.concurrency.into(), arguments.size.as_usize());
+    let mut transports = vec![Transport::http(gateway.ensure_bucket_client().await?)];
+    let buffer_requirements = (arguments.concurrency.into(), arguments.size.as_usize());
     for endpoint in gateway
-        .rdma
+        .rdma_endpoints
         .iter()
         .filter(|_| arguments.gateway.requests_rdma())
     {
-        let transport = Transport::native(gateway, endpoint, memory, WireEncryption::Auto).await;
+        let transport =
+            Transport::native(gateway, endpoint, buffer_requirements, WireEncryption::Auto).await;
         transports.push(transport.with_context(|| format!("failed to connect to {endpoint}"))?);
     }
     Ok(transports)
@@ -183,8 +184,8 @@ async fn run_alternating(
             encrypted.run(operation, processes).await?,
         ]);
     }
-    let first = encrypted.run(operation, processes).await?;
-    Ok([plain.run(operation, processes).await?, first])
+    let encrypted_result = encrypted.run(operation, processes).await?;
+    Ok([plain.run(operation, processes).await?, encrypted_result])
 }
 
 impl Load {
@@ -205,15 +206,15 @@ impl Load {
 
     async fn run(&mut self, operation: Operation, processes: &Processes) -> Result<Measurement> {
         let workers = std::mem::take(&mut self.workers);
-        let (measured, workers) =
-            load::run(operation, &self.objects, workers, SLICE, processes).await?;
+        let (measurement, workers) =
+            load::run(operation, &self.objects, workers, RUN_DURATION, processes).await?;
         self.workers = workers;
-        match &measured.first_failure {
+        match &measurement.first_failure {
             Some(failure) => bail!(
                 "{} requests failed; first error: {failure}",
-                measured.failures
+                measurement.failures
             ),
-            None => Ok(measured),
+            None => Ok(measurement),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Results of `tenfour bench encryption`, as a table and as JSON.
 
 use super::Row;
-use super::cipher::Rates;
+use super::cipher::CipherThroughput;
 use crate::load::Measurement;
 use crate::processes::GATEWAY_ROLE;
 use serde::Serialize;
@@ -37,7 +37,7 @@ struct ReportRow {
 
 impl Report {
     /// `rates` has one entry for each round.
-    pub(super) fn new(rows: &[Row], rates: &[Rates], size: ByteSize) -> Self {
+    pub(super) fn new(rows: &[Row], rates: &[CipherThroughput], size: ByteSize) -> Self {
         let openssl: Option<Vec<f64>> = rates.iter().map(|rates| rates.openssl).collect();
         let openssl = openssl.as_deref();
         Self {
@@ -95,11 +95,11 @@ impl Report {
 
 impl ReportRow {
     fn new(row: &Row, openssl: Option<&[f64]>, bytes: f64) -> Self {
-        let median_of = |side: usize, metric: &dyn Fn(&Measurement) -> f64| {
-            median(row.rounds.iter().map(|pair| metric(&pair[side])))
+        let median_of = |column: usize, metric: &dyn Fn(&Measurement) -> f64| {
+            median(row.rounds.iter().map(|pair| metric(&pair[column])))
         };
-        let rate = |measured: &Measurement| measured.operations_per_second() * bytes / 1e6;
-        let added = || {
+        let rate = |measurement: &Measurement| measurement.operations_per_second() * bytes / 1e6;
+        let added_ms = || {
             row.rounds
                 .iter()
                 .map(|[plain, encrypted]| cpu_ms(encrypted) - cpu_ms(plain))
@@ -112,11 +112,11 @@ impl ReportRow {
             encrypted_mb_per_s: median_of(1, &rate),
             plain_ms: median_of(0, &cpu_ms),
             encrypted_ms: median_of(1, &cpu_ms),
-            added_ms: median(added()),
-            added_ms_quartiles: [0.25, 0.75].map(|share| quantile(added(), share)),
+            added_ms: median(added_ms()),
+            added_ms_quartiles: [0.25, 0.75].map(|fraction| quantile(added_ms(), fraction)),
             openssl_ms: openssl_ms().map(median),
             added_by_openssl: openssl_ms()
-                .map(|ms| median(added().zip(ms).map(|(added, ms)| added / ms))),
+                .map(|ms| median(added_ms().zip(ms).map(|(added_ms, ms)| added_ms / ms))),
         }
     }
 
@@ -141,13 +141,13 @@ impl ReportRow {
 
 /// Returns the gateway's CPU time per operation. Nodes and metadata replicas do the same work for
 /// both buckets, and would only add noise.
-fn cpu_ms(measured: &Measurement) -> f64 {
-    let seconds = measured
+fn cpu_ms(measurement: &Measurement) -> f64 {
+    let seconds = measurement
         .cpu
         .get(GATEWAY_ROLE)
         .copied()
-        .unwrap_or_else(|| measured.cpu_seconds());
-    seconds * 1e3 / measured.operations().max(1) as f64
+        .unwrap_or_else(|| measurement.cpu_seconds());
+    seconds * 1e3 / measurement.operations().max(1) as f64
 }
 
 fn median(values: impl Iterator<Item = f64>) -> f64 {
@@ -160,7 +160,7 @@ fn quantile(values: impl Iterator<Item = f64>, q: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     let rank = values.len().saturating_sub(1) as f64 * q;
     let [below, above] =
-        [rank.floor(), rank.ceil()].map(|at| values.get(at as usize).copied().unwrap_or(0.0));
+        [rank.floor(), rank.ceil()].map(|index| values.get(index as usize).copied().unwrap_or(0.0));
     below + (above - below) * rank.fract()
 }
 
@@ -194,17 +194,21 @@ mod tests {
             transport: "http".into(),
             rounds: rounds.into(),
         };
-        let line = ReportRow::new(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
+        let report_row = ReportRow::new(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
         assert_eq!(
-            (line.plain_ms, line.encrypted_ms, line.plain_mb_per_s),
+            (
+                report_row.plain_ms,
+                report_row.encrypted_ms,
+                report_row.plain_mb_per_s
+            ),
             (250.0, 250.0, 4.0)
         );
         assert_eq!(
-            (line.added_ms, line.added_ms_quartiles),
+            (report_row.added_ms, report_row.added_ms_quartiles),
             (125.0, [-62.5, 187.5])
         );
         assert_eq!(
-            (line.openssl_ms, line.added_by_openssl),
+            (report_row.openssl_ms, report_row.added_by_openssl),
             (Some(250.0), Some(0.5))
         );
         assert_eq!(ReportRow::new(&row, None, 1e6).cells()[8..], ["-", "-"]);

@@ -5,32 +5,32 @@ use anyhow::Result;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// Restores this thread's previous CPU affinity when dropped.
-pub(super) struct Pinned {
-    previous: CpuSet,
+pub(super) struct AffinityGuard {
+    previous_affinity: CpuSet,
     pub(super) peer_core: usize,
 }
 
-impl Pinned {
+impl AffinityGuard {
     /// Pins this thread to its first allowed core. Returns `None` if there is no second core for
     /// the peer.
     pub(super) fn pin() -> Result<Option<Self>> {
-        let previous = sched_getaffinity(None)?;
-        let mut usable = (0..CpuSet::MAX_CPU).filter(|cpu| previous.is_set(*cpu));
-        let (Some(own), Some(peer_core)) = (usable.next(), usable.next()) else {
+        let previous_affinity = sched_getaffinity(None)?;
+        let mut allowed_cores = (0..CpuSet::MAX_CPU).filter(|cpu| previous_affinity.is_set(*cpu));
+        let (Some(own_core), Some(peer_core)) = (allowed_cores.next(), allowed_cores.next()) else {
             return Ok(None);
         };
-        pin_to_core(own)?;
+        pin_to_core(own_core)?;
         Ok(Some(Self {
-            previous,
+            previous_affinity,
             peer_core,
         }))
     }
 }
 
-impl Drop for Pinned {
+impl Drop for AffinityGuard {
     fn drop(&mut self) {
         // On failure the thread stays pinned, which only affects performance.
-        let _ = sched_setaffinity(None, &self.previous);
+        let _ = sched_setaffinity(None, &self.previous_affinity);
     }
 }
 

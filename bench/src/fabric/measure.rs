@@ -1,9 +1,11 @@
 //! The measuring side of `tenfour bench fabric`: starts the peer process and times the operations.
 
-use super::cores::Pinned;
-use super::peer::{GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode, encode, region};
+use super::cores::AffinityGuard;
+use super::peer::{
+    GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode_remote, encode_remote, lease_region,
+};
 use super::step::{Driver, OperationKind};
-use super::{Mode, RunConfig, endpoint, open_domain};
+use super::{PollMode, RunConfig, endpoint, open_domain};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
@@ -22,13 +24,13 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Untimed operations before each measurement.
 const WARM_UP_ROUNDS: usize = 200;
 /// Operations between clock reads when measuring throughput.
-const CLOCK_CHECK_EVERY: usize = 32;
+const OPERATIONS_PER_CLOCK_CHECK: usize = 32;
 
 /// One row of the table.
 pub(super) struct Measurement {
     pub(super) provider: Provider,
     pub(super) encryption: WireEncryption,
-    pub(super) mode: Mode,
+    pub(super) mode: PollMode,
     pub(super) kind: OperationKind,
     pub(super) size: ByteSize,
     pub(super) latency_ns: Histogram<u64>,
@@ -55,7 +57,7 @@ pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
     for size in &bench.config.sizes {
         for kind in OperationKind::ALL
             .into_iter()
-            .filter(|kind| kind.fits(*size))
+            .filter(|kind| kind.supports_size(*size))
         {
             rows.push(
                 bench
@@ -83,16 +85,16 @@ struct Bench {
     /// The region that the peer writes to.
     _local_region: Grant<Open>,
     _dir: tempfile::TempDir,
-    _pinned: Option<Pinned>,
+    _affinity_guard: Option<AffinityGuard>,
 }
 
 impl Bench {
     async fn start(config: RunConfig) -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let pinned = if config.mode == Mode::Event {
+        let affinity_guard = if config.mode == PollMode::Event {
             None
         } else {
-            Pinned::pin()?
+            AffinityGuard::pin()?
         };
         let key: [u8; 32] = rand::random();
         let domain = open_domain(
@@ -105,7 +107,7 @@ impl Bench {
         let child = spawn_peer(
             &listener.local_endpoint(),
             config.mode,
-            pinned.as_ref(),
+            affinity_guard.as_ref(),
             &hex::encode(key),
         )?;
         let incoming = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
@@ -113,19 +115,21 @@ impl Bench {
             .context("timed out waiting for the peer process to connect")??
             .accept(Vec::new())
             .await?;
-        let local_region = region(&domain).await?;
+        let local_region = lease_region(&domain).await?;
         let length = local_region.len();
         let local_region = connection.grant_write(local_region, 0..length, GRANT_TTL)?;
         connection
-            .send(encode(local_region.remote()).into())
+            .send(encode_remote(local_region.remote()).into())
             .await?;
         let Received::Message(setup) = connection.recv().await? else {
             bail!("expected a setup message from the peer")
         };
         let regions = setup.split_at_checked(REMOTE_BYTES);
-        let regions = regions.and_then(|(to, from)| Some((decode(to)?, decode(from)?)));
+        let regions = regions.and_then(|(writable, readable)| {
+            Some((decode_remote(writable)?, decode_remote(readable)?))
+        });
         let regions = regions.context("malformed setup message from the peer")?;
-        let source = region(&domain).await?.freeze();
+        let source = lease_region(&domain).await?.freeze();
         Ok(Self {
             config,
             domain,
@@ -135,7 +139,7 @@ impl Bench {
             regions,
             _local_region: local_region,
             _dir: dir,
-            _pinned: pinned,
+            _affinity_guard: affinity_guard,
         })
     }
 
@@ -170,7 +174,7 @@ impl Bench {
                 .record(started.elapsed().as_nanos() as u64 / kind.operations_per_sample())?;
         }
         let cpu_seconds = self.cpu_seconds()? - cpu_before;
-        let rate = if kind.has_rate() {
+        let rate = if kind.measures_throughput() {
             Some(rate(duration, &mut driver).await?)
         } else {
             None
@@ -200,22 +204,22 @@ async fn rate(duration: Duration, driver: &mut Driver) -> Result<f64> {
     let started = Instant::now();
     let mut operations = 0;
     while started.elapsed() < duration {
-        for _ in 0..CLOCK_CHECK_EVERY {
+        for _ in 0..OPERATIONS_PER_CLOCK_CHECK {
             driver.post().await?;
         }
-        operations += CLOCK_CHECK_EVERY;
+        operations += OPERATIONS_PER_CLOCK_CHECK;
     }
     Ok(operations as f64 / started.elapsed().as_secs_f64())
 }
 
 fn spawn_peer(
     endpoint: &Endpoint,
-    mode: Mode,
-    pinned: Option<&Pinned>,
+    mode: PollMode,
+    affinity_guard: Option<&AffinityGuard>,
     key: &str,
 ) -> Result<Child> {
     let spin_us = mode.spin().as_micros().to_string();
-    let cpu = pinned.map(|pinned| format!("--cpu={}", pinned.peer_core));
+    let cpu = affinity_guard.map(|affinity_guard| format!("--cpu={}", affinity_guard.peer_core));
     Command::new(std::env::current_exe()?)
         .args([
             "bench",

@@ -64,14 +64,14 @@ pub struct FabricBenchArguments {
 
 /// How an end waits for completions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Mode {
+enum PollMode {
     /// Sleeps until woken.
     Event,
     /// Busy-polls for this long before sleeping.
     Busy(Duration),
 }
 
-impl Mode {
+impl PollMode {
     fn name(self) -> &'static str {
         match self {
             Self::Event => "event",
@@ -92,7 +92,7 @@ impl Mode {
 struct RunConfig {
     provider: Provider,
     encryption: WireEncryption,
-    mode: Mode,
+    mode: PollMode,
     sizes: Vec<ByteSize>,
     duration: Duration,
     address: IpAddr,
@@ -124,15 +124,15 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
                 depth: usize::from(arguments.depth),
             };
             // Spawn a task, because the runtime polls its root future less promptly than tasks.
-            let measured = tokio::spawn(measure::run(config)).await?;
+            let measurements = tokio::spawn(measure::run(config)).await?;
             let name = name(provider, encryption);
-            rows.extend(measured.with_context(|| format!("{name}, {}", mode.name()))?);
+            rows.extend(measurements.with_context(|| format!("{name}, {}", mode.name()))?);
             eprintln!("{name}, {}: done", mode.name());
         }
     }
     print(&rows);
     if let Some(path) = &arguments.json {
-        let rows: Vec<_> = rows.iter().map(as_json).collect();
+        let rows: Vec<_> = rows.iter().map(to_json).collect();
         std::fs::write(path, serde_json::to_vec_pretty(&json!({ "rows": rows }))?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
@@ -171,7 +171,7 @@ fn name(provider: Provider, encryption: WireEncryption) -> String {
 }
 
 /// Returns the combinations of encryption and mode to measure for `provider`.
-fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, Mode)> {
+fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, PollMode)> {
     let encryptions: &[WireEncryption] = match provider {
         Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always],
         Provider::Shm | Provider::Verbs => &[WireEncryption::Never],
@@ -185,13 +185,13 @@ fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, Mode)> {
 
 /// Returns the modes to measure. TCP always blocks in the kernel, and busy-polling needs a core for
 /// each end.
-fn modes(provider: Provider, spin_us: u64) -> Vec<Mode> {
+fn modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let busy = Mode::Busy(Duration::from_micros(spin_us));
+    let busy = PollMode::Busy(Duration::from_micros(spin_us));
     match provider {
-        Provider::Tcp => vec![Mode::Event],
-        Provider::Shm | Provider::Verbs if spin_us == 0 || cores < 2 => vec![Mode::Event],
-        Provider::Shm | Provider::Verbs => vec![Mode::Event, busy],
+        Provider::Tcp => vec![PollMode::Event],
+        Provider::Shm | Provider::Verbs if spin_us == 0 || cores < 2 => vec![PollMode::Event],
+        Provider::Shm | Provider::Verbs => vec![PollMode::Event, busy],
     }
 }
 
@@ -253,7 +253,7 @@ fn print(rows: &[Measurement]) {
     );
 }
 
-fn as_json(row: &Measurement) -> serde_json::Value {
+fn to_json(row: &Measurement) -> serde_json::Value {
     json!({
         "fabric": row.provider.to_string(),
         "encrypted": row.encryption == WireEncryption::Always,

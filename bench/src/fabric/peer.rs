@@ -48,37 +48,45 @@ pub async fn run(arguments: PeerArguments) -> Result<()> {
 
 async fn serve(arguments: PeerArguments) -> Result<()> {
     arguments.cpu.map(super::cores::pin_to_core).transpose()?;
-    let at: Endpoint = arguments.at.parse()?;
+    let endpoint: Endpoint = arguments.at.parse()?;
     let key = std::env::var(KEY_VARIABLE).with_context(|| format!("{KEY_VARIABLE} is not set"))?;
     // The measuring end decides whether the connection is encrypted.
     let (spin, encryption) = (
         Duration::from_micros(arguments.spin_us),
         WireEncryption::Auto,
     );
-    let domain = open_domain(at.provider(), spin, ClusterKey::from_hex(&key)?, encryption)?;
-    let connection = domain.connect(&at, ConnectOptions::default()).await?;
-    let write_region = region(&domain).await?;
+    let domain = open_domain(
+        endpoint.provider(),
+        spin,
+        ClusterKey::from_hex(&key)?,
+        encryption,
+    )?;
+    let connection = domain.connect(&endpoint, ConnectOptions::default()).await?;
+    let write_region = lease_region(&domain).await?;
     let length = write_region.len();
     let write_region = connection.grant_write(write_region, 0..length, GRANT_TTL)?;
-    let source = region(&domain).await?.freeze();
+    let source = lease_region(&domain).await?.freeze();
     let read_grant = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
     connection
         .send(
-            [encode(write_region.remote()), encode(read_grant.remote())]
-                .concat()
-                .into(),
+            [
+                encode_remote(write_region.remote()),
+                encode_remote(read_grant.remote()),
+            ]
+            .concat()
+            .into(),
         )
         .await?;
     let Received::Message(setup) = connection.recv().await? else {
         bail!("received immediate data before the setup message")
     };
-    let to = decode(&setup).context("malformed setup message")?;
+    let remote = decode_remote(&setup).context("malformed setup message")?;
     let mut peer = Peer {
         domain,
         connection,
         source,
-        remote: to,
-        granted: None,
+        remote,
+        pending_grant: None,
     };
     while let Ok(received) = peer.connection.recv().await {
         peer.respond(received).await?;
@@ -93,13 +101,13 @@ struct Peer {
     /// The remote range that this peer may write to.
     remote: Remote,
     /// The outstanding grant, which the other end has requested but not yet filled.
-    granted: Option<Grant>,
+    pending_grant: Option<Grant>,
 }
 
 impl Peer {
     async fn respond(&mut self, received: Received) -> Result<()> {
         match received {
-            Received::Immediate { value, bytes } => match self.granted.take() {
+            Received::Immediate { value, bytes } => match self.pending_grant.take() {
                 Some(grant) => {
                     drop(grant.seal().await);
                     drop(
@@ -109,13 +117,13 @@ impl Peer {
                     );
                 }
                 None => {
-                    let page = self
+                    let payload = self
                         .source
                         .slice(0..bytes as usize)
                         .context("immediate data out of range")?;
                     drop(
                         self.connection
-                            .post_write(page, self.remote, Some(value))
+                            .post_write(payload, self.remote, Some(value))
                             .await?,
                     );
                 }
@@ -129,8 +137,8 @@ impl Peer {
                             as usize;
                     let buffer = self.domain.pool().lease(bytes).await?;
                     let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL)?;
-                    let remote = encode(grant.remote());
-                    self.granted = Some(grant);
+                    let remote = encode_remote(grant.remote());
+                    self.pending_grant = Some(grant);
                     drop(self.connection.post_send(remote.into()).await?);
                 }
                 _ => bail!("unknown message type"),
@@ -141,13 +149,13 @@ impl Peer {
 }
 
 /// Leases a buffer for the largest operation, and touches it so that its pages are resident.
-pub(super) async fn region(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
+pub(super) async fn lease_region(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
     let mut buffer = domain.pool().lease(SIZE_MAX as usize).await?;
     buffer.fill(0x5a);
     Ok(buffer)
 }
 
-pub(super) fn encode(remote: Remote) -> Vec<u8> {
+pub(super) fn encode_remote(remote: Remote) -> Vec<u8> {
     [
         &remote.address.to_le_bytes()[..],
         &remote.bytes.to_le_bytes(),
@@ -156,7 +164,7 @@ pub(super) fn encode(remote: Remote) -> Vec<u8> {
     .concat()
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Option<Remote> {
+pub(super) fn decode_remote(bytes: &[u8]) -> Option<Remote> {
     let (address, rest) = bytes.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
     let key = rest.first_chunk()?;

@@ -1,7 +1,7 @@
 //! Drives one kind of operation for `tenfour bench fabric`, either one at a time or with many
 //! outstanding.
 
-use super::peer::{GRANT_REQUEST, NO_REPLY, PING, decode};
+use super::peer::{GRANT_REQUEST, NO_REPLY, PING, decode_remote};
 use super::{ByteSize, RunConfig};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -51,11 +51,11 @@ impl OperationKind {
         }
     }
 
-    pub(super) fn has_rate(self) -> bool {
+    pub(super) fn measures_throughput(self) -> bool {
         matches!(self, Self::Write | Self::Read | Self::Send)
     }
 
-    pub(super) fn fits(self, size: ByteSize) -> bool {
+    pub(super) fn supports_size(self, size: ByteSize) -> bool {
         self != Self::Send || size.0 <= MESSAGE_BYTES_MAX as u64
     }
 }
@@ -72,8 +72,8 @@ pub(super) struct Driver {
     no_reply: Bytes,
     grant_request: Bytes,
     buffers: Vec<Buffer>,
-    posted: VecDeque<Completion<()>>,
-    reading: VecDeque<Completion<Buffer>>,
+    pending_writes_and_sends: VecDeque<Completion<()>>,
+    pending_reads: VecDeque<Completion<Buffer>>,
 }
 
 impl Driver {
@@ -84,7 +84,7 @@ impl Driver {
         domain: &Domain,
         connection: &Connection,
         source: &Frozen,
-        (to, from): (Remote, Remote),
+        (write_region, read_region): (Remote, Remote),
     ) -> Result<Self> {
         let mut buffers = Vec::new();
         while kind == OperationKind::Read && buffers.len() < config.depth {
@@ -102,16 +102,18 @@ impl Driver {
             source: source
                 .slice(0..size.as_usize())
                 .context("size out of range")?,
-            write_remote: to,
-            read_remote: from.sub(0, size.0 as u32).context("size out of range")?,
+            write_remote: write_region,
+            read_remote: read_region
+                .sub(0, size.0 as u32)
+                .context("size out of range")?,
             ping: message(PING),
             no_reply: message(NO_REPLY),
             grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
                 .concat()
                 .into(),
             buffers,
-            posted: VecDeque::new(),
-            reading: VecDeque::new(),
+            pending_writes_and_sends: VecDeque::new(),
+            pending_reads: VecDeque::new(),
         })
     }
 
@@ -125,11 +127,11 @@ impl Driver {
                     .await?;
             }
             OperationKind::WriteWithImmediate => {
-                let posted = connection
+                let completion = connection
                     .post_write(self.source.clone(), self.write_remote, Some(7))
                     .await?;
                 connection.recv().await?;
-                drop(posted);
+                drop(completion);
             }
             OperationKind::Read => {
                 let buffer = self.buffers.pop().context("no buffer available")?;
@@ -137,32 +139,32 @@ impl Driver {
                     .push(connection.read(buffer, self.read_remote).await?);
             }
             OperationKind::Send => {
-                let posted = connection.post_send(self.ping.clone()).await?;
+                let completion = connection.post_send(self.ping.clone()).await?;
                 connection.recv().await?;
-                drop(posted);
+                drop(completion);
             }
-            OperationKind::Grant => self.grant().await?,
+            OperationKind::Grant => self.run_grant_cycle().await?,
         }
         Ok(())
     }
 
-    async fn grant(&self) -> Result<()> {
-        let request_sent = self
+    async fn run_grant_cycle(&self) -> Result<()> {
+        let send_completion = self
             .connection
             .post_send(self.grant_request.clone())
             .await?;
         let Received::Message(grant) = self.connection.recv().await? else {
             bail!("expected a grant from the peer")
         };
-        let to = decode(&grant).context("malformed grant")?;
-        let written = self
+        let remote = decode_remote(&grant).context("malformed grant")?;
+        let write_completion = self
             .connection
-            .post_write(self.source.clone(), to, Some(9))
+            .post_write(self.source.clone(), remote, Some(9))
             .await?;
-        let done = self.connection.recv().await?;
-        drop((request_sent, written));
-        match done {
-            Received::Message(done) if &done[..] == b"done" => Ok(()),
+        let acknowledgement = self.connection.recv().await?;
+        drop((send_completion, write_completion));
+        match acknowledgement {
+            Received::Message(acknowledgement) if &acknowledgement[..] == b"done" => Ok(()),
             _ => bail!("the peer did not confirm that the grant was sealed"),
         }
     }
@@ -173,22 +175,22 @@ impl Driver {
             let buffer = match self.buffers.pop() {
                 Some(buffer) => buffer,
                 None => {
-                    self.reading
+                    self.pending_reads
                         .pop_front()
                         .context("no buffer available")?
                         .await?
                 }
             };
-            self.reading
+            self.pending_reads
                 .push_back(self.connection.post_read(buffer, self.read_remote).await?);
             return Ok(());
         }
-        if self.posted.len() >= self.depth
-            && let Some(oldest) = self.posted.pop_front()
+        if self.pending_writes_and_sends.len() >= self.depth
+            && let Some(oldest) = self.pending_writes_and_sends.pop_front()
         {
             oldest.await?;
         }
-        let posted = match self.kind {
+        let completion = match self.kind {
             OperationKind::Send => self.connection.post_send(self.no_reply.clone()).await?,
             _ => {
                 self.connection
@@ -196,16 +198,16 @@ impl Driver {
                     .await?
             }
         };
-        self.posted.push_back(posted);
+        self.pending_writes_and_sends.push_back(completion);
         Ok(())
     }
 
     /// Waits for all outstanding operations.
     pub(super) async fn drain(&mut self) -> Result<()> {
-        while let Some(oldest) = self.posted.pop_front() {
+        while let Some(oldest) = self.pending_writes_and_sends.pop_front() {
             oldest.await?;
         }
-        while let Some(oldest) = self.reading.pop_front() {
+        while let Some(oldest) = self.pending_reads.pop_front() {
             self.buffers.push(oldest.await?);
         }
         Ok(())

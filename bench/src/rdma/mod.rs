@@ -66,7 +66,7 @@ struct Row {
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
-    measured: Measurement,
+    measurement: Measurement,
     /// Increase of the gateways' counters during the measurement.
     counters: Counters,
 }
@@ -113,16 +113,16 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     }
     report::print(&rows, &gateway.processes);
     if let Some(path) = &arguments.json {
-        std::fs::write(path, serde_json::to_vec_pretty(&report::as_json(&rows))?)
+        std::fs::write(path, serde_json::to_vec_pretty(&report::to_json(&rows))?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let failures: u64 = rows.iter().map(|row| row.measured.failures).sum();
+    let failures: u64 = rows.iter().map(|row| row.measurement.failures).sum();
     match rows
         .iter()
-        .find_map(|row| Some((&row.transport, row.measured.first_failure.as_deref()?)))
+        .find_map(|row| Some((&row.transport, row.measurement.first_failure.as_deref()?)))
     {
-        Some((over, failure)) => {
-            bail!("{failures} requests failed; the first, over {over}: {failure}")
+        Some((transport_name, failure)) => {
+            bail!("{failures} requests failed; the first, over {transport_name}: {failure}")
         }
         None => Ok(()),
     }
@@ -131,7 +131,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
 /// Returns HTTP plus the transports given by `--fabric`, which must be reachable, or else all
 /// reachable ones.
 async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Result<Vec<Transport>> {
-    let mut transports = vec![Transport::http(gateway.bucket().await?)];
+    let mut transports = vec![Transport::http(gateway.ensure_bucket_client().await?)];
     let max_concurrency = arguments
         .concurrency
         .iter()
@@ -140,8 +140,8 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
         .unwrap_or(1)
         .max(1);
     let size = arguments.sizes.iter().max().copied().unwrap_or_default();
-    for endpoint in &gateway.rdma {
-        let before = transports.len();
+    for endpoint in &gateway.rdma_endpoints {
+        let previous_count = transports.len();
         // A gateway may support only one of the two: older versions do not encrypt, and others
         // reject plaintext.
         let encryptions = match endpoint.provider() {
@@ -161,7 +161,7 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
                 Err(error)
                     if arguments.gateway.fabric.is_empty()
                         || remaining > 0
-                        || transports.len() > before =>
+                        || transports.len() > previous_count =>
                 {
                     eprintln!("skipping {endpoint} with encryption {encryption}: {error:#}");
                 }
@@ -194,7 +194,7 @@ impl Bench<'_> {
         let mut rows = Vec::new();
         let mut workers = Vec::new();
         for transport in self.transports {
-            let (_, warm) = load::run(
+            let (_, warmed_workers) = load::run(
                 operation,
                 objects,
                 transport.workers(concurrency),
@@ -202,32 +202,39 @@ impl Bench<'_> {
                 &Processes::default(),
             )
             .await?;
-            workers.push(warm);
-            let (over, measured, counters) = (
+            workers.push(warmed_workers);
+            let (transport_name, measurement, counters) = (
                 transport.name.clone(),
                 Measurement::empty()?,
                 Counters::new(),
             );
             rows.push(Row {
-                transport: over,
+                transport: transport_name,
                 operation,
                 size,
                 concurrency,
-                measured,
+                measurement,
                 counters,
             });
         }
         for round in 0..rounds as usize {
-            for at in round_order(round, self.transports.len()) {
-                let (Some(row), Some(workers)) = (rows.get_mut(at), workers.get_mut(at)) else {
+            for index in round_order(round, self.transports.len()) {
+                let (Some(row), Some(workers)) = (rows.get_mut(index), workers.get_mut(index))
+                else {
                     continue;
                 };
                 let before = self.gateway.counters().await?;
-                let taken = std::mem::take(workers);
-                let (measured, returned) =
-                    load::run(operation, objects, taken, slice, &self.gateway.processes).await?;
-                *workers = returned;
-                row.measured.merge(measured)?;
+                let slice_workers = std::mem::take(workers);
+                let (measurement, idle_workers) = load::run(
+                    operation,
+                    objects,
+                    slice_workers,
+                    slice,
+                    &self.gateway.processes,
+                )
+                .await?;
+                *workers = idle_workers;
+                row.measurement.merge(measurement)?;
                 counters::add_delta(&mut row.counters, &before, &self.gateway.counters().await?);
             }
         }
@@ -238,7 +245,7 @@ impl Bench<'_> {
 /// Returns the order of the transports in a round. Each order is followed by its reverse, so that
 /// no transport always runs first, or always after the same other one.
 fn round_order(round: usize, count: usize) -> Vec<usize> {
-    let order = (0..count).map(|turn| (round / 2 + turn) % count);
+    let order = (0..count).map(|position| (round / 2 + position) % count);
     if round.is_multiple_of(2) {
         order.collect()
     } else {
@@ -259,16 +266,16 @@ impl Row {
 
     /// Converts a total in seconds to microseconds per operation.
     fn us_per_op(&self, seconds: f64) -> f64 {
-        seconds * 1e6 / self.measured.operations().max(1) as f64
+        seconds * 1e6 / self.measurement.operations().max(1) as f64
     }
 
     /// CPU microseconds per operation of the servers with this role.
-    fn role_us(&self, role: &str) -> f64 {
-        self.us_per_op(self.measured.cpu.get(role).copied().unwrap_or(0.0))
+    fn role_cpu_us(&self, role: &str) -> f64 {
+        self.us_per_op(self.measurement.cpu.get(role).copied().unwrap_or(0.0))
     }
 
-    fn client_us(&self) -> f64 {
-        self.us_per_op(self.measured.client_cpu_seconds)
+    fn client_cpu_us(&self) -> f64 {
+        self.us_per_op(self.measurement.client_cpu_seconds)
     }
 
     /// Percentage of GETs served from the gateways' cache.
@@ -277,24 +284,24 @@ impl Row {
             .counters
             .get("cache_hits")
             .filter(|_| self.operation == Operation::Get)?;
-        Some(hits as f64 * 100.0 / self.measured.operations().max(1) as f64)
+        Some(hits as f64 * 100.0 / self.measurement.operations().max(1) as f64)
     }
 
     /// Gateway CPU microseconds per operation, if gateways are measured separately from other
     /// servers.
-    fn gateway_us(&self) -> Option<f64> {
-        self.measured
+    fn gateway_cpu_us(&self) -> Option<f64> {
+        self.measurement
             .cpu
             .contains_key(GATEWAY_ROLE)
-            .then(|| self.role_us(GATEWAY_ROLE))
+            .then(|| self.role_cpu_us(GATEWAY_ROLE))
     }
 
-    fn client_and_gateway_us(&self) -> Option<f64> {
-        Some(self.client_us() + self.gateway_us()?)
+    fn client_and_gateway_cpu_us(&self) -> Option<f64> {
+        Some(self.client_cpu_us() + self.gateway_cpu_us()?)
     }
 
-    fn total_us(&self) -> f64 {
-        self.client_us() + self.us_per_op(self.measured.cpu_seconds())
+    fn total_cpu_us(&self) -> f64 {
+        self.client_cpu_us() + self.us_per_op(self.measurement.cpu_seconds())
     }
 }
 
@@ -315,16 +322,16 @@ mod tests {
                     "{rounds:?}"
                 );
                 for other in (0..count).filter(|other| *other != one) {
-                    let follows = |first: usize, then: usize| {
+                    let count_adjacent = |first: usize, second: usize| {
                         rounds
                             .iter()
                             .flat_map(|round| round.windows(2))
-                            .filter(|pair| **pair == [first, then])
+                            .filter(|pair| **pair == [first, second])
                             .count()
                     };
                     assert_eq!(
-                        follows(one, other),
-                        follows(other, one),
+                        count_adjacent(one, other),
+                        count_adjacent(other, one),
                         "{one} and {other}: {rounds:?}"
                     );
                 }

@@ -12,7 +12,7 @@ use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "over"];
 
 pub(super) fn print(rows: &[Row], processes: &Processes) {
-    print_measured(rows, processes);
+    print_measurements(rows, processes);
     print_ratios(rows, processes);
     print_breakdown(rows);
 }
@@ -26,7 +26,7 @@ fn label_cells(row: &Row) -> Vec<String> {
     ]
 }
 
-fn print_measured(rows: &[Row], processes: &Processes) {
+fn print_measurements(rows: &[Row], processes: &Processes) {
     let mut header = [
         &LABEL_COLUMNS[..],
         &[
@@ -44,22 +44,26 @@ fn print_measured(rows: &[Row], processes: &Processes) {
     header.extend(roles.iter().map(String::as_str));
     header.push("all");
     let row = |row: &Row| {
-        let measured = &row.measured;
+        let measurement = &row.measurement;
         let mut cells = label_cells(row);
         cells.extend([
-            format!("{:.0}", measured.operations_per_second()),
+            format!("{:.0}", measurement.operations_per_second()),
             format!(
                 "{:.1}",
-                measured.operations_per_second() * row.size.0 as f64 / 1e6
+                measurement.operations_per_second() * row.size.0 as f64 / 1e6
             ),
-            format!("{:.0}", measured.quantile_us(0.5)),
-            format!("{:.0}", measured.quantile_us(0.99)),
-            format!("{:.0}", measured.quantile_us(0.999)),
-            measured.failures.to_string(),
-            format!("{:.0}", row.client_us()),
+            format!("{:.0}", measurement.quantile_us(0.5)),
+            format!("{:.0}", measurement.quantile_us(0.99)),
+            format!("{:.0}", measurement.quantile_us(0.999)),
+            measurement.failures.to_string(),
+            format!("{:.0}", row.client_cpu_us()),
         ]);
-        cells.extend(roles.iter().map(|role| format!("{:.0}", row.role_us(role))));
-        cells.push(format!("{:.0}", row.total_us()));
+        cells.extend(
+            roles
+                .iter()
+                .map(|role| format!("{:.0}", row.role_cpu_us(role))),
+        );
+        cells.push(format!("{:.0}", row.total_cpu_us()));
         cells
     };
     table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
@@ -85,8 +89,8 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
     if !processes.is_empty() {
         header.push("CPU all");
     }
-    let natives = rows.iter().filter(|row| !row.is_http());
-    let pairs = natives.filter_map(|row| {
+    let native_rows = rows.iter().filter(|row| !row.is_http());
+    let pairs = native_rows.filter_map(|row| {
         Some((
             row,
             rows.iter()
@@ -97,18 +101,18 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         let ratio = |metric: &dyn Fn(&Row) -> f64| format!("{:.2}", metric(row) / metric(http));
         let mut cells = label_cells(row);
         cells.extend([
-            ratio(&|row| row.measured.operations_per_second()),
-            ratio(&|row| row.measured.quantile_us(0.5)),
-            ratio(&|row| row.measured.quantile_us(0.99)),
-            ratio(&Row::client_us),
+            ratio(&|row| row.measurement.operations_per_second()),
+            ratio(&|row| row.measurement.quantile_us(0.5)),
+            ratio(&|row| row.measurement.quantile_us(0.99)),
+            ratio(&Row::client_cpu_us),
         ]);
         if has_gateway {
             cells.push(ratio(&|row| {
-                row.client_and_gateway_us().unwrap_or(f64::NAN)
+                row.client_and_gateway_cpu_us().unwrap_or(f64::NAN)
             }));
         }
         if !processes.is_empty() {
-            cells.push(ratio(&Row::total_us));
+            cells.push(ratio(&Row::total_cpu_us));
         }
         cells
     };
@@ -150,7 +154,7 @@ impl Breakdown {
             )
         };
         let wall = |name: &str| sum(&[name], |stage| stage.wall_seconds);
-        let mean_us = row.measured.latency_ns.mean() / 1e3;
+        let mean_us = row.measurement.latency_ns.mean() / 1e3;
         let (metadata_us, nodes_us, copy_us) = match row.operation {
             // Use busy time, to exclude waiting for the client's data.
             Operation::Put => {
@@ -186,16 +190,16 @@ fn print_breakdown(rows: &[Row]) {
             copy_us,
             Some(rest_us),
         ];
-        let others = [
-            Some(row.client_us()),
-            row.gateway_us(),
+        let extra_columns = [
+            Some(row.client_cpu_us()),
+            row.gateway_cpu_us(),
             row.cached_percent(),
         ];
         let cell = |us: Option<f64>| us.map_or("–".to_owned(), |us| format!("{us:.0}"));
         Some(
             label_cells(row)
                 .into_iter()
-                .chain(times.into_iter().chain(others).map(cell))
+                .chain(times.into_iter().chain(extra_columns).map(cell))
                 .collect(),
         )
     });
@@ -234,9 +238,9 @@ fn print_breakdown(rows: &[Row]) {
     );
 }
 
-pub(super) fn as_json(rows: &[Row]) -> Value {
+pub(super) fn to_json(rows: &[Row]) -> Value {
     let row_json = |row: &Row| {
-        let measured = &row.measured;
+        let measurement = &row.measurement;
         let breakdown = Breakdown::from_row(row).map(|breakdown| {
             json!({
                 "mean_us": breakdown.mean_us,
@@ -251,17 +255,17 @@ pub(super) fn as_json(rows: &[Row]) -> Value {
             "operation": row.operation.name(),
             "object_bytes": row.size.0,
             "concurrency": row.concurrency,
-            "seconds": measured.seconds,
-            "operations": measured.operations(),
-            "failures": measured.failures,
-            "operations_per_second": measured.operations_per_second(),
-            "p50_us": measured.quantile_us(0.5),
-            "p99_us": measured.quantile_us(0.99),
-            "p999_us": measured.quantile_us(0.999),
-            "client_cpu_us_per_operation": row.client_us(),
-            "client_and_gateway_cpu_us_per_operation": row.client_and_gateway_us(),
-            "all_cpu_us_per_operation": row.total_us(),
-            "cpu_seconds_by_role": measured.cpu,
+            "seconds": measurement.seconds,
+            "operations": measurement.operations(),
+            "failures": measurement.failures,
+            "operations_per_second": measurement.operations_per_second(),
+            "p50_us": measurement.quantile_us(0.5),
+            "p99_us": measurement.quantile_us(0.99),
+            "p999_us": measurement.quantile_us(0.999),
+            "client_cpu_us_per_operation": row.client_cpu_us(),
+            "client_and_gateway_cpu_us_per_operation": row.client_and_gateway_cpu_us(),
+            "all_cpu_us_per_operation": row.total_cpu_us(),
+            "cpu_seconds_by_role": measurement.cpu,
             "breakdown": breakdown,
             "cached_percent": row.cached_percent(),
             "counted": row.counters,

@@ -63,19 +63,19 @@ struct PeakLoad {
     stored: f64,
     transferred: f64,
     /// Number of helper nodes that reconstruct shards.
-    nodes: usize,
+    helper_nodes: usize,
 }
 
 /// Hours that the rebuild would take if limited by each resource alone.
 #[derive(Clone, Copy, PartialEq, Debug)]
-struct Hours {
+struct RebuildHours {
     reading: f64,
     storing: f64,
     links: f64,
     cores: f64,
 }
 
-impl Hours {
+impl RebuildHours {
     /// The resources work in parallel, so the slowest determines the total.
     fn total(&self) -> f64 {
         self.reading
@@ -85,7 +85,7 @@ impl Hours {
     }
 }
 
-fn cluster(nodes: u32, disks: u32) -> ClusterMap {
+fn build_cluster_map(nodes: u32, disks: u32) -> ClusterMap {
     let mut map = ClusterMap::default();
     for node in 0..nodes {
         let (endpoints, rack) = (Vec::new(), "rack".to_owned());
@@ -111,13 +111,13 @@ fn cluster(nodes: u32, disks: u32) -> ClusterMap {
 
 /// Simulates the loss of the first disk in a cluster of this size.
 fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad {
-    let mut map = cluster(nodes, disks);
+    let mut map = build_cluster_map(nodes, disks);
     map.groups = plan(
         &map,
         groups.unwrap_or_else(|| recommended_group_count(map.targets.len(), Level::NEWEST)),
     );
-    let lost = TargetId(0);
-    if let Some(target) = map.targets.get_mut(&lost) {
+    let lost_disk = TargetId(0);
+    if let Some(target) = map.targets.get_mut(&lost_disk) {
         target.state = TargetState::Poisoned;
     }
     let moves = diff(&map.groups, &refill(&map.groups, &map));
@@ -131,29 +131,29 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
     );
     let mut helpers = BTreeSet::new();
     let slot_share = 1.0 / moves.len().max(1) as f64;
-    let surviving_targets = |group| {
+    let surviving_disks = |group| {
         let row = map.row(group).into_iter().flat_map(|row| &row.slots);
         row.map(|slot_share| slot_share.target)
-            .filter(|target| *target != lost)
+            .filter(|target| *target != lost_disk)
             .collect::<Vec<_>>()
     };
-    for moved in &moves {
-        *stored.entry(moved.to).or_default() += slot_share;
-        if let Some(home) = map.node_of(moved.to) {
-            *bytes_in.entry(home).or_default() += slot_share;
+    for slot_move in &moves {
+        *stored.entry(slot_move.to).or_default() += slot_share;
+        if let Some(destination_node) = map.node_of(slot_move.to) {
+            *bytes_in.entry(destination_node).or_default() += slot_share;
         }
         // Each node with a surviving shard reconstructs an equal share; one of its ten inputs is
         // local.
-        let sources = surviving_targets(moved.group);
-        let part = slot_share / sources.len().max(1) as f64;
+        let sources = surviving_disks(slot_move.group);
+        let helper_share = slot_share / sources.len().max(1) as f64;
         for node in sources.iter().filter_map(|source| map.node_of(*source)) {
-            *bytes_in.entry(node).or_default() += part * (DATA_SHARDS - 1) as f64;
-            *bytes_out.entry(node).or_default() += part * DATA_SHARDS as f64;
+            *bytes_in.entry(node).or_default() += helper_share * (DATA_SHARDS - 1) as f64;
+            *bytes_out.entry(node).or_default() += helper_share * DATA_SHARDS as f64;
             helpers.insert(node);
         }
     }
-    for moved in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
-        let mut sources = surviving_targets(moved.group);
+    for slot_move in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
+        let mut sources = surviving_disks(slot_move.group);
         // Repair prefers the fastest sources, modelled here as the least loaded.
         let read_load = |target: &TargetId| read.get(target).copied().unwrap_or_default();
         sources.sort_by(|a, b| read_load(a).total_cmp(&read_load(b)));
@@ -161,7 +161,7 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
             *read.entry(source).or_default() += slot_share / SAMPLE_STRIPES as f64;
         }
     }
-    let max_of = |parts: Vec<f64>| parts.into_iter().fold(0.0, f64::max);
+    let max_of = |loads: Vec<f64>| loads.into_iter().fold(0.0, f64::max);
     PeakLoad {
         read: max_of(read.into_values().collect()),
         stored: max_of(stored.into_values().collect()),
@@ -171,7 +171,7 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
                 .chain(bytes_out.into_values())
                 .collect(),
         ),
-        nodes: helpers.len(),
+        helper_nodes: helpers.len(),
     }
 }
 
@@ -188,16 +188,17 @@ impl ModelArguments {
         self.hours(nodes).total()
     }
 
-    fn hours(&self, nodes: u32) -> Hours {
-        let busiest = simulate_disk_loss(nodes, self.disks, self.groups);
-        let lost = self.disk_size.0 as f64;
-        let hours_at = |part: f64, rate: ByteSize| part * lost / rate.0.max(1) as f64 / 3600.0;
-        let cores = busiest.nodes as f64 * f64::from(self.cores.max(1));
-        Hours {
-            reading: hours_at(busiest.read, self.disk_reads),
-            storing: hours_at(busiest.stored, self.disk_stores),
-            links: hours_at(busiest.transferred, self.link),
-            cores: lost / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
+    fn hours(&self, nodes: u32) -> RebuildHours {
+        let peak_load = simulate_disk_loss(nodes, self.disks, self.groups);
+        let lost_bytes = self.disk_size.0 as f64;
+        let hours_at =
+            |fraction: f64, rate: ByteSize| fraction * lost_bytes / rate.0.max(1) as f64 / 3600.0;
+        let cores = peak_load.helper_nodes as f64 * f64::from(self.cores.max(1));
+        RebuildHours {
+            reading: hours_at(peak_load.read, self.disk_reads),
+            storing: hours_at(peak_load.stored, self.disk_stores),
+            links: hours_at(peak_load.transferred, self.link),
+            cores: lost_bytes / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
         }
     }
 
@@ -254,48 +255,48 @@ mod tests {
         size: ModelArguments,
     }
 
-    fn size(arguments: &[&str]) -> ModelArguments {
+    fn model(arguments: &[&str]) -> ModelArguments {
         Program::parse_from(std::iter::once(&"model").chain(arguments)).size
     }
 
     #[test]
-    fn fourteen_nodes_rebuild_onto_sibling_disks_in_half_a_day() {
-        let busiest = simulate_disk_loss(14, 12, None);
+    fn fourteen_node_rebuild_takes_under_12_hours() {
+        let peak_load = simulate_disk_loss(14, 12, None);
         // All data moves to the node's eleven other disks, and is reconstructed by the thirteen
         // other nodes.
         assert!(
-            (1.0 / 11.0..1.2 / 11.0).contains(&busiest.stored),
-            "{busiest:?}"
+            (1.0 / 11.0..1.2 / 11.0).contains(&peak_load.stored),
+            "{peak_load:?}"
         );
         assert!(
-            (10.0 / 156.0..11.0 / 156.0).contains(&busiest.read),
-            "{busiest:?}"
+            (10.0 / 156.0..11.0 / 156.0).contains(&peak_load.read),
+            "{peak_load:?}"
         );
         assert!(
-            (0.99..1.01).contains(&busiest.transferred) && busiest.nodes == 13,
-            "{busiest:?}"
+            (0.99..1.01).contains(&peak_load.transferred) && peak_load.helper_nodes == 13,
+            "{peak_load:?}"
         );
-        let hours = size(&[]).hours(14);
+        let hours = model(&[]).hours(14);
         assert!(
             hours.total() < 12.0 && hours.total() == hours.storing,
             "{hours:?}"
         );
         assert!(
-            size(&["--link", "1.1GiB"]).hours(14).total() < 12.0,
+            model(&["--link", "1.1GiB"]).hours(14).total() < 12.0,
             "also with 10 Gbit/s links"
         );
     }
 
     #[test]
-    fn more_nodes_share_the_work() {
-        let [few, many] = [14, 56].map(|nodes| size(&["--disks", "4"]).hours(nodes).total());
+    fn rebuild_is_faster_with_more_nodes() {
+        let [few, many] = [14, 56].map(|nodes| model(&["--disks", "4"]).hours(nodes).total());
         assert!(many < few / 3.0, "{few} and {many}");
     }
 
     #[test]
     fn large_clusters_rebuild_a_disk_within_an_hour() {
         for nodes in [2400, 6000] {
-            let hours = size(&["--disks", "1"]).hours(nodes);
+            let hours = model(&["--disks", "1"]).hours(nodes);
             assert!(hours.total() < 1.0, "{nodes} nodes: {hours:?}");
         }
     }

@@ -5,7 +5,7 @@
 //! messages as real ones. Each has a single disk, which is the worst case for the map and the
 //! leader at a given disk count.
 
-use super::growth::{Growth, Measurement};
+use super::growth::{GrowthLimit, Measurement};
 use super::{ScaleRun, median};
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
@@ -51,46 +51,46 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
             root: None,
         },
     ])?;
-    group.apply(&(0..disks).map(registration).collect::<Vec<_>>())?;
+    group.apply(&(0..disks).map(register_node_command).collect::<Vec<_>>())?;
     run.check_interrupted()?;
     let build_time = group.apply(&[ClusterCommand::BuildGroups { count: None }])?;
-    let mut metrics = vec![milliseconds("placement groups are laid", build_time)];
+    let mut metrics = vec![time_measurement("placement groups are laid", build_time)];
 
     let (map, bytes) = map_since(&group, Epoch(0))?;
     metrics.push(Measurement::new(
         "the map: kB",
-        Growth::Counted,
+        GrowthLimit::Counted,
         bytes as f64 / 1e3,
     ));
-    let restart_time = median_time(REPEATS, || Ok(group.apply(&[registration(0)])?))?;
-    metrics.push(milliseconds("a node starts again", restart_time));
+    let restart_time = median_time(REPEATS, || Ok(group.apply(&[register_node_command(0)])?))?;
+    metrics.push(time_measurement("a node starts again", restart_time));
 
-    metrics.extend(heartbeats(&group, disks)?);
+    metrics.extend(measure_heartbeats(&group, disks)?);
     run.check_interrupted()?;
-    metrics.extend(lost_disk(&mut group, &map, disks)?);
+    metrics.extend(measure_disk_loss(&mut group, &map, disks)?);
     run.check_interrupted()?;
-    metrics.push(growth(&mut group, disks)?);
+    metrics.push(measure_node_addition(&mut group, disks)?);
     run.check_interrupted()?;
-    metrics.push(silent_nodes(&mut group, disks)?);
+    metrics.push(measure_silent_nodes(&mut group, disks)?);
     Ok(metrics)
 }
 
-fn milliseconds(label: &str, elapsed: Duration) -> Measurement {
+fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
     Measurement::new(
         format!("{label}: ms"),
-        Growth::Proportional,
+        GrowthLimit::Proportional,
         elapsed.as_secs_f64() * 1e3,
     )
     .with_floor(NOISE_FLOOR_MS)
 }
 
 /// Runs `work` `times` times and returns the median duration.
-fn median_time(times: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
-    let mut elapsed = (0..times).map(|_| work()).collect::<Result<Vec<_>>>()?;
+fn median_time(repeats: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
+    let mut elapsed = (0..repeats).map(|_| work()).collect::<Result<Vec<_>>>()?;
     Ok(Duration::from_secs_f64(median(&mut elapsed)))
 }
 
-fn registration(node: u32) -> ClusterCommand {
+fn register_node_command(node: u32) -> ClusterCommand {
     let [_, high, middle, low] = node.to_be_bytes();
     ClusterCommand::RegisterNode {
         node: NodeId(node),
@@ -102,15 +102,15 @@ fn registration(node: u32) -> ClusterCommand {
 
 /// Returns the map sent to a node or gateway that has epoch `known`, and the size of the response
 /// in bytes.
-fn map_since(group: &ClusterGroup, known: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
-    let reply = group.query(ClusterQuery::Map { known })?;
+fn map_since(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
+    let reply = group.query(ClusterQuery::Map { known: known_epoch })?;
     let ClusterResponse::Map(map) = reply.response else {
         bail!("unexpected response to a map query")
     };
     Ok((map.context("there is no newer map")?, reply.bytes))
 }
 
-fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u64> {
+fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> Result<u64> {
     let target = TargetId(node);
     let (used_bytes, capacity_bytes) = (12 << 40, 18 << 40);
     let status = TargetStatus {
@@ -122,15 +122,15 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u6
         flushes: 1 << 20,
     };
     // Histogram values typical of a disk that has run for weeks.
-    let times = || HistogramSnapshot {
+    let histogram = || HistogramSnapshot {
         counts: HistogramSnapshot::default().counts.map(|_| 1 << 20),
         nanos: 1 << 50,
     };
     let metrics = DiskMetrics {
         target,
-        writes: times(),
-        flushes: times(),
-        reads: times(),
+        writes: histogram(),
+        flushes: histogram(),
+        reads: histogram(),
         ..DiskMetrics::default()
     };
     let heartbeat = Heartbeat {
@@ -141,11 +141,11 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u6
         metrics: vec![metrics],
         ..Heartbeat::default()
     };
-    Ok(group.record_heartbeat(heartbeat, after)?)
+    Ok(group.record_heartbeat(heartbeat, leader_uptime)?)
 }
 
 /// Measures heartbeats and their processing by the leader in a healthy cluster.
-fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
+fn measure_heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
     let bytes = (0..disks)
         .map(|node| send_heartbeat(group, node, ALL_REPORTED_AT))
         .sum::<Result<u64>>()? as f64;
@@ -162,18 +162,18 @@ fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
     Ok(vec![
         Measurement::new(
             "a heartbeat: bytes",
-            Growth::Fixed,
+            GrowthLimit::Fixed,
             bytes / f64::from(disks),
         ),
         Measurement::new(
             "all heartbeats: kB/s",
-            Growth::Counted,
+            GrowthLimit::Counted,
             bytes_per_second / 1e3,
         ),
-        milliseconds("a look of the failure detector", detector_time),
+        time_measurement("a look of the failure detector", detector_time),
         Measurement::new(
             "what `status` asks for: kB",
-            Growth::Counted,
+            GrowthLimit::Counted,
             status.bytes as f64 / 1e3,
         ),
     ])
@@ -181,9 +181,9 @@ fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
 
 /// Measures a disk loss: moving its slots, distributing the map changes, and recording the
 /// completed repairs.
-fn lost_disk(
+fn measure_disk_loss(
     group: &mut ClusterGroup,
-    before: &ClusterMap,
+    previous_map: &ClusterMap,
     disks: u32,
 ) -> Result<Vec<Measurement>> {
     let move_time = group.apply(&[ClusterCommand::PoisonTarget {
@@ -191,43 +191,47 @@ fn lost_disk(
     }])?;
     let refresh_time = group.refresh_view()?;
     let changes = group.query(ClusterQuery::MapSince {
-        known: before.epoch,
+        known: previous_map.epoch,
     })?;
     ensure!(
         matches!(changes.response, ClusterResponse::MapChanges(_)),
         "expected incremental map changes"
     );
-    let (map, _) = map_since(group, before.epoch)?;
-    let mut homes: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
+    let (map, _) = map_since(group, previous_map.epoch)?;
+    let mut slots_by_disk: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
     for (number, row) in (0..).zip(&map.groups) {
         for index in ShardIndex::all().filter(|index| !row.slot(*index).sources.is_empty()) {
-            homes
+            slots_by_disk
                 .entry(row.slot(index).target)
                 .or_default()
                 .push((GroupId(number), index));
         }
     }
-    ensure!(!homes.is_empty(), "no slots moved off the lost disk");
+    ensure!(
+        !slots_by_disk.is_empty(),
+        "no slots moved off the lost disk"
+    );
     let epoch = map.epoch;
-    let repaired = homes
-        .into_iter()
-        .map(|(target, slots)| ClusterCommand::SlotsRepaired {
-            target,
-            epoch,
-            slots,
-        });
-    let mut elapsed = repaired
+    let repair_commands =
+        slots_by_disk
+            .into_iter()
+            .map(|(target, slots)| ClusterCommand::SlotsRepaired {
+                target,
+                epoch,
+                slots,
+            });
+    let mut elapsed = repair_commands
         .map(|command| Ok(group.apply(&[command])?))
         .collect::<Result<Vec<_>>>()?;
     Ok(vec![
-        milliseconds("a disk is lost: its slots move", move_time),
-        milliseconds("a disk is lost: each replica follows", refresh_time),
+        time_measurement("a disk is lost: its slots move", move_time),
+        time_measurement("a disk is lost: each replica follows", refresh_time),
         Measurement::new(
             "a disk is lost: all nodes hear of it, MB",
-            Growth::Counted,
+            GrowthLimit::Counted,
             changes.bytes as f64 * f64::from(disks) / 1e6,
         ),
-        milliseconds(
+        time_measurement(
             "a disk has rebuilt its part",
             Duration::from_secs_f64(median(&mut elapsed)),
         ),
@@ -235,9 +239,9 @@ fn lost_disk(
 }
 
 /// Measures the balancer's computation for one step after a node is added.
-fn growth(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
+fn measure_node_addition(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     group.apply(&[
-        registration(disks),
+        register_node_command(disks),
         ClusterCommand::AdmitNodes {
             nodes: vec![NodeId(disks)],
         },
@@ -247,7 +251,7 @@ fn growth(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     let moves = next_moves(&map, map.max_concurrent_moves());
     let elapsed = started.elapsed();
     ensure!(!moves.next.is_empty(), "no slots move to the new node");
-    Ok(milliseconds(
+    Ok(time_measurement(
         "a node comes: the balancer's next step",
         elapsed,
     ))
@@ -255,12 +259,12 @@ fn growth(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
 
 /// Measures the failure detector when silent nodes are due to be marked out, so that each pass
 /// checks whether enough shards would remain.
-fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
+fn measure_silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     for node in SILENT_NODES..=disks {
         send_heartbeat(group, node, MARKED_DOWN_AT)?;
     }
     let (commands, _) = group.detect(MARKED_DOWN_AT)?;
-    let down = |command: &&ClusterCommand| {
+    let is_mark_down = |command: &&ClusterCommand| {
         matches!(
             command,
             ClusterCommand::SetNodeState {
@@ -269,7 +273,7 @@ fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
             }
         )
     };
-    let marked_down = commands.iter().filter(down).count();
+    let marked_down = commands.iter().filter(is_mark_down).count();
     ensure!(
         marked_down == SILENT_NODES as usize,
         "only {marked_down} of {SILENT_NODES} silent nodes were marked down"
@@ -286,7 +290,7 @@ fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
         );
         Ok(elapsed)
     })?;
-    Ok(milliseconds(
+    Ok(time_measurement(
         &format!("failure detector pass with {SILENT_NODES} silent nodes"),
         elapsed,
     ))

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use tenfour_daemon::table;
 
 /// Number of sizes measured. Each is ten times the previous one.
-pub(super) const SIZES: usize = 3;
+pub(super) const SIZE_COUNT: usize = 3;
 
 /// Allowed growth of a measurement for a tenfold increase in size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Growth {
+pub(super) enum GrowthLimit {
     /// A count that must stay constant, apart from encoded numbers that take an extra byte.
     Fixed,
     /// Time or memory of an operation whose work is constant. Small data sets fit in caches and
@@ -24,7 +24,7 @@ pub(super) enum Growth {
     Flat,
 }
 
-impl Growth {
+impl GrowthLimit {
     /// Maximum allowed growth factor.
     fn limit(self) -> f64 {
         match self {
@@ -49,15 +49,15 @@ impl Growth {
 pub(super) struct Measurement {
     /// Row label, including the unit.
     what: String,
-    growth: Growth,
+    growth: GrowthLimit,
     value: f64,
     least: f64,
 }
 
 impl Measurement {
-    pub(super) fn new(what: impl Into<String>, growth: Growth, value: f64) -> Self {
+    pub(super) fn new(label: impl Into<String>, growth: GrowthLimit, value: f64) -> Self {
         Self {
-            what: what.into(),
+            what: label.into(),
             growth,
             value,
             least: 0.0,
@@ -78,8 +78,8 @@ impl Measurement {
 #[derive(Clone, PartialEq, Debug)]
 struct Row {
     label: String,
-    growth: Growth,
-    values: [f64; SIZES],
+    growth: GrowthLimit,
+    values: [f64; SIZE_COUNT],
     floor: f64,
 }
 
@@ -92,12 +92,12 @@ impl Row {
         }
         // Slope of the best-fit line on a log-log scale. The sizes are evenly spaced, so the middle
         // one has no effect.
-        (last / first).log10() / (SIZES - 1) as f64
+        (last / first).log10() / (SIZE_COUNT - 1) as f64
     }
 
     /// Whether growth stays within the limit at every step.
     fn is_within_limit(&self) -> bool {
-        if self.growth == Growth::Flat {
+        if self.growth == GrowthLimit::Flat {
             return self
                 .values
                 .iter()
@@ -114,7 +114,7 @@ impl Row {
 pub(super) struct ScalingTable {
     /// The quantity that is scaled up.
     dimension: &'static str,
-    sizes: [u64; SIZES],
+    sizes: [u64; SIZE_COUNT],
     rows: Vec<Row>,
 }
 
@@ -122,14 +122,14 @@ impl ScalingTable {
     /// `metrics` must be in the same order at each size.
     pub(super) fn new(
         dimension: &'static str,
-        sizes: [u64; SIZES],
-        metrics: [Vec<Measurement>; SIZES],
+        sizes: [u64; SIZE_COUNT],
+        metrics: [Vec<Measurement>; SIZE_COUNT],
     ) -> Self {
         let [first, others @ ..] = metrics;
-        let row = |(at, measurement): (usize, Measurement)| {
+        let row = |(index, measurement): (usize, Measurement)| {
             let [second, third] = others
                 .each_ref()
-                .map(|metrics| metrics.get(at).map_or(f64::NAN, |other| other.value));
+                .map(|metrics| metrics.get(index).map_or(f64::NAN, |other| other.value));
             let values = [measurement.value, second, third];
             Row {
                 label: measurement.what,
@@ -211,11 +211,13 @@ fn format_value(value: f64) -> String {
 /// Formats a number with thousands separators.
 pub(super) fn with_separators(number: u64) -> String {
     let digits = number.to_string();
-    let starts_group = |at: usize| at > 0 && (digits.len() - at).is_multiple_of(3);
-    let grouped = digits
-        .chars()
-        .enumerate()
-        .flat_map(|(at, digit)| starts_group(at).then_some(',').into_iter().chain([digit]));
+    let starts_group = |index: usize| index > 0 && (digits.len() - index).is_multiple_of(3);
+    let grouped = digits.chars().enumerate().flat_map(|(index, digit)| {
+        starts_group(index)
+            .then_some(',')
+            .into_iter()
+            .chain([digit])
+    });
     grouped.collect()
 }
 
@@ -223,7 +225,7 @@ pub(super) fn with_separators(number: u64) -> String {
 mod tests {
     use super::*;
 
-    fn row(growth: Growth, values: [f64; SIZES]) -> Row {
+    fn row(growth: GrowthLimit, values: [f64; SIZE_COUNT]) -> Row {
         Row {
             label: "x".to_owned(),
             growth,
@@ -234,24 +236,24 @@ mod tests {
 
     #[test]
     fn linear_growth_violates_constant_limit() {
-        assert!(!row(Growth::Constant, [1.0, 10.0, 100.0]).is_within_limit());
-        assert!(row(Growth::Counted, [1.0, 10.0, 100.0]).is_within_limit());
-        assert!(!row(Growth::Counted, [1.0, 10.0, 130.0]).is_within_limit());
+        assert!(!row(GrowthLimit::Constant, [1.0, 10.0, 100.0]).is_within_limit());
+        assert!(row(GrowthLimit::Counted, [1.0, 10.0, 100.0]).is_within_limit());
+        assert!(!row(GrowthLimit::Counted, [1.0, 10.0, 130.0]).is_within_limit());
         assert!(
-            row(Growth::Proportional, [1.0, 25.0, 300.0]).is_within_limit(),
+            row(GrowthLimit::Proportional, [1.0, 25.0, 300.0]).is_within_limit(),
             "caches"
         );
         assert!(
-            row(Growth::Constant, [1.0, 2.5, 3.0]).is_within_limit(),
+            row(GrowthLimit::Constant, [1.0, 2.5, 3.0]).is_within_limit(),
             "caches"
         );
-        assert!(!row(Growth::Fixed, [1000.0, 1001.0, 2000.0]).is_within_limit());
+        assert!(!row(GrowthLimit::Fixed, [1000.0, 1001.0, 2000.0]).is_within_limit());
         assert!(
-            !row(Growth::Proportional, [1.0, 2.0, 100.0]).is_within_limit(),
+            !row(GrowthLimit::Proportional, [1.0, 2.0, 100.0]).is_within_limit(),
             "each step is checked"
         );
         assert!(
-            !row(Growth::Fixed, [1.0, f64::NAN, 1.0]).is_within_limit(),
+            !row(GrowthLimit::Fixed, [1.0, f64::NAN, 1.0]).is_within_limit(),
             "a missing value is a violation"
         );
     }
@@ -260,7 +262,7 @@ mod tests {
     fn values_below_the_floor_are_ignored() {
         let noisy_row = |values| Row {
             floor: 0.01,
-            ..row(Growth::Proportional, values)
+            ..row(GrowthLimit::Proportional, values)
         };
         assert!(noisy_row([0.0001, 0.005, 0.2]).is_within_limit());
         assert!(
@@ -275,7 +277,7 @@ mod tests {
 
     #[test]
     fn exponent_matches_growth_order() {
-        let exponent = |values| row(Growth::Fixed, values).exponent();
+        let exponent = |values| row(GrowthLimit::Fixed, values).exponent();
         assert!((exponent([1.0, 10.0, 100.0]) - 1.0).abs() < 1e-9);
         assert!((exponent([3.0, 300.0, 30_000.0]) - 2.0).abs() < 1e-9);
         assert!(exponent([7.0, 7.0, 7.0]).abs() < 1e-9 && exponent([0.0, 0.0, 0.0]).abs() < 1e-9);

@@ -16,7 +16,7 @@ pub use reading::{ReaderArguments, run_reader};
 
 use super::repair::model;
 use anyhow::{Context, Result, bail, ensure};
-use growth::{Growth, Measurement, SIZES, ScalingTable, with_separators};
+use growth::{GrowthLimit, Measurement, SIZE_COUNT, ScalingTable, with_separators};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -26,10 +26,10 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Cluster sizes, in nodes, for the rebuild model.
-const MODEL_NODES: [u64; SIZES] = [14, 140, 1400];
+const MODEL_NODES: [u64; SIZE_COUNT] = [14, 140, 1400];
 /// Redraw interval of the progress bar.
-const TICK: Duration = Duration::from_millis(200);
-const SPINNER: &str = "{spinner} {msg}, {elapsed} elapsed";
+const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(200);
+const SPINNER_TEMPLATE: &str = "{spinner} {msg}, {elapsed} elapsed";
 
 /// Options of `tenfour bench scale`.
 #[derive(clap::Args, Clone, Debug)]
@@ -78,12 +78,12 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
         signal(SignalKind::interrupt())?,
         signal(SignalKind::terminate())?,
     );
-    let (json, stopped) = (arguments.json.clone(), Arc::clone(&stop));
-    let mut work = tokio::task::spawn_blocking(move || measure(&arguments, &stopped));
+    let (json, stop_flag) = (arguments.json.clone(), Arc::clone(&stop));
+    let mut task = tokio::task::spawn_blocking(move || measure(&arguments, &stop_flag));
     let tables = tokio::select! {
-        done = &mut work => done??,
-        _ = interrupt.recv() => stop_and_wait(&stop, work).await?,
-        _ = terminate.recv() => stop_and_wait(&stop, work).await?,
+        result = &mut task => result??,
+        _ = interrupt.recv() => stop_and_wait(&stop, task).await?,
+        _ = terminate.recv() => stop_and_wait(&stop, task).await?,
     };
     tables.iter().for_each(ScalingTable::print);
     if let Some(path) = json {
@@ -107,10 +107,10 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
 /// Cancels the run, and waits until it has removed its temporary data.
 async fn stop_and_wait(
     stop: &AtomicBool,
-    work: tokio::task::JoinHandle<Result<Vec<ScalingTable>>>,
+    task: tokio::task::JoinHandle<Result<Vec<ScalingTable>>>,
 ) -> Result<Vec<ScalingTable>> {
     stop.store(true, Ordering::Relaxed);
-    work.await?
+    task.await?
 }
 
 fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingTable>> {
@@ -134,7 +134,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
         stop,
         bar: ProgressBar::new(arguments.objects).with_style(style),
     };
-    run.bar.enable_steady_tick(TICK);
+    run.bar.enable_steady_tick(PROGRESS_TICK_INTERVAL);
 
     let mut tables = if arguments.only_users {
         Vec::new()
@@ -142,7 +142,8 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
         measure_storage(arguments, &run, dir.path())?
     };
 
-    run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
+    run.bar
+        .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let users = three_sizes(arguments.users);
     let user_metrics = measure_each_size(users, |size| {
         run.bar
@@ -167,16 +168,17 @@ fn measure_storage(
     dir: &Path,
 ) -> Result<Vec<ScalingTable>> {
     run.bar.set_message("objects");
-    let (index, mut stored) = (dir.join("index"), 0);
+    let (index_dir, mut stored) = (dir.join("index"), 0);
     let objects = three_sizes(arguments.objects);
     let index_metrics = measure_each_size(objects, |size| {
-        let metrics = objects::measure(run, &index, stored, size)?;
+        let metrics = objects::measure(run, &index_dir, stored, size)?;
         stored = size;
         Ok(metrics)
     })?;
-    std::fs::remove_dir_all(&index)?;
+    std::fs::remove_dir_all(&index_dir)?;
 
-    run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
+    run.bar
+        .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let disks = three_sizes(arguments.disks.into());
     let cluster_metrics = measure_each_size(disks, |size| {
         run.bar
@@ -194,7 +196,7 @@ fn measure_storage(
         let hours = default_model.rebuild_hours(size as u32);
         Ok(vec![Measurement::new(
             "a lost disk is rebuilt after: h",
-            Growth::Constant,
+            GrowthLimit::Constant,
             hours,
         )])
     })?;
@@ -209,14 +211,14 @@ fn measure_storage(
     ])
 }
 
-fn three_sizes(largest: u64) -> [u64; SIZES] {
+fn three_sizes(largest: u64) -> [u64; SIZE_COUNT] {
     [largest / 100, largest / 10, largest]
 }
 
 fn measure_each_size(
-    [first, second, third]: [u64; SIZES],
+    [first, second, third]: [u64; SIZE_COUNT],
     mut measure: impl FnMut(u64) -> Result<Vec<Measurement>>,
-) -> Result<[Vec<Measurement>; SIZES]> {
+) -> Result<[Vec<Measurement>; SIZE_COUNT]> {
     Ok([measure(first)?, measure(second)?, measure(third)?])
 }
 

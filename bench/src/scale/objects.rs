@@ -4,7 +4,7 @@
 //! Ten objects share a stripe.
 
 use super::ScaleRun;
-use super::growth::{Growth, Measurement, with_separators};
+use super::growth::{GrowthLimit, Measurement, with_separators};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail, ensure};
 use std::fs;
@@ -23,12 +23,12 @@ use tenfour_types::{
 pub(super) const BUCKET: BucketId = BucketId(1);
 pub(super) const PLACEMENT_GROUPS: u64 = 64;
 /// Objects that share a stripe.
-pub(super) const PER_STRIPE: u64 = 10;
+pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
 const LEASE: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
 /// Step between consecutive keys on a ring of 2³² positions. The golden ratio keeps keys distinct
 /// and evenly spread at any count.
-const GOLDEN: u32 = 0x9e37_79b1;
+const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
 /// Number of commands applied together. The group's cached replies are dropped after each batch.
 const BATCH_SIZE: u64 = 4096;
 /// Disk space per object, including headroom for compaction.
@@ -43,7 +43,7 @@ const IDLE_CPU_SECONDS: f64 = 0.1;
 
 /// Returns a key's position on the ring.
 fn key_position(number: u64) -> u32 {
-    (number as u32).wrapping_mul(GOLDEN)
+    (number as u32).wrapping_mul(GOLDEN_RATIO_STEP)
 }
 
 pub(super) fn key_at(position: u32) -> String {
@@ -74,9 +74,9 @@ pub(super) fn check_free_space(dir: &Path, objects: u64) -> Result<()> {
 }
 
 fn free_bytes(dir: &Path) -> Result<u64> {
-    let disk = rustix::fs::statvfs(dir)
+    let stats = rustix::fs::statvfs(dir)
         .with_context(|| format!("failed to get the free space of {}", dir.display()))?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// Stores objects `from..to` and measures their cost, then measures reads over all stored objects.
@@ -87,39 +87,39 @@ pub(super) fn measure(
     to: u64,
 ) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
-    let (started_cpu, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
+    let (cpu_at_start, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
     let mut group = IndexGroup::open(dir)?;
     if from == 0 {
         group.apply(&initial_commands())?;
     }
-    for first in (from..to).step_by(BATCH_SIZE as usize) {
+    for batch_start in (from..to).step_by(BATCH_SIZE as usize) {
         run.check_interrupted()?;
         ensure!(
             free_bytes(dir)? > FREE_BYTES_MIN,
             "the disk of {} is nearly full",
             dir.display()
         );
-        let next = to.min(first + BATCH_SIZE);
-        elapsed += store(&mut group, first, next)?;
-        run.bar.inc(next - first);
+        let batch_end = to.min(batch_start + BATCH_SIZE);
+        elapsed += store(&mut group, batch_start, batch_end)?;
+        run.bar.inc(batch_end - batch_start);
     }
     wait_for_compaction(run)?;
     drop(group);
-    let (stored, cpu) = ((to - from) as f64, cpu_seconds(pid)? - started_cpu);
+    let (stored, cpu) = ((to - from) as f64, cpu_seconds(pid)? - cpu_at_start);
     let mut metrics = vec![
         Measurement::new(
             "PUT: µs",
-            Growth::Constant,
+            GrowthLimit::Constant,
             elapsed.as_secs_f64() * 1e6 / stored,
         ),
         Measurement::new(
             "PUT: CPU µs, with all that follows",
-            Growth::Constant,
+            GrowthLimit::Constant,
             cpu * 1e6 / stored,
         ),
         Measurement::new(
             "disk: bytes an object",
-            Growth::Constant,
+            GrowthLimit::Constant,
             disk_bytes(dir)? as f64 / to as f64,
         ),
     ];
@@ -143,12 +143,12 @@ fn initial_commands() -> Vec<Envelope<IndexCommand>> {
         // Count versions, then uploads.
         IndexCommand::CountUsage { limit },
         IndexCommand::CountUsage { limit },
-        IndexCommand::ListStripes { limit },
+        IndexCommand::IndexStripes { limit },
     ];
-    commands.into_iter().map(internal).collect()
+    commands.into_iter().map(internal_command).collect()
 }
 
-fn internal(command: IndexCommand) -> Envelope<IndexCommand> {
+fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
     Envelope {
         id: CommandId {
             lease: LeaseId(0),
@@ -162,41 +162,41 @@ fn internal(command: IndexCommand) -> Envelope<IndexCommand> {
 /// Stores objects `from..to`, then advances the watermark as a gateway does, so that the group
 /// drops its cached replies.
 pub(super) fn store(group: &mut IndexGroup, from: u64, to: u64) -> Result<Duration> {
-    let commands = (from..to).map(put).collect::<Result<Vec<_>>>()?;
+    let commands = (from..to).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
         commands_below: to + 1,
-        stripes_below: to / PER_STRIPE,
+        stripes_below: to / OBJECTS_PER_STRIPE,
         reads_below: u64::MAX,
     };
     let elapsed = group.apply(&commands)?;
     Ok(elapsed
-        + group.apply(&[internal(IndexCommand::Watermark {
+        + group.apply(&[internal_command(IndexCommand::Watermark {
             lease: LEASE,
             watermark,
         })])?)
 }
 
 /// Builds the PUT command for a small object that shares a stripe with its neighbours.
-fn put(number: u64) -> Result<Envelope<IndexCommand>> {
+fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
     let id = CommandId {
         lease: LEASE,
         sequence: number + 1,
     };
-    let counter = number / PER_STRIPE;
+    let counter = number / OBJECTS_PER_STRIPE;
     let stripe = StripeId {
         meta_group: INDEX_GROUP,
         lease: LEASE,
         counter,
     };
-    let offset = (number % PER_STRIPE) as u32 * OBJECT_BYTES;
+    let offset = (number % OBJECTS_PER_STRIPE) as u32 * OBJECT_BYTES;
     let row = StripeRow {
         id: stripe,
         group: GroupId((counter % PLACEMENT_GROUPS) as u32),
         epoch: Epoch(0),
-        data_bytes: PER_STRIPE as u32 * OBJECT_BYTES,
+        data_bytes: OBJECTS_PER_STRIPE as u32 * OBJECT_BYTES,
         live_bytes: 0,
         digests: std::array::from_fn(|shard| {
-            Digest(noise(counter * TOTAL_SHARDS as u64 + shard as u64))
+            Digest(fake_digest(counter * TOTAL_SHARDS as u64 + shard as u64))
         }),
         overrides: Vec::new(),
     };
@@ -204,7 +204,7 @@ fn put(number: u64) -> Result<Envelope<IndexCommand>> {
         version: id,
         size: OBJECT_BYTES.into(),
         etag: ETag {
-            md5: noise(!number),
+            md5: fake_digest(!number),
             parts: None,
         },
         modified_ms: 1_800_000_000_000 + number,
@@ -232,27 +232,27 @@ fn put(number: u64) -> Result<Envelope<IndexCommand>> {
 }
 
 /// Returns deterministic, incompressible bytes to use as a fake digest.
-fn noise(number: u64) -> [u8; 16] {
-    let mixed = |salt: u64| {
+fn fake_digest(number: u64) -> [u8; 16] {
+    let mix = |salt: u64| {
         let x = (number ^ salt).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         (x ^ (x >> 29)).wrapping_mul(0x94d0_49bb_1331_11eb)
     };
-    let [low, high] = [mixed(0x9e37_79b9_7f4a_7c15), mixed(0x2545_f491_4f6c_dd1d)];
+    let [low, high] = [mix(0x9e37_79b9_7f4a_7c15), mix(0x2545_f491_4f6c_dd1d)];
     ((u128::from(high) << 64) | u128::from(low)).to_le_bytes()
 }
 
 /// Waits until compaction is idle, for at most `COMPACTION_TIMEOUT`.
 fn wait_for_compaction(run: &ScaleRun<'_>) -> Result<()> {
     let (started, pid) = (Instant::now(), std::process::id());
-    let mut before = cpu_seconds(pid)?;
+    let mut previous_cpu = cpu_seconds(pid)?;
     while started.elapsed() < COMPACTION_TIMEOUT {
         run.check_interrupted()?;
         std::thread::sleep(COMPACTION_POLL_INTERVAL);
-        let now = cpu_seconds(pid)?;
-        if now - before < IDLE_CPU_SECONDS {
+        let current_cpu = cpu_seconds(pid)?;
+        if current_cpu - previous_cpu < IDLE_CPU_SECONDS {
             break;
         }
-        before = now;
+        previous_cpu = current_cpu;
     }
     Ok(())
 }

@@ -3,8 +3,8 @@
 //! The queries are the same ones that gateways and nodes send. The rows that the state machine
 //! visits are counted, which distinguishes a seek from a scan regardless of the machine's speed.
 
-use super::growth::{Growth, Measurement, with_separators};
-use super::objects::{BUCKET, PER_STRIPE, PLACEMENT_GROUPS, key, key_at};
+use super::growth::{GrowthLimit, Measurement, with_separators};
+use super::objects::{BUCKET, OBJECTS_PER_STRIPE, PLACEMENT_GROUPS, key, key_at};
 use crate::processes::peak_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ const LOOKUPS: u64 = 500;
 const PAGES: u32 = 25;
 /// Expected number of keys after the start of the last page, with a margin so that the page is
 /// always full.
-const LAST_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
+const LAST_PAGE_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
 /// Rows read per stripe of a placement group: its index entry and the stripe row.
 const ROWS_PER_STRIPE: u64 = 2;
@@ -32,7 +32,7 @@ const ROWS_PER_STRIPE: u64 = 2;
 const ROWS_PER_PAGE: u64 = 4;
 /// Minimum time to read a row from a table on disk. A small group's stripes may still be in memory,
 /// where a lookup takes a tenth of this.
-const ROW_MICROS: f64 = 20.0;
+const ROW_READ_FLOOR_US: f64 = 20.0;
 
 /// Options of the reader process.
 #[derive(clap::Args, Clone, Debug)]
@@ -72,69 +72,77 @@ impl QueryTotals {
     }
 
     /// Returns the time, rows and bytes, each divided by `parts`.
-    fn metrics(&self, label: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Measurement; 3] {
+    fn metrics(
+        &self,
+        label: &str,
+        divisor: f64,
+        [time, counts]: [GrowthLimit; 2],
+    ) -> [Measurement; 3] {
         [
             Measurement::new(
                 format!("{label}: µs"),
                 time,
-                self.elapsed.as_secs_f64() * 1e6 / parts,
+                self.elapsed.as_secs_f64() * 1e6 / divisor,
             ),
             Measurement::new(
                 format!("{label}: rows read"),
                 counts,
-                self.rows as f64 / parts,
+                self.rows as f64 / divisor,
             ),
             Measurement::new(
                 format!("{label}: bytes sent"),
                 counts,
-                self.bytes as f64 / parts,
+                self.bytes as f64 / divisor,
             ),
         ]
     }
 
     /// Returns the cost per query, which must stay constant.
-    fn constant(&self, label: &str) -> [Measurement; 3] {
+    fn per_query_metrics(&self, label: &str) -> [Measurement; 3] {
         self.metrics(
             label,
             f64::from(self.queries),
-            [Growth::Constant, Growth::Fixed],
+            [GrowthLimit::Constant, GrowthLimit::Fixed],
         )
     }
 }
 
 /// Measures all kinds of reads in a group that holds `objects` objects.
 pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
-    let (mut open_times, mut opened) = (Vec::new(), None);
+    let (mut open_times, mut open_group) = (Vec::new(), None);
     for _ in 0..OPEN_REPEATS {
-        drop(opened.take());
+        drop(open_group.take());
         let started = Instant::now();
-        opened = Some(IndexGroup::open(dir)?);
+        open_group = Some(IndexGroup::open(dir)?);
         open_times.push(started.elapsed());
     }
-    let Some(group) = opened else {
+    let Some(group) = open_group else {
         bail!("the tables were not opened")
     };
     let open_time = super::median(&mut open_times);
     let mut metrics = vec![Measurement::new(
         "opening the tables: ms",
-        Growth::Proportional,
+        GrowthLimit::Proportional,
         open_time * 1e3,
     )];
 
-    metrics.extend(lookups(&group, objects)?.constant("GET"));
-    let last = (u128::from(LAST_KEYS) << 32) / u128::from(objects);
+    metrics.extend(measure_lookups(&group, objects)?.per_query_metrics("GET"));
+    let last_page_span = (u128::from(LAST_PAGE_KEYS) << 32) / u128::from(objects);
     let pages = [
         ("first", None),
         ("middle", Some(1 << 31)),
-        ("last", Some(u32::MAX - last as u32)),
+        ("last", Some(u32::MAX - last_page_span as u32)),
     ];
     for (position, after) in pages {
         metrics.extend(
-            pages_of_keys(&group, after, None)?.constant(&format!("LIST, {position} page")),
+            measure_list_pages(&group, after, None)?
+                .per_query_metrics(&format!("LIST, {position} page")),
         );
     }
-    metrics.extend(pages_of_keys(&group, None, Some("/"))?.constant("LIST, a page of folders"));
-    metrics.extend(lifecycle(&group)?);
+    metrics.extend(
+        measure_list_pages(&group, None, Some("/"))?.per_query_metrics("LIST, a page of folders"),
+    );
+    metrics.extend(measure_lifecycle_scan(&group)?);
     metrics.extend(stripes(&group, objects)?);
 
     let backup = group.back_up()?;
@@ -146,25 +154,29 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     metrics.extend([
         Measurement::new(
             "a backup: s",
-            Growth::Proportional,
+            GrowthLimit::Proportional,
             backup.elapsed.as_secs_f64(),
         ),
-        Measurement::new("a backup: MB", Growth::Counted, backup.bytes as f64 / 1e6),
+        Measurement::new(
+            "a backup: MB",
+            GrowthLimit::Counted,
+            backup.bytes as f64 / 1e6,
+        ),
     ]);
     let peak = peak_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
     metrics.push(Measurement::new(
         "memory of the process: MiB",
-        Growth::Constant,
+        GrowthLimit::Constant,
         peak,
     ));
     Ok(metrics)
 }
 
 /// Runs the lookup of a GET for objects across the whole key range.
-fn lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
-    let mut sum = QueryTotals::default();
-    for at in 0..LOOKUPS {
-        let (key, range) = (key(at * objects / LOOKUPS)?, Some((0, u64::MAX)));
+fn measure_lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
+    let mut totals = QueryTotals::default();
+    for index in 0..LOOKUPS {
+        let (key, range) = (key(index * objects / LOOKUPS)?, Some((0, u64::MAX)));
         let reply = group.query(&IndexQuery::Object {
             bucket: BUCKET,
             key,
@@ -172,17 +184,17 @@ fn lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
         })?;
         let exists = matches!(&reply.response, IndexResponse::Object(Some(view)) if view.segments.len() == 1);
         ensure!(exists, "a stored object was not found");
-        sum.add(&reply);
+        totals.add(&reply);
     }
-    Ok(sum)
+    Ok(totals)
 }
 
-fn pages_of_keys(
+fn measure_list_pages(
     group: &IndexGroup,
     after: Option<u32>,
     delimiter: Option<&str>,
 ) -> Result<QueryTotals> {
-    let mut sum = QueryTotals::default();
+    let mut totals = QueryTotals::default();
     for _ in 0..PAGES {
         let request = ListRequest {
             bucket: BUCKET,
@@ -200,21 +212,21 @@ fn pages_of_keys(
             "unexpected page size: {} keys",
             page.entries.len()
         );
-        sum.add(&reply);
+        totals.add(&reply);
     }
-    Ok(sum)
+    Ok(totals)
 }
 
 /// Reads pages as a lifecycle scan does, starting across the whole key range. A scan visits each
 /// version once, so the cost per version is reported.
-fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
-    let (mut sum, mut versions) = (QueryTotals::default(), 0);
-    for at in 0..PAGES {
+fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
+    let (mut totals, mut versions) = (QueryTotals::default(), 0);
+    for index in 0..PAGES {
         let request = VersionsRequest {
             bucket: BUCKET,
             prefix: String::new(),
             delimiter: None,
-            after: Some((key_at(u32::MAX / (PAGES + 1) * at), None)),
+            after: Some((key_at(u32::MAX / (PAGES + 1) * index), None)),
             limit: LIST_KEYS_MAX as u32,
             with_tags: true,
         };
@@ -223,20 +235,20 @@ fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
             bail!("unexpected response to a versions query")
         };
         versions += page.entries.len();
-        sum.add(&reply);
+        totals.add(&reply);
     }
     ensure!(versions > 0, "no versions were listed");
-    Ok(sum.metrics(
+    Ok(totals.metrics(
         "lifecycle, a version",
         versions as f64,
-        [Growth::Constant, Growth::Fixed],
+        [GrowthLimit::Constant, GrowthLimit::Fixed],
     ))
 }
 
 /// Reads the stripes of one placement group, as repair does. Their number grows tenfold with each
 /// size, so the cost per stripe is reported.
 fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
-    let (mut sum, mut after, mut stripes) = (QueryTotals::default(), None, 0);
+    let (mut totals, mut after, mut stripes) = (QueryTotals::default(), None, 0);
     loop {
         let selectors = vec![StripeSelector::Group(GroupId(0))];
         let reply = group.query(&IndexQuery::StripesAt {
@@ -249,29 +261,31 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
         };
         stripes += page.items.len() as u64;
         after = page.up_to;
-        sum.add(&reply);
+        totals.add(&reply);
         if after.is_none() {
             break;
         }
     }
-    let expected = objects.div_ceil(PER_STRIPE).div_ceil(PLACEMENT_GROUPS);
+    let expected = objects
+        .div_ceil(OBJECTS_PER_STRIPE)
+        .div_ceil(PLACEMENT_GROUPS);
     ensure!(
         stripes == expected,
         "found {stripes} stripes in a placement group; expected {expected}"
     );
     // A full scan also reads a constant number of rows per stripe found, so the growth check alone
     // would miss it.
-    let max_rows = stripes * ROWS_PER_STRIPE + u64::from(sum.queries) * ROWS_PER_PAGE;
+    let max_rows = stripes * ROWS_PER_STRIPE + u64::from(totals.queries) * ROWS_PER_PAGE;
     ensure!(
-        sum.rows <= max_rows,
+        totals.rows <= max_rows,
         "{} rows were read to find {stripes} stripes: the stripe index was not used",
-        sum.rows
+        totals.rows
     );
-    let growths = [Growth::Constant, Growth::Fixed];
-    let [time, rows, bytes] = sum.metrics(
+    let growth_limits = [GrowthLimit::Constant, GrowthLimit::Fixed];
+    let [time, rows, bytes] = totals.metrics(
         "repair, a stripe of a placement group",
         stripes as f64,
-        growths,
+        growth_limits,
     );
-    Ok([time.with_floor(ROW_MICROS), rows, bytes])
+    Ok([time.with_floor(ROW_READ_FLOOR_US), rows, bytes])
 }

@@ -5,7 +5,7 @@
 //! are the CPU time of both together.
 
 use super::ScaleRun;
-use super::growth::{Growth, Measurement};
+use super::growth::{GrowthLimit, Measurement};
 use anyhow::{Context, Result, ensure};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ const REQUESTS: u64 = 20_000;
 /// Number of users that send the requests.
 const ACTIVE_USERS: u64 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-const START_POLL: Duration = Duration::from_millis(50);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Measures a cluster with `users` users. Blocks, so it must run on a blocking thread of a Tokio
 /// runtime.
@@ -53,14 +53,14 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<
         root: true,
         ..credential(users)
     });
-    let first = MetadataServerConfig {
+    let bootstrap_config = MetadataServerConfig {
         bootstrap: true,
         root_user,
         ..replica.clone()
     };
     std::fs::create_dir_all(dir)?;
-    runtime.block_on(with_replica(first, &client, async |_| Ok(())))?;
-    fill(run, &replica.dir, users)?;
+    runtime.block_on(with_replica(bootstrap_config, &client, async |_| Ok(())))?;
+    populate_replica(run, &replica.dir, users)?;
 
     let (mut metrics, backup) =
         runtime.block_on(with_replica(replica.clone(), &client, async |_| {
@@ -70,21 +70,33 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<
                 may_read(&metadata.config(), 0)?,
                 "a user cannot read its own bucket"
             );
-            let start = proportional("a gateway starts", started);
+            let gateway_start = cpu_time_measurement("a gateway starts", started);
             let mut metrics = vec![
-                per_change("a user's policy changes", &metadata, users, change_user).await?,
-                per_change("a bucket's policy changes", &metadata, users, change_bucket).await?,
-                requests(&metadata.config(), users)?,
-                start,
+                measure_policy_change(
+                    "a user's policy changes",
+                    &metadata,
+                    users,
+                    user_policy_command,
+                )
+                .await?,
+                measure_policy_change(
+                    "a bucket's policy changes",
+                    &metadata,
+                    users,
+                    bucket_policy_command,
+                )
+                .await?,
+                measure_authorization(&metadata.config(), users)?,
+                gateway_start,
             ];
             run.check_interrupted()?;
             let started = cpu_time();
             let backup = back_up(&metadata).await?;
-            metrics.push(proportional("a backup is read", started));
+            metrics.push(cpu_time_measurement("a backup is read", started));
             let bytes: u64 = backup.0.parts.iter().map(|part| part.bytes).sum();
             metrics.push(Measurement::new(
                 "the backup: MB",
-                Growth::Counted,
+                GrowthLimit::Counted,
                 bytes as f64 / 1e6,
             ));
             Ok((metrics, backup))
@@ -100,14 +112,17 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<
     restore_to(&restored, backup)?;
     runtime.block_on(with_replica(restored, &client, async |metadata| {
         let config = metadata.config();
-        let found = (config.users.len() as u64, config.settings.len() as u64);
+        let counts = (config.users.len() as u64, config.settings.len() as u64);
         ensure!(
-            found == (users + 1, users * BUCKETS_PER_USER),
-            "the restored replica has {found:?} users and buckets"
+            counts == (users + 1, users * BUCKETS_PER_USER),
+            "the restored replica has {counts:?} users and buckets"
         );
         Ok(())
     }))?;
-    metrics.push(proportional("it is restored, started and read", started));
+    metrics.push(cpu_time_measurement(
+        "it is restored, started and read",
+        started,
+    ));
     std::fs::remove_dir_all(dir)?;
     Ok(metrics)
 }
@@ -120,10 +135,10 @@ fn read_clock(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-fn proportional(label: &str, started: Duration) -> Measurement {
+fn cpu_time_measurement(label: &str, started: Duration) -> Measurement {
     Measurement::new(
         format!("{label}: ms"),
-        Growth::Proportional,
+        GrowthLimit::Proportional,
         (cpu_time() - started).as_secs_f64() * 1e3,
     )
 }
@@ -142,7 +157,7 @@ async fn with_replica<T>(
             _ if Instant::now() > deadline => {
                 break Err(anyhow::anyhow!("the metadata replica did not start"));
             }
-            _ => tokio::time::sleep(START_POLL).await,
+            _ => tokio::time::sleep(START_POLL_INTERVAL).await,
         }
     };
     server.shutdown().await;
@@ -189,7 +204,7 @@ fn bucket_policy(user: u64, is_denied: bool) -> Result<String> {
 
 /// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica.
 /// Through Raft, every bucket would wait for a flush.
-fn fill(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
+fn populate_replica(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
     let (mut cluster, mut index) = (ClusterGroup::open(replica)?, IndexGroup::open(replica)?);
     for (revision, first) in (0..).zip((0..users).step_by(USERS_PER_BATCH as usize)) {
         run.check_interrupted()?;
@@ -256,10 +271,10 @@ fn may_read(config: &Config, user: u64) -> Result<bool> {
         .is_ok())
 }
 
-fn change_user(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
+fn user_policy_command(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
     let (name, text) = (credential(user).display_name, policy(user, is_denied, "")?);
     let documents = directory(config)
-        .put_inline(PolicyHolder::User(&name), POLICY, &text)?
+        .put_inline_policy(PolicyHolder::User(&name), POLICY, &text)?
         .documents;
     let change = IdentityChange {
         revision: config.identities.revision,
@@ -269,7 +284,7 @@ fn change_user(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCom
     Ok(ClusterCommand::ChangeIdentities { change })
 }
 
-fn change_bucket(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
+fn bucket_policy_command(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
     let bucket = config
         .buckets
         .get(&bucket_name(user, 0)?)
@@ -284,7 +299,7 @@ fn change_bucket(config: &Config, user: u64, is_denied: bool) -> Result<ClusterC
 
 /// Alternately denies and allows users' GETs. Each change is timed from building the command to the
 /// first request that it affects.
-async fn per_change(
+async fn measure_policy_change(
     label: &str,
     metadata: &Metadata,
     users: u64,
@@ -306,13 +321,13 @@ async fn per_change(
     let milliseconds = (cpu_time() - started).as_secs_f64() * 1e3 / CHANGES as f64;
     Ok(Measurement::new(
         format!("{label}: ms"),
-        Growth::Flat,
+        GrowthLimit::Flat,
         milliseconds,
     ))
 }
 
 /// Measures authorization, the only part of a GET that reads users and buckets.
-fn requests(config: &Config, users: u64) -> Result<Measurement> {
+fn measure_authorization(config: &Config, users: u64) -> Result<Measurement> {
     let started = read_clock(ClockId::ThreadCPUTime);
     for number in 0..REQUESTS {
         ensure!(
@@ -324,7 +339,7 @@ fn requests(config: &Config, users: u64) -> Result<Measurement> {
         (read_clock(ClockId::ThreadCPUTime) - started).as_secs_f64() * 1e6 / REQUESTS as f64;
     Ok(Measurement::new(
         "a GET is authorized: µs",
-        Growth::Constant,
+        GrowthLimit::Constant,
         microseconds,
     ))
 }

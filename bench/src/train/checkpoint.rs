@@ -34,12 +34,12 @@ impl Checkpoint {
     fn parts(&self, rank: u16) -> impl Iterator<Item = (u64, Pattern)> {
         let (bytes, part_bytes) = (self.bytes, self.part_bytes.max(1));
         (0..bytes.div_ceil(part_bytes)).map(move |number| {
-            let first = number * part_bytes;
+            let offset = number * part_bytes;
             (
-                first,
+                offset,
                 Pattern::new(
                     (u64::from(rank) << 32) | number,
-                    part_bytes.min(bytes - first),
+                    part_bytes.min(bytes - offset),
                 ),
             )
         })
@@ -54,19 +54,19 @@ impl Checkpoint {
         stats: &mut RequestStats,
     ) -> Result<usize> {
         let mut upload = worker.begin_upload(&self.key(rank)).await?;
-        let mut saved = 0;
+        let mut parts_saved = 0;
         for (_, content) in self.parts(rank) {
             worker.prepare(content).await?;
             let started = Instant::now();
             worker.put_part(&mut upload).await?;
             stats.record(started.elapsed(), content.len())?;
-            saved += 1;
+            parts_saved += 1;
             if is_past(deadline) {
                 break;
             }
         }
         worker.complete_upload(&upload).await?;
-        Ok(saved)
+        Ok(parts_saved)
     }
 
     /// Reads back the first `parts` parts of a rank's state, stopping early at `deadline`.
@@ -79,16 +79,16 @@ impl Checkpoint {
         stats: &mut RequestStats,
     ) -> Result<()> {
         let key = self.key(rank);
-        for (first, content) in self.parts(rank).take(parts) {
+        for (offset, content) in self.parts(rank).take(parts) {
             if is_past(deadline) {
                 break;
             }
             let started = Instant::now();
-            let read = worker.read(&key, Some(first), content.len()).await?;
+            let data = worker.read(&key, Some(offset), content.len()).await?;
             ensure!(
-                content.matches(0, read),
-                "{key} does not match the saved data in the {} bytes at offset {first}",
-                read.len()
+                content.matches(0, data),
+                "{key} does not match the saved data in the {} bytes at offset {offset}",
+                data.len()
             );
             stats.record(started.elapsed(), content.len())?;
         }
@@ -96,7 +96,7 @@ impl Checkpoint {
     }
 
     /// Runs all ranks concurrently, one per worker.
-    pub(super) async fn all_ranks(
+    pub(super) async fn run_all_ranks(
         &self,
         direction: Direction,
         workers: Vec<Worker>,
@@ -120,8 +120,8 @@ impl Checkpoint {
             });
         }
         let mut stats = RequestStats::new()?;
-        while let Some(done) = ranks.join_next().await {
-            stats.merge(&done??)?;
+        while let Some(result) = ranks.join_next().await {
+            stats.merge(&result??)?;
         }
         Ok(stats)
     }

@@ -20,39 +20,47 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 /// Number of finished batches queued per worker while it builds the next one.
-const BATCHES_READY: usize = 1;
+const PREFETCH_BATCHES: usize = 1;
 
 /// Parameters for iterating over the data set.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TrainingPlan {
     pub(super) epochs: usize,
     /// Images per batch.
-    pub(super) batch: usize,
+    pub(super) batch_size: usize,
     /// GPU time per batch.
-    pub(super) step: Duration,
+    pub(super) step_time: Duration,
 }
 
 impl TrainingPlan {
     /// Assigns images to workers batch by batch, reshuffling for each epoch.
-    pub(super) fn shuffled(&self, set: &DataSet, workers: usize) -> Vec<Vec<Object>> {
-        let mut random = StdRng::seed_from_u64(0);
+    pub(super) fn assign_shuffled_images(
+        &self,
+        data_set: &DataSet,
+        workers: usize,
+    ) -> Vec<Vec<Object>> {
+        let mut rng = StdRng::seed_from_u64(0);
         let epoch = |_| {
-            let mut images: Vec<Object> = set.images().collect();
-            images.shuffle(&mut random);
+            let mut images: Vec<Object> = data_set.images().collect();
+            images.shuffle(&mut rng);
             images
         };
         distribute(
             &(0..self.epochs).flat_map(epoch).collect::<Vec<_>>(),
-            self.batch,
+            self.batch_size,
             workers,
         )
     }
 
     /// Assigns shards to workers, in order.
-    pub(super) fn in_order(&self, set: &DataSet, workers: usize) -> Vec<Vec<Object>> {
+    pub(super) fn assign_shards_in_order(
+        &self,
+        data_set: &DataSet,
+        workers: usize,
+    ) -> Vec<Vec<Object>> {
         distribute(
             &(0..self.epochs)
-                .flat_map(|_| set.shards())
+                .flat_map(|_| data_set.shards())
                 .collect::<Vec<_>>(),
             1,
             workers,
@@ -79,28 +87,28 @@ pub(super) struct TrainingResult {
 
 /// Runs the workers over their objects, and feeds their batches to the simulated GPU.
 pub(super) async fn train(
-    set: &Arc<DataSet>,
+    data_set: &Arc<DataSet>,
     plan: TrainingPlan,
     workers: Vec<(Worker, Vec<Object>)>,
 ) -> Result<TrainingResult> {
     let mut tasks = JoinSet::new();
     let mut queues = VecDeque::new();
     for (worker, objects) in workers {
-        let (batches, queue) = mpsc::channel(BATCHES_READY);
+        let (batches, queue) = mpsc::channel(PREFETCH_BATCHES);
         queues.push_back(queue);
-        tasks.spawn(load(
-            set.clone(),
+        tasks.spawn(run_worker(
+            data_set.clone(),
             worker,
             objects,
             BatchBuilder {
-                out: batches,
-                size: plan.batch as u64,
-                ready: 0,
+                sender: batches,
+                size: plan.batch_size as u64,
+                pending_images: 0,
             },
         ));
     }
     let mut gpu = Gpu {
-        step: plan.step,
+        step: plan.step_time,
         free_at: Instant::now(),
         idle: Duration::ZERO,
     };
@@ -112,12 +120,12 @@ pub(super) async fn train(
         let batch = batch?;
         images += batch;
         queues.push_back(queue);
-        sleep_until(gpu.take(Instant::now(), batch as f64 / plan.batch as f64)).await;
+        sleep_until(gpu.accept_batch(Instant::now(), batch as f64 / plan.batch_size as f64)).await;
     }
     sleep_until(gpu.free_at).await;
     let mut stats = RequestStats::new()?;
-    while let Some(done) = tasks.join_next().await {
-        stats.merge(&done??)?;
+    while let Some(result) = tasks.join_next().await {
+        stats.merge(&result??)?;
     }
     Ok(TrainingResult {
         images,
@@ -127,15 +135,15 @@ pub(super) async fn train(
 }
 
 /// Runs one worker.
-async fn load(
-    set: Arc<DataSet>,
+async fn run_worker(
+    data_set: Arc<DataSet>,
     mut worker: Worker,
     objects: Vec<Object>,
     mut batches: BatchBuilder,
 ) -> Result<RequestStats> {
     let mut stats = RequestStats::new()?;
     for object in objects {
-        let mut cursor = ObjectCursor::new(&set, object);
+        let mut cursor = ObjectCursor::new(&data_set, object);
         loop {
             match cursor.next(&mut worker, &mut stats).await {
                 Ok(Some(images)) => batches.add(images).await,
@@ -153,31 +161,31 @@ async fn load(
 
 /// Groups images into batches as they arrive.
 struct BatchBuilder {
-    out: mpsc::Sender<Result<u64>>,
+    sender: mpsc::Sender<Result<u64>>,
     size: u64,
-    ready: u64,
+    pending_images: u64,
 }
 
 impl BatchBuilder {
     async fn add(&mut self, images: u64) {
-        self.ready += images;
-        while self.ready >= self.size {
-            self.ready -= self.size;
+        self.pending_images += images;
+        while self.pending_images >= self.size {
+            self.pending_images -= self.size;
             self.send(Ok(self.size)).await;
         }
     }
 
     /// Sends the remaining images as a final, partial batch.
     async fn finish(self) {
-        if self.ready > 0 {
-            self.send(Ok(self.ready)).await;
+        if self.pending_images > 0 {
+            self.send(Ok(self.pending_images)).await;
         }
     }
 
     async fn send(&self, batch: Result<u64>) {
         // The receiver is gone if another worker has failed, in which case this task is aborted
         // too.
-        let _ = self.out.send(batch).await;
+        let _ = self.sender.send(batch).await;
     }
 }
 
@@ -192,7 +200,7 @@ struct Gpu {
 impl Gpu {
     /// Accepts a batch, or a `fraction` of one, that arrives at `now`. Returns when its computation
     /// starts, which is when the next batch can be accepted.
-    fn take(&mut self, now: Instant, fraction: f64) -> Instant {
+    fn accept_batch(&mut self, now: Instant, fraction: f64) -> Instant {
         self.idle += now.saturating_duration_since(self.free_at);
         let starts_at = now.max(self.free_at);
         self.free_at = starts_at + self.step.mul_f64(fraction);
@@ -208,7 +216,7 @@ mod tests {
     #[test]
     fn gpu_is_idle_only_without_input() {
         let started = Instant::now();
-        let at = |ms| started + Duration::from_millis(ms);
+        let at_ms = |ms| started + Duration::from_millis(ms);
         let mut gpu = Gpu {
             step: Duration::from_millis(10),
             free_at: started,
@@ -217,39 +225,42 @@ mod tests {
         // The first batch arrives at 3 ms, the second while the first is computed, and a half batch
         // 5 ms after both have finished.
         assert_eq!(
-            (gpu.take(at(3), 1.0), gpu.idle),
-            (at(3), Duration::from_millis(3))
+            (gpu.accept_batch(at_ms(3), 1.0), gpu.idle),
+            (at_ms(3), Duration::from_millis(3))
         );
         assert_eq!(
-            (gpu.take(at(4), 1.0), gpu.idle),
-            (at(13), Duration::from_millis(3))
+            (gpu.accept_batch(at_ms(4), 1.0), gpu.idle),
+            (at_ms(13), Duration::from_millis(3))
         );
         assert_eq!(
-            (gpu.take(at(28), 0.5), gpu.idle),
-            (at(28), Duration::from_millis(8))
+            (gpu.accept_batch(at_ms(28), 0.5), gpu.idle),
+            (at_ms(28), Duration::from_millis(8))
         );
-        assert_eq!(gpu.free_at, at(33));
+        assert_eq!(gpu.free_at, at_ms(33));
     }
 
     #[test]
-    fn workers_get_whole_batches_and_every_image_once_an_epoch() {
-        let set = DataSet::new(1, 25, ByteSize(1000), ByteSize(5000));
+    fn each_image_is_assigned_once_per_epoch() {
+        let data_set = DataSet::new(1, 25, ByteSize(1000), ByteSize(5000));
         let plan = TrainingPlan {
             epochs: 2,
-            batch: 4,
-            step: Duration::ZERO,
+            batch_size: 4,
+            step_time: Duration::ZERO,
         };
-        let assignments = plan.shuffled(&set, 3);
+        let assignments = plan.assign_shuffled_images(&data_set, 3);
         assert_eq!(
             assignments.iter().map(Vec::len).collect::<Vec<_>>(),
             [18, 16, 16]
         );
-        let mut all = assignments.concat();
-        all.sort_by_key(|object| set.key(*object));
-        let two_epochs: Vec<Object> = set.images().flat_map(|image| [image, image]).collect();
-        assert_eq!(all, two_epochs);
+        let mut all_images = assignments.concat();
+        all_images.sort_by_key(|object| data_set.key(*object));
+        let two_epochs: Vec<Object> = data_set.images().flat_map(|image| [image, image]).collect();
+        assert_eq!(all_images, two_epochs);
         assert_ne!(assignments[0][..4], two_epochs[..4]);
-        let shards = set.shards().count();
-        assert_eq!(plan.in_order(&set, 3).concat().len(), 2 * shards);
+        let shards = data_set.shards().count();
+        assert_eq!(
+            plan.assign_shards_in_order(&data_set, 3).concat().len(),
+            2 * shards
+        );
     }
 }

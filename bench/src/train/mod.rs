@@ -34,9 +34,9 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::WireEncryption;
 
 /// S3's minimum size for all parts except the last.
-const PART_MIN: ByteSize = ByteSize::mib(5);
+const PART_SIZE_MIN: ByteSize = ByteSize::mib(5);
 /// Maximum average image size. Each worker holds one image in memory.
-const IMAGE_MAX: ByteSize = ByteSize::mib(64);
+const IMAGE_SIZE_MAX: ByteSize = ByteSize::mib(64);
 
 /// Options of `tenfour bench train`.
 #[derive(clap::Args, Clone, Debug)]
@@ -121,10 +121,10 @@ impl Workload {
 type Route = Option<Endpoint>;
 
 impl TrainArguments {
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         ensure!(
-            self.image_size.0 > 0 && self.image_size <= IMAGE_MAX,
-            "invalid --image-size {}: must be between 1B and {IMAGE_MAX}",
+            self.image_size.0 > 0 && self.image_size <= IMAGE_SIZE_MAX,
+            "invalid --image-size {}: must be between 1B and {IMAGE_SIZE_MAX}",
             self.image_size
         );
         ensure!(
@@ -132,8 +132,8 @@ impl TrainArguments {
             "--checkpoint must not be 0; use --ranks 0 to skip the checkpoint"
         );
         ensure!(
-            self.part >= PART_MIN || self.part >= self.checkpoint,
-            "invalid --part {}: S3 requires parts of at least {PART_MIN}",
+            self.part >= PART_SIZE_MIN || self.part >= self.checkpoint,
+            "invalid --part {}: S3 requires parts of at least {PART_SIZE_MIN}",
             self.part
         );
         Ok(())
@@ -148,7 +148,7 @@ impl TrainArguments {
     }
 
     /// Maximum buffer size of a worker.
-    fn buffer(&self) -> ByteSize {
+    fn max_buffer_size(&self) -> ByteSize {
         self.part
             .min(self.checkpoint)
             .max(ByteSize(read::RANGE_BYTES))
@@ -157,7 +157,7 @@ impl TrainArguments {
 }
 
 pub async fn run(arguments: TrainArguments) -> Result<()> {
-    arguments.check()?;
+    arguments.validate()?;
     let gateway = TargetGateway::find(&arguments.gateway)?;
     let images = arguments.images as usize;
     let set = DataSet::new(
@@ -171,10 +171,10 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         gateway: &gateway,
         set: Arc::new(set),
     };
-    let routes = bench.routes().await?;
-    let stored = store::store(&bench.set, &gateway.bucket().await?).await;
-    let stored =
-        stored.with_context(|| format!("failed to store the data set at {}", gateway.http))?;
+    let routes = bench.connect_routes().await?;
+    let uploaded_objects = store::store(&bench.set, &gateway.ensure_bucket_client().await?).await;
+    let uploaded_objects = uploaded_objects
+        .with_context(|| format!("failed to store the data set at {}", gateway.http_endpoint))?;
     let mut rows = Vec::new();
     for workload in Workload::ALL
         .into_iter()
@@ -184,22 +184,22 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
             let row = bench.measure(workload, route, transport).await;
             let address = route
                 .as_ref()
-                .map_or_else(|| gateway.http.clone(), Endpoint::to_string);
+                .map_or_else(|| gateway.http_endpoint.clone(), Endpoint::to_string);
             let row = row.with_context(|| format!("{} at {address}", workload.name()))?;
             eprintln!(
                 "{} over {}: {} in {:.1} s",
                 workload.name(),
                 row.transport,
                 row.operations,
-                row.cost.seconds
+                row.cost.elapsed_seconds
             );
             rows.push(row);
         }
     }
     report::print(&rows, &gateway.processes);
     if let Some(path) = &arguments.json {
-        let rows: Vec<Value> = rows.iter().map(report::as_json).collect();
-        let document = json!({ "endpoint": gateway.http, "stored_objects": stored, "rows": rows });
+        let rows: Vec<Value> = rows.iter().map(report::to_json).collect();
+        let document = json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_objects, "rows": rows });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
@@ -215,11 +215,11 @@ struct Bench<'a> {
 impl Bench<'_> {
     /// Returns HTTP plus every transport given by `--fabric`, or else the first reachable one, as a
     /// client would choose.
-    async fn routes(&self) -> Result<Vec<(Route, Transport)>> {
+    async fn connect_routes(&self) -> Result<Vec<(Route, Transport)>> {
         let workers = usize::from(self.arguments.workers.max(self.arguments.ranks));
         let mut routes = vec![(None, self.connect(&None, workers).await?)];
         let are_explicit = !self.arguments.gateway.fabric.is_empty();
-        for endpoint in &self.gateway.rdma {
+        for endpoint in &self.gateway.rdma_endpoints {
             let route = Some(endpoint.clone());
             match self.connect(&route, workers).await {
                 Ok(transport) => routes.push((route, transport)),
@@ -230,7 +230,7 @@ impl Bench<'_> {
                 break;
             }
         }
-        match self.gateway.rdma.is_empty() || routes.len() > 1 {
+        match self.gateway.rdma_endpoints.is_empty() || routes.len() > 1 {
             true => Ok(routes),
             false => bail!("the gateway cannot be reached over RDMA"),
         }
@@ -238,9 +238,9 @@ impl Bench<'_> {
 
     async fn connect(&self, route: &Route, workers: usize) -> Result<Transport> {
         let Some(endpoint) = route else {
-            return Ok(Transport::http(self.gateway.bucket().await?));
+            return Ok(Transport::http(self.gateway.ensure_bucket_client().await?));
         };
-        let memory = (workers, self.arguments.buffer().as_usize());
+        let memory = (workers, self.arguments.max_buffer_size().as_usize());
         Transport::native(self.gateway, endpoint, memory, WireEncryption::Auto)
             .await
             .with_context(|| format!("failed to connect to {endpoint}"))
@@ -253,17 +253,20 @@ impl Bench<'_> {
         transport: &Transport,
     ) -> Result<Row> {
         match workload {
-            Workload::Images | Workload::Shards => self.epochs(workload, transport).await,
-            Workload::Save => self.checkpoint(workload, Direction::Save, transport).await,
-            Workload::Resume => {
-                self.checkpoint(workload, Direction::Resume, transport)
+            Workload::Images | Workload::Shards => self.measure_epochs(workload, transport).await,
+            Workload::Save => {
+                self.measure_checkpoint(workload, Direction::Save, transport)
                     .await
             }
-            Workload::Tenants => self.tenants(route, transport).await,
+            Workload::Resume => {
+                self.measure_checkpoint(workload, Direction::Resume, transport)
+                    .await
+            }
+            Workload::Tenants => self.measure_tenants(route, transport).await,
         }
     }
 
-    async fn epochs(&self, workload: Workload, transport: &Transport) -> Result<Row> {
+    async fn measure_epochs(&self, workload: Workload, transport: &Transport) -> Result<Row> {
         let arguments = self.arguments;
         let (epochs, batch, step) = (
             usize::from(arguments.epochs),
@@ -272,49 +275,49 @@ impl Bench<'_> {
         );
         let plan = TrainingPlan {
             epochs,
-            batch,
-            step,
+            batch_size: batch,
+            step_time: step,
         };
         let workers = usize::from(arguments.workers);
         let objects = match workload {
-            Workload::Images => plan.shuffled(&self.set, workers),
-            _ => plan.in_order(&self.set, workers),
+            Workload::Images => plan.assign_shuffled_images(&self.set, workers),
+            _ => plan.assign_shards_in_order(&self.set, workers),
         };
         let workers = transport
             .workers(workers)
             .into_iter()
             .zip(objects)
             .collect();
-        let before = self.cache_hits().await?;
+        let hits_before = self.cache_hits().await?;
         let training = loader::train(&self.set, plan, workers);
-        let (trained, cost) = Cost::measure(&self.gateway.processes, training).await?;
-        let after = self.cache_hits().await?;
-        let hits = before
-            .zip(after)
-            .map(|(before, after)| after.saturating_sub(before));
+        let (training_result, cost) = Cost::measure(&self.gateway.processes, training).await?;
+        let hits_after = self.cache_hits().await?;
+        let hits = hits_before
+            .zip(hits_after)
+            .map(|(hits_before, hits_after)| hits_after.saturating_sub(hits_before));
         Ok(Row {
             workload,
             transport: transport.name.clone(),
-            operations: trained.images,
-            bytes: trained.stats.bytes,
-            latency: trained.stats,
+            operations: training_result.images,
+            bytes: training_result.stats.bytes,
+            latency: training_result.stats,
             cost,
-            gpu_idle: (step > Duration::ZERO).then_some(trained.gpu_idle),
+            gpu_idle: (step > Duration::ZERO).then_some(training_result.gpu_idle),
             cache_hits: hits.filter(|_| workload == Workload::Images),
             tenants: Vec::new(),
         })
     }
 
-    async fn checkpoint(
+    async fn measure_checkpoint(
         &self,
         workload: Workload,
         direction: Direction,
         transport: &Transport,
     ) -> Result<Row> {
         let workers = transport.workers(usize::from(self.arguments.ranks));
-        let checkpoint = self.checkpoint_at("checkpoint");
-        let working = checkpoint.all_ranks(direction, workers);
-        let (stats, cost) = Cost::measure(&self.gateway.processes, working).await?;
+        let checkpoint = self.checkpoint_named("checkpoint");
+        let run = checkpoint.run_all_ranks(direction, workers);
+        let (stats, cost) = Cost::measure(&self.gateway.processes, run).await?;
         Ok(Row {
             workload,
             transport: transport.name.clone(),
@@ -328,28 +331,28 @@ impl Bench<'_> {
         })
     }
 
-    async fn tenants(&self, route: &Route, transport: &Transport) -> Result<Row> {
+    async fn measure_tenants(&self, route: &Route, transport: &Transport) -> Result<Row> {
         let mut transports = Vec::new();
         for _ in 0..self.arguments.tenants {
             transports.push(self.connect(route, tenants::WORKERS).await?);
         }
-        let checkpoint = self.checkpoint_at("tenants");
+        let checkpoint = self.checkpoint_named("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
-        let working = tenants::run(&self.set, &checkpoint, &transports, duration);
-        let (tenants, cost) = Cost::measure(&self.gateway.processes, working).await?;
-        let mut all = RequestStats::new()?;
+        let run = tenants::run(&self.set, &checkpoint, &transports, duration);
+        let (tenants, cost) = Cost::measure(&self.gateway.processes, run).await?;
+        let mut total = RequestStats::new()?;
         for tenant in &tenants {
-            all.merge(&tenant.images)?;
-            all.merge(&tenant.others)?;
+            total.merge(&tenant.images)?;
+            total.merge(&tenant.other_requests)?;
         }
         let slowest = tenants.iter().map(|tenant| &tenant.images);
-        let slowest =
-            slowest.max_by(|one, other| one.quantile_ms(0.99).total_cmp(&other.quantile_ms(0.99)));
+        let slowest = slowest
+            .max_by(|left, right| left.quantile_ms(0.99).total_cmp(&right.quantile_ms(0.99)));
         Ok(Row {
             workload: Workload::Tenants,
             transport: transport.name.clone(),
-            operations: all.requests(),
-            bytes: all.bytes,
+            operations: total.requests(),
+            bytes: total.bytes,
             latency: slowest.context("there is no tenant")?.clone(),
             cost,
             gpu_idle: None,
@@ -358,7 +361,7 @@ impl Bench<'_> {
         })
     }
 
-    fn checkpoint_at(&self, name: &str) -> Checkpoint {
+    fn checkpoint_named(&self, name: &str) -> Checkpoint {
         let (bytes, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
         Checkpoint {
             prefix: format!("train/{name}/"),

@@ -44,27 +44,27 @@ impl<'a> ObjectCursor<'a> {
         worker: &mut Worker,
         stats: &mut RequestStats,
     ) -> Result<Option<u64>> {
-        let left = self.set.bytes(self.object) - self.position;
-        if left == 0 {
+        let remaining = self.set.object_size(self.object) - self.position;
+        if remaining == 0 {
             return Ok(None);
         }
         let key = &self.key;
         let started = Instant::now();
         let (bytes, images) = match self.object {
             Object::Image(number) => {
-                let read = worker.read(key, None, left).await?;
+                let data = worker.read(key, None, remaining).await?;
                 ensure!(
-                    self.set.image(number).matches(0, read),
+                    self.set.image(number).matches(0, data),
                     "{key} does not match the stored data"
                 );
-                (left, 1)
+                (remaining, 1)
             }
             Object::Shard(_) => {
-                let bytes = left.min(RANGE_BYTES);
-                let read = worker.read(key, Some(self.position), bytes).await?;
+                let bytes = remaining.min(RANGE_BYTES);
+                let data = worker.read(key, Some(self.position), bytes).await?;
                 (
                     bytes,
-                    self.verifier.verify(read).with_context(|| key.clone())?,
+                    self.verifier.verify(data).with_context(|| key.clone())?,
                 )
             }
         };

@@ -28,12 +28,12 @@ pub(super) struct Row {
 }
 
 impl Row {
-    fn per_second(&self) -> f64 {
-        self.operations as f64 / self.cost.seconds
+    fn operations_per_second(&self) -> f64 {
+        self.operations as f64 / self.cost.elapsed_seconds
     }
 
     fn mb_per_s(&self) -> f64 {
-        self.bytes as f64 / 1e6 / self.cost.seconds
+        self.bytes as f64 / 1e6 / self.cost.elapsed_seconds
     }
 
     /// Converts a total in seconds to milliseconds per operation.
@@ -42,7 +42,7 @@ impl Row {
     }
 
     fn gpu_idle_percent(&self) -> Option<f64> {
-        Some(self.gpu_idle?.as_secs_f64() * 100.0 / self.cost.seconds)
+        Some(self.gpu_idle?.as_secs_f64() * 100.0 / self.cost.elapsed_seconds)
     }
 
     fn cached_percent(&self) -> Option<f64> {
@@ -67,32 +67,35 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
     if !processes.is_empty() {
         header.extend(["servers", "by role"]);
     }
-    let optional =
+    let format_percent =
         |percent: Option<f64>| percent.map_or("-".to_owned(), |percent| format!("{percent:.0}"));
-    let line = |row: &Row| {
+    let format_row = |row: &Row| {
         let mut cells = vec![
             row.workload.name().to_owned(),
             row.transport.clone(),
             row.operations.to_string(),
-            format!("{:.1}", row.cost.seconds),
-            format!("{:.0}", row.per_second()),
+            format!("{:.1}", row.cost.elapsed_seconds),
+            format!("{:.0}", row.operations_per_second()),
             format!("{:.1}", row.mb_per_s()),
-            optional(row.gpu_idle_percent()),
+            format_percent(row.gpu_idle_percent()),
             format!("{:.2}", row.latency.quantile_ms(0.5)),
             format!("{:.2}", row.latency.quantile_ms(0.99)),
-            optional(row.cached_percent()),
-            format!("{:.3}", row.ms_per_op(row.cost.client_seconds)),
+            format_percent(row.cached_percent()),
+            format!("{:.3}", row.ms_per_op(row.cost.client_cpu_seconds)),
         ];
         if !processes.is_empty() {
-            let by_role = row.cost.servers.iter();
+            let by_role = row.cost.cpu_seconds_by_role.iter();
             let by_role =
                 by_role.map(|(role, seconds)| format!("{role} {:.3}", row.ms_per_op(*seconds)));
-            cells.push(format!("{:.3}", row.ms_per_op(row.cost.servers_seconds())));
+            cells.push(format!(
+                "{:.3}",
+                row.ms_per_op(row.cost.total_server_cpu_seconds())
+            ));
             cells.push(by_role.collect::<Vec<_>>().join(", "));
         }
         cells
     };
-    table::print(&header, &rows.iter().map(line).collect::<Vec<_>>());
+    table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  operations: images for an epoch; parts saved or ranges read back for a checkpoint; \
          all requests for tenants.\n  p50, p99: per request; for tenants, image GETs of the \
@@ -100,12 +103,12 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
     );
 }
 
-pub(super) fn as_json(row: &Row) -> Value {
+pub(super) fn to_json(row: &Row) -> Value {
     let tenant = |tenant: &TenantStats| {
         json!({
             "images": tenant.images.requests(),
-            "other_requests": tenant.others.requests(),
-            "bytes": tenant.images.bytes + tenant.others.bytes,
+            "other_requests": tenant.other_requests.requests(),
+            "bytes": tenant.images.bytes + tenant.other_requests.bytes,
             "p50_ms": tenant.images.quantile_ms(0.5),
             "p99_ms": tenant.images.quantile_ms(0.99),
         })
@@ -115,17 +118,17 @@ pub(super) fn as_json(row: &Row) -> Value {
         "over": row.transport,
         "operations": row.operations,
         "bytes": row.bytes,
-        "seconds": row.cost.seconds,
-        "operations_per_second": row.per_second(),
+        "seconds": row.cost.elapsed_seconds,
+        "operations_per_second": row.operations_per_second(),
         "mb_per_s": row.mb_per_s(),
         "gpu_idle_percent": row.gpu_idle_percent(),
         "requests": row.latency.requests(),
         "p50_ms": row.latency.quantile_ms(0.5),
         "p99_ms": row.latency.quantile_ms(0.99),
         "cached_percent": row.cached_percent(),
-        "client_cpu_ms_per_operation": row.ms_per_op(row.cost.client_seconds),
-        "server_cpu_ms_per_operation": row.ms_per_op(row.cost.servers_seconds()),
-        "cpu_seconds_by_role": row.cost.servers,
+        "client_cpu_ms_per_operation": row.ms_per_op(row.cost.client_cpu_seconds),
+        "server_cpu_ms_per_operation": row.ms_per_op(row.cost.total_server_cpu_seconds()),
+        "cpu_seconds_by_role": row.cost.cpu_seconds_by_role,
         "tenants": row.tenants.iter().map(tenant).collect::<Vec<_>>(),
     })
 }

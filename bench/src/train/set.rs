@@ -28,16 +28,21 @@ pub(super) struct DataSet {
 impl DataSet {
     /// Creates `images` images of 50% to 150% of the size `image`, grouped into shards of about the
     /// size `shard`.
-    pub(super) fn new(seed: u64, images: usize, image: ByteSize, shard: ByteSize) -> Self {
+    pub(super) fn new(
+        seed: u64,
+        images: usize,
+        image_size: ByteSize,
+        shard_size: ByteSize,
+    ) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
-        let (min_bytes, max_bytes) = ((image.0 / 2).max(1), image.0 + image.0 / 2);
+        let (min_bytes, max_bytes) = ((image_size.0 / 2).max(1), image_size.0 + image_size.0 / 2);
         let image_bytes: Vec<u64> = (0..images)
             .map(|_| random.random_range(min_bytes..=max_bytes))
             .collect();
-        let shards = split(&image_bytes, shard.0);
+        let shards = split(&image_bytes, shard_size.0);
         Self {
             seed,
-            prefix: format!("train/{seed}-{}/", image.0),
+            prefix: format!("train/{seed}-{}/", image_size.0),
             image_bytes,
             shards,
         }
@@ -67,7 +72,7 @@ impl DataSet {
         }
     }
 
-    pub(super) fn bytes(&self, object: Object) -> u64 {
+    pub(super) fn object_size(&self, object: Object) -> u64 {
         match object {
             Object::Image(number) => self.image(number).len(),
             Object::Shard(number) => {
@@ -100,16 +105,16 @@ impl DataSet {
 }
 
 /// Splits the images into shards of about `shard` bytes, as equal in size as whole images allow.
-fn split(image_bytes: &[u64], shard: u64) -> Vec<Range<usize>> {
+fn split(image_bytes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
     let total: u64 = image_bytes.iter().copied().map(member_bytes).sum();
-    let count = (total.saturating_add(shard / 2) / shard.max(1)).max(1);
+    let count = (total.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
     let mut shards = Vec::new();
     let (mut first, mut bytes) = (0, 0);
     for (number, image) in image_bytes.iter().enumerate() {
         bytes += member_bytes(*image);
         // The offset at which this shard would end in an exactly even split.
-        let end = u128::from(total) * (shards.len() as u128 + 1) / u128::from(count);
-        if u128::from(bytes) >= end {
+        let even_split_offset = u128::from(total) * (shards.len() as u128 + 1) / u128::from(count);
+        if u128::from(bytes) >= even_split_offset {
             shards.push(first..number + 1);
             first = number + 1;
         }
@@ -140,10 +145,13 @@ mod tests {
         let images: Vec<usize> = set.shards.iter().cloned().flatten().collect();
         assert_eq!(images, (0..1000).collect::<Vec<_>>());
         for shard in set.shards() {
-            let mib = set.bytes(shard) >> 20;
+            let mib = set.object_size(shard) >> 20;
             assert!((9..=11).contains(&mib), "{} has {mib} MiB", set.key(shard));
         }
-        let number = |shard: u64| split(&[100, 90_000, 100], shard).len();
-        assert_eq!((number(1), number(u64::MAX), number(0)), (3, 1, 3));
+        let shard_count = |shard: u64| split(&[100, 90_000, 100], shard).len();
+        assert_eq!(
+            (shard_count(1), shard_count(u64::MAX), shard_count(0)),
+            (3, 1, 3)
+        );
     }
 }

@@ -7,7 +7,7 @@ use tenfour_daemon::tar::{BLOCK_BYTES, header};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Size of the tar end-of-archive marker.
-const END_BYTES: u64 = 2 * BLOCK;
+const END_MARKER_BYTES: u64 = 2 * BLOCK;
 
 /// An image in a shard.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub(super) fn member_bytes(image_bytes: u64) -> u64 {
 
 /// Returns the size of a shard, given the total size of its members.
 pub(super) fn shard_bytes(members_bytes: u64) -> u64 {
-    members_bytes + END_BYTES
+    members_bytes + END_MARKER_BYTES
 }
 
 /// Builds a shard in memory.
@@ -36,8 +36,8 @@ pub(super) fn shard(members: &[Member]) -> Result<Vec<u8>> {
     let mut rest = shard.as_mut_slice();
     for Member { name, content } in members {
         let (member, remainder) = rest.split_at_mut(usize::try_from(member_bytes(content.len()))?);
-        let (head, body) = member.split_at_mut(BLOCK_BYTES);
-        head.copy_from_slice(&header(name, usize::try_from(content.len())?, 0)?);
+        let (header_block, body) = member.split_at_mut(BLOCK_BYTES);
+        header_block.copy_from_slice(&header(name, usize::try_from(content.len())?, 0)?);
         content.copy_to(body);
         rest = remainder;
     }
@@ -62,14 +62,14 @@ impl ShardVerifier {
 
     /// Verifies the next chunk, and returns the number of images that it completed.
     pub(super) fn verify(&mut self, mut chunk: &[u8]) -> Result<u64> {
-        let mut complete = 0;
+        let mut completed_images = 0;
         while !chunk.is_empty() {
             let Some(Member { name, content }) = self.members.front() else {
                 ensure!(
                     is_zero(chunk),
                     "unexpected data after the last image of a tar shard"
                 );
-                return Ok(complete);
+                return Ok(completed_images);
             };
             let member_size = member_bytes(content.len());
             let end = match self.position {
@@ -94,12 +94,12 @@ impl ShardVerifier {
             ensure!(matches, "{name} does not match the stored data");
             self.position += current.len() as u64;
             if self.position == member_size {
-                (self.position, complete) = (0, complete + 1);
+                (self.position, completed_images) = (0, completed_images + 1);
                 self.members.pop_front();
             }
             chunk = remainder;
         }
-        Ok(complete)
+        Ok(completed_images)
     }
 }
 
@@ -142,10 +142,10 @@ mod tests {
         let shard = shard(&members()).unwrap();
         for length in [1, 511, 512, 4096, shard.len()] {
             let mut verifier = ShardVerifier::new(members());
-            let complete = shard
+            let completed_images = shard
                 .chunks(length)
                 .map(|chunk| verifier.verify(chunk).unwrap());
-            assert_eq!(complete.sum::<u64>(), 4, "{length}");
+            assert_eq!(completed_images.sum::<u64>(), 4, "{length}");
         }
     }
 
@@ -153,12 +153,12 @@ mod tests {
     fn any_corrupted_byte_is_detected() {
         let shard = shard(&members()).unwrap();
         // Offsets in a header, an image, its padding, and the end marker.
-        for at in [0, 512, 600, shard.len() - 1] {
+        for offset in [0, 512, 600, shard.len() - 1] {
             let mut damaged = shard.clone();
-            damaged[at] ^= 1;
+            damaged[offset] ^= 1;
             assert!(
                 ShardVerifier::new(members()).verify(&damaged).is_err(),
-                "{at}"
+                "{offset}"
             );
         }
     }

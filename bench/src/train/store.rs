@@ -16,7 +16,8 @@ const SHARD_CONCURRENCY: usize = 2;
 /// Uploads the missing objects, and returns their number.
 pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
     let existing = sizes_by_key(bucket, set.prefix()).await?;
-    let is_missing = |object: &Object| existing.get(&set.key(*object)) != Some(&set.bytes(*object));
+    let is_missing =
+        |object: &Object| existing.get(&set.key(*object)) != Some(&set.object_size(*object));
     let images: Vec<Object> = set.images().filter(is_missing).collect();
     let shards: Vec<Object> = set.shards().filter(is_missing).collect();
     let missing = images.len() + shards.len();
@@ -38,8 +39,8 @@ pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
             bucket.put(&set.key(object), body).await?;
             anyhow::Ok(())
         };
-        let mut stored = stream::iter(objects).map(put).buffer_unordered(concurrency);
-        while stored.try_next().await?.is_some() {
+        let mut uploads = stream::iter(objects).map(put).buffer_unordered(concurrency);
+        while uploads.try_next().await?.is_some() {
             bar.inc(1);
         }
     }
@@ -48,12 +49,14 @@ pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
 }
 
 async fn sizes_by_key(bucket: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
-    let (mut existing, mut from) = (HashMap::new(), None);
+    let (mut existing, mut continuation_token) = (HashMap::new(), None);
     loop {
-        let page = bucket.list(prefix, None, from.as_deref()).await?;
+        let page = bucket
+            .list(prefix, None, continuation_token.as_deref())
+            .await?;
         existing.extend(page.objects);
         match page.next {
-            Some(next) => from = Some(next),
+            Some(next) => continuation_token = Some(next),
             None => return Ok(existing),
         }
     }

@@ -30,7 +30,7 @@ pub(super) const WORKERS: usize = JOBS.len();
 pub(super) struct TenantStats {
     pub(super) images: RequestStats,
     /// Requests for shard ranges and checkpoint parts.
-    pub(super) others: RequestStats,
+    pub(super) other_requests: RequestStats,
 }
 
 /// Runs one tenant per transport for `duration`.
@@ -46,14 +46,14 @@ pub(super) async fn run(
     for (number, transport) in (0..).zip(transports) {
         tenants.push(TenantStats {
             images: RequestStats::new()?,
-            others: RequestStats::new()?,
+            other_requests: RequestStats::new()?,
         });
         for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS)) {
             let (set, checkpoint) = (set.clone(), checkpoint.clone());
             tasks.spawn(async move {
                 let stats = match job {
-                    Job::Images => read(&set, set.images(), worker, deadline).await,
-                    Job::Shards => read(&set, set.shards(), worker, deadline).await,
+                    Job::Images => read_random_objects(&set, set.images(), worker, deadline).await,
+                    Job::Shards => read_random_objects(&set, set.shards(), worker, deadline).await,
                     Job::Checkpoints => {
                         save_and_resume(&checkpoint, number, worker, deadline).await
                     }
@@ -62,23 +62,23 @@ pub(super) async fn run(
             });
         }
     }
-    while let Some(done) = tasks.join_next().await {
-        let (number, job, stats) = done??;
+    while let Some(result) = tasks.join_next().await {
+        let (number, job, stats) = result??;
         let Some(tenant) = tenants.get_mut(usize::from(number)) else {
             continue;
         };
-        let sum = if job == Job::Images {
+        let totals = if job == Job::Images {
             &mut tenant.images
         } else {
-            &mut tenant.others
+            &mut tenant.other_requests
         };
-        sum.merge(&stats)?;
+        totals.merge(&stats)?;
     }
     Ok(tenants)
 }
 
 /// Reads randomly chosen `objects` until the deadline.
-async fn read(
+async fn read_random_objects(
     set: &DataSet,
     objects: impl Iterator<Item = Object>,
     mut worker: Worker,

@@ -137,7 +137,7 @@ pub struct BugsArguments {
 }
 
 /// Searches for the planted bugs, one per CPU at a time. Returns whether all were detected.
-pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
+pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
     if !COMPILED_IN {
         bail!("this build has no planted bugs: rebuild with --features planted-bugs");
     }
@@ -146,7 +146,7 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     let is_selected =
         |scenario: &&BugScenario| arguments.only.is_none_or(|only| only == scenario.0);
     let scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
-    let next = || {
+    let next_scenario = || {
         scenarios
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -155,9 +155,9 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     let work = |slot| {
         processors.pin(slot);
         let mut all_found = true;
-        while let Some(scenario) = next() {
+        while let Some(scenario) = next_scenario() {
             let started = Instant::now();
-            let found = find(scenario, arguments.seeds)?;
+            let found = find_failing_seed(scenario, arguments.seeds)?;
             all_found &= found.is_some();
             let text = found.unwrap_or_else(|| {
                 format!("NOT FOUND with {} seeds: {}", arguments.seeds, scenario.1)
@@ -180,13 +180,16 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
                 .join()
                 .unwrap_or_else(|_| bail!("a worker thread panicked"))
         });
-        let all: Vec<bool> = results.collect::<Result<_>>()?;
-        Ok(all.into_iter().all(|found| found))
+        let detected: Vec<bool> = results.collect::<Result<_>>()?;
+        Ok(detected.into_iter().all(|found| found))
     })
 }
 
 /// Returns the first seed that exposes the bug, with the violation, as a line for the report.
-fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<String>> {
+fn find_failing_seed(
+    (bug, options, invariants): &BugScenario,
+    seeds: u64,
+) -> Result<Option<String>> {
     let arguments =
         Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
     for seed in 1..=seeds {
@@ -200,8 +203,8 @@ fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<S
                 invariants.contains(&CORRUPTION_LOG),
             )
         };
-        let planted = run(Some(*bug))?;
-        if planted.passed {
+        let with_bug = run(Some(*bug))?;
+        if with_bug.passed {
             continue;
         }
         let baseline = run(None)?;
@@ -216,7 +219,7 @@ fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<S
                 .iter()
                 .any(|invariant| line.starts_with(invariant))
         };
-        if let Some(violation) = planted.text.lines().map(str::trim_start).find(is_expected) {
+        if let Some(violation) = with_bug.text.lines().map(str::trim_start).find(is_expected) {
             return Ok(Some(format!("seed {seed}: {violation}")));
         }
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tenfour_chaos::cluster::KEYS;
 use tenfour_chaos::load::expiry;
-use tenfour_daemon::config::{self, AnyFile, ClusterSection, Credentials, write_private};
+use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private};
 use tenfour_daemon::connect::connect_within;
 use tenfour_daemon::files::write_private_text;
 use tenfour_daemon::process::{self, ProcessArguments};
@@ -53,7 +53,7 @@ pub struct Cluster {
     /// The `[cluster]` section of every configuration file.
     section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
-    down: RefCell<BTreeSet<Machine>>,
+    stopped_machines: RefCell<BTreeSet<Machine>>,
 }
 
 impl Cluster {
@@ -81,7 +81,7 @@ impl Cluster {
         let cluster = Self {
             size,
             section,
-            down: RefCell::default(),
+            stopped_machines: RefCell::default(),
         };
         for machine in cluster.machines() {
             std::fs::create_dir(cluster.dir(machine))?;
@@ -130,7 +130,7 @@ impl Cluster {
             bail!("failed to turn off the spreading of groups: {rejection}");
         }
         while let Err(error) = metadata
-            .add_host(self.number(machine) as u64, address(machine, PORT))
+            .add_host(self.id_in_role(machine) as u64, address(machine, PORT))
             .await
         {
             if Instant::now() > deadline {
@@ -168,7 +168,7 @@ impl Cluster {
     }
 
     /// Returns the machine's 1-based index within its role, which is also its node or replica id.
-    pub fn number(&self, machine: Machine) -> usize {
+    pub fn id_in_role(&self, machine: Machine) -> usize {
         self.machines_of(self.role(machine))
             .take_while(|other| *other <= machine)
             .count()
@@ -198,19 +198,19 @@ impl Cluster {
 
     /// Reads the shared `[cluster]` section.
     pub fn section() -> Result<ClusterSection> {
-        Ok(config::read::<AnyFile>(Path::new(SECTION_FILE))?.cluster)
+        Ok(config::read::<CommonConfig>(Path::new(SECTION_FILE))?.cluster)
     }
 
     /// Marks a machine as deliberately stopped, so that it is not restarted until
     /// [`Cluster::boot`].
-    pub fn stop(&self, machine: Machine) {
-        self.down.borrow_mut().insert(machine);
+    pub fn mark_stopped(&self, machine: Machine) {
+        self.stopped_machines.borrow_mut().insert(machine);
     }
 
     /// Kills all servers and prevents their restart.
     pub fn shutdown(&self) {
         for machine in self.machines() {
-            self.stop(machine);
+            self.mark_stopped(machine);
             kernel::faults::kill(machine);
         }
     }
@@ -228,10 +228,10 @@ impl Cluster {
         loop {
             for (machine, status) in kernel::take_exited() {
                 exits.borrow_mut().push((machine, status));
-                if self.down.borrow().contains(&machine) {
+                if self.stopped_machines.borrow().contains(&machine) {
                     continue;
                 }
-                self.stop(machine);
+                self.mark_stopped(machine);
                 sleep(RESTART_DELAY).await;
                 self.boot(machine);
             }
@@ -241,7 +241,7 @@ impl Cluster {
 
     /// Starts a machine's server.
     pub fn boot(&self, machine: Machine) {
-        self.down.borrow_mut().remove(&machine);
+        self.stopped_machines.borrow_mut().remove(&machine);
         let (role, config) = (self.role(machine), self.config_file(machine));
         kernel::start(machine, move || {
             let arguments = ProcessArguments {
@@ -267,13 +267,13 @@ impl Cluster {
     /// Writes a machine's configuration file as an operator would, leaving other options at their
     /// defaults.
     fn configure(&self, machine: Machine) -> Result<()> {
-        let number = self.number(machine);
+        let number = self.id_in_role(machine);
         let (listen, dir) = (address(machine, PORT), self.dir(machine));
         let peers = self
             .machines_of(Role::Meta)
             .filter(|peer| *peer <= self.size.metas || *peer == machine);
         let peers =
-            peers.map(|peer| format!("{} = \"{}\"\n", self.number(peer), address(peer, PORT)));
+            peers.map(|peer| format!("{} = \"{}\"\n", self.id_in_role(peer), address(peer, PORT)));
         let role_section = match self.role(machine) {
             Role::Meta => format!(
                 "id = {number}\nlisten = \"{listen}\"\nfolder = \"{dir}/data\"\nbootstrap = \

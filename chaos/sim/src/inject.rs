@@ -24,20 +24,20 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub async fn inject(
     cluster: &Rc<Cluster>,
     metadata: &Metadata,
-    planned: &[Fault],
+    faults_to_inject: &[Fault],
     start: Instant,
 ) -> Vec<anyhow::Error> {
-    let mut running = JoinSet::new();
-    for fault in planned {
-        sleep_until(start + fault.at).await;
+    let mut tasks = JoinSet::new();
+    for fault in faults_to_inject {
+        sleep_until(start + fault.start_offset).await;
         kernel::trace_note(&fault.to_string());
         let (task, fault) = (
             apply_fault(Rc::clone(cluster), metadata.clone(), *fault),
             *fault,
         );
-        running.spawn_local(async move { task.await.context(fault) });
+        tasks.spawn_local(async move { task.await.context(fault) });
     }
-    running
+    tasks
         .join_all()
         .await
         .into_iter()
@@ -49,7 +49,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
     let machine = fault.machine;
     match fault.kind {
         Kind::Kill => {
-            cluster.stop(machine);
+            cluster.mark_stopped(machine);
             faults::kill(machine);
             sleep(fault.duration).await;
             cluster.boot(machine);
@@ -58,7 +58,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             let is_affected = |other: &Machine| *other == machine || fault.kind == Kind::Blackout;
             let powered_off: Vec<Machine> = cluster.machines().filter(is_affected).collect();
             for machine in &powered_off {
-                cluster.stop(*machine);
+                cluster.mark_stopped(*machine);
                 set_reachable(&cluster, *machine, 0, false);
                 faults::cut_power(*machine, &cluster.dir(*machine));
             }
@@ -93,12 +93,12 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             cut(false);
         }
         Kind::Drain => {
-            let node = NodeId(cluster.number(machine) as u32);
+            let node = NodeId(cluster.id_in_role(machine) as u32);
             run_admin_command(&metadata, ClusterCommand::DrainNode { node }).await;
             sleep(fault.duration).await;
             run_admin_command(&metadata, ClusterCommand::AdmitNodes { nodes: vec![node] }).await;
         }
-        Kind::Split => split(&metadata, fault.detail).await,
+        Kind::Split => split_group(&metadata, fault.detail).await,
         Kind::Move => replicas::move_group(&cluster, &metadata, fault.detail).await?,
         Kind::Rollback => replicas::roll_back(&cluster, machine, fault.duration).await?,
         Kind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
@@ -118,11 +118,11 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::delay_segments(machine, false);
         }
         Kind::Reset => {
-            let (end, pause) = (
+            let (deadline, pause) = (
                 Instant::now() + fault.duration,
                 Duration::from_millis(3 + fault.detail % 60),
             );
-            while Instant::now() < end {
+            while Instant::now() < deadline {
                 faults::reset_connections(machine);
                 sleep(pause).await;
             }
@@ -145,9 +145,9 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         }
         Kind::Clock => {
             let hour = Duration::from_secs(3600).as_nanos() as i64;
-            let ahead = (fault.detail as i64) % hour;
+            let skew_ns = (fault.detail as i64) % hour;
             // The rate ranges from half to twice the normal speed.
-            faults::set_clock(machine, ahead, 512 + (fault.detail >> 32) % 1536);
+            faults::set_clock(machine, skew_ns, 512 + (fault.detail >> 32) % 1536);
             sleep(fault.duration).await;
             faults::set_clock(machine, 0, 1024);
         }
@@ -158,14 +158,14 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
 
 /// Corrupts a node's stored data, and returns a description of the damage.
 async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
-    let target = Path::new(&cluster.dir(fault.machine)).join("target");
+    let disk_dir = Path::new(&cluster.dir(fault.machine)).join("target");
     let mut random = StdRng::seed_from_u64(fault.detail);
     if fault.kind == Kind::FlipBits {
-        return flip_bits(&target, &mut random);
+        return flip_bits(&disk_dir, &mut random);
     }
-    let before = DiskSnapshot::take(&target)?;
+    let snapshot = DiskSnapshot::take(&disk_dir)?;
     sleep(fault.duration).await;
-    before.lose_writes(fault.kind == Kind::StrayWrite, &mut random)
+    snapshot.lose_writes(fault.kind == Kind::StrayWrite, &mut random)
 }
 
 /// Sends an operator command, and retries until it gets a response.
@@ -178,7 +178,7 @@ async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
 
 /// Splits a metadata group and waits for completion, which may require all other faults to be
 /// healed.
-async fn split(metadata: &Metadata, detail: u64) {
+async fn split_group(metadata: &Metadata, detail: u64) {
     let groups = metadata.index_groups();
     let Some(group) = groups.get(detail as usize % groups.len().max(1)).copied() else {
         return;

@@ -99,11 +99,13 @@ enum SimCommand {
 
 impl Arguments {
     fn fault_spec(&self) -> FaultSpec {
-        let all = || FaultSpec {
+        let default_spec = || FaultSpec {
             kinds: Kind::defaults(),
             faults: Vec::new(),
         };
-        self.faults.clone().map_or_else(all, |faults| faults.1)
+        self.faults
+            .clone()
+            .map_or_else(default_spec, |faults| faults.1)
     }
 }
 
@@ -117,7 +119,7 @@ pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = match &arguments.other {
         _ if arguments.world => world::run_in_process(&arguments),
-        Some(SimCommand::Bugs(options)) => bugs::hunt(options),
+        Some(SimCommand::Bugs(options)) => bugs::search_for_bugs(options),
         None => run_seeds(&arguments),
     };
     match outcome {
@@ -141,37 +143,37 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     if arguments.fault_spec().has(Kind::RaftPanic) && !COMPILED_IN {
         bail!("the fault raft-panic needs a build with --features planted-bugs");
     }
-    let first = arguments
+    let first_seed = arguments
         .seed
         .unwrap_or_else(|| rand::random_range(0..1_000_000));
-    println!("seed {first}");
+    println!("seed {first_seed}");
     if !kernel::host::disable_aslr() {
         eprintln!(
             "tenfour-sim: failed to disable address space randomization; runs of the same seed \
              may differ"
         );
     }
-    let (started, processors) = (Instant::now(), CpuList::for_process());
-    let start = |seed, slot, trace| {
-        processors.pin(slot);
+    let (started, cpus) = (Instant::now(), CpuList::for_process());
+    let spawn_seed = |seed, slot, trace| {
+        cpus.pin(slot);
         SeedProcess::start(arguments, seed, trace)
     };
     // Check determinism first, by running the first seed twice.
-    let twice = [
-        start(first, 0, arguments.trace.as_deref())?,
-        start(first, 1, None)?,
+    let duplicate_runs = [
+        spawn_seed(first_seed, 0, arguments.trace.as_deref())?,
+        spawn_seed(first_seed, 1, None)?,
     ];
-    let [one, other] = twice.map(SeedProcess::wait);
-    let (one, other) = (one?, other?);
-    if one.digest != other.digest {
+    let [first_run, second_run] = duplicate_runs.map(SeedProcess::wait);
+    let (first_run, second_run) = (first_run?, second_run?);
+    if first_run.digest != second_run.digest {
         bail!(
-            "two runs of seed {first} differ ({} and {}): the simulation is not deterministic, so \
+            "two runs of seed {first_seed} differ ({} and {}): the simulation is not deterministic, so \
              its results cannot be reproduced",
-            one.digest,
-            other.digest
+            first_run.digest,
+            second_run.digest
         );
     }
-    println!("both runs match: {}", one.digest);
+    println!("both runs match: {}", first_run.digest);
     let (mut failed, mut incomplete) = (0, 0);
     let mut report = |outcome: Result<Outcome>| match outcome {
         Ok(outcome) => {
@@ -183,17 +185,17 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
             incomplete += 1;
         }
     };
-    report(Ok(one));
-    let (next, end) = (AtomicU64::new(first + 1), first + arguments.seeds);
+    report(Ok(first_run));
+    let (next_seed, end_seed) = (AtomicU64::new(first_seed + 1), first_seed + arguments.seeds);
     std::thread::scope(|scope| {
         let (sender, outcomes) = mpsc::channel();
-        for slot in 0..arguments.jobs.map_or(processors.count(), usize::from) {
-            let (sender, next, start) = (sender.clone(), &next, &start);
+        for slot in 0..arguments.jobs.map_or(cpus.count(), usize::from) {
+            let (sender, next_seed, spawn_seed) = (sender.clone(), &next_seed, &spawn_seed);
             scope.spawn(move || {
-                let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                for seed in seeds.take_while(|seed| *seed < end) {
+                let seeds = std::iter::repeat_with(|| next_seed.fetch_add(1, Ordering::Relaxed));
+                for seed in seeds.take_while(|seed| *seed < end_seed) {
                     // The receiver outlives all senders, so this cannot fail.
-                    let _ = sender.send(start(seed, slot, None).and_then(SeedProcess::wait));
+                    let _ = sender.send(spawn_seed(seed, slot, None).and_then(SeedProcess::wait));
                 }
             });
         }

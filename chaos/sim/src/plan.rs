@@ -95,7 +95,7 @@ impl Kind {
     }
 
     /// Returns how long a machine still counts as faulty after the fault has ended.
-    fn recovery(self) -> Duration {
+    fn recovery_time(self) -> Duration {
         match self {
             // If the replica was the leader, it recovers the lost entries only after an election.
             Self::Rollback => 5 * RECOVERY_TIME,
@@ -121,7 +121,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// Start time, relative to the start of the load.
-    pub at: Duration,
+    pub start_offset: Duration,
     /// How long the fault lasts. For a kill, this is the downtime.
     pub duration: Duration,
     pub machine: Machine,
@@ -134,10 +134,11 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind.to_possible_value();
         let kind = kind.as_ref().map_or("", |kind| kind.get_name());
-        let (at, duration) = (self.at.as_secs_f64(), self.duration.as_secs_f64());
+        let (start_offset, duration) =
+            (self.start_offset.as_secs_f64(), self.duration.as_secs_f64());
         write!(
             f,
-            "{kind} of machine {} at {at:.3} s for {duration:.3} s",
+            "{kind} of machine {} at {start_offset:.3} s for {duration:.3} s",
             self.machine
         )
     }
@@ -164,14 +165,14 @@ impl FromStr for FaultSpec {
 
     fn from_str(list: &str) -> Result<Self, String> {
         let mut spec = Self::default();
-        for word in list.split(',').filter(|word| *word != "none") {
-            match word.split_once('@') {
-                None => spec.kinds.push(parse_kind(word)?),
-                Some((kind, when)) => {
-                    let fault = parse_fault(parse_kind(kind)?, when);
+        for item in list.split(',').filter(|item| *item != "none") {
+            match item.split_once('@') {
+                None => spec.kinds.push(parse_kind(item)?),
+                Some((kind, schedule)) => {
+                    let fault = parse_fault(parse_kind(kind)?, schedule);
                     spec.faults.push(fault.ok_or_else(|| {
                         format!(
-                            "invalid fault {word:?}: expected KIND@MACHINE:AT+FOR in \
+                            "invalid fault {item:?}: expected KIND@MACHINE:AT+FOR in \
                              milliseconds, such as kill@18:500+200"
                         )
                     })?);
@@ -184,24 +185,24 @@ impl FromStr for FaultSpec {
 
 fn parse_kind(name: &str) -> Result<Kind, String> {
     Kind::from_str(name, false).map_err(|_| {
-        let known = Kind::value_variants()
+        let known_kinds = Kind::value_variants()
             .iter()
             .filter_map(ValueEnum::to_possible_value);
-        let known: Vec<String> = known.map(|kind| kind.get_name().to_owned()).collect();
+        let known_kinds: Vec<String> = known_kinds.map(|kind| kind.get_name().to_owned()).collect();
         format!(
             "unknown fault {name:?}: expected {}, or none",
-            known.join(", ")
+            known_kinds.join(", ")
         )
     })
 }
 
-fn parse_fault(kind: Kind, when: &str) -> Option<Fault> {
-    let (machine, times) = when.split_once(':')?;
-    let (at, duration) = times.split_once('+')?;
+fn parse_fault(kind: Kind, schedule: &str) -> Option<Fault> {
+    let (machine, times) = schedule.split_once(':')?;
+    let (start_offset, duration) = times.split_once('+')?;
     let milliseconds = |text: &str| text.parse().ok().map(Duration::from_millis);
-    let (at, duration) = (milliseconds(at)?, milliseconds(duration)?);
+    let (start_offset, duration) = (milliseconds(start_offset)?, milliseconds(duration)?);
     Some(Fault {
-        at,
+        start_offset,
         duration,
         machine: machine.parse().ok()?,
         kind,
@@ -210,26 +211,31 @@ fn parse_fault(kind: Kind, when: &str) -> Option<Fault> {
 }
 
 /// Returns a seed's faults, sorted by start time.
-pub fn plan(seed: u64, load: Duration, spec: &FaultSpec, cluster: &Cluster) -> Vec<Fault> {
-    let mut faults = random_faults(seed, load, &spec.kinds, cluster);
+pub fn plan(seed: u64, load_duration: Duration, spec: &FaultSpec, cluster: &Cluster) -> Vec<Fault> {
+    let mut faults = random_faults(seed, load_duration, &spec.kinds, cluster);
     faults.extend(
         spec.faults
             .iter()
             .filter(|fault| cluster.machines().contains(&fault.machine)),
     );
-    faults.sort_by_key(|fault| fault.at);
+    faults.sort_by_key(|fault| fault.start_offset);
     faults
 }
 
-fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -> Vec<Fault> {
+fn random_faults(
+    seed: u64,
+    load_duration: Duration,
+    kinds: &[Kind],
+    cluster: &Cluster,
+) -> Vec<Fault> {
     let mut random = Random::new(seed ^ 0x666c_7475);
     let mut faults: Vec<Fault> = Vec::new();
-    let mut at = WARM_UP;
-    let milliseconds =
-        |random: &mut Random, first, end| Duration::from_millis(random.between(first, end));
+    let mut start_offset = WARM_UP;
+    let random_millis =
+        |random: &mut Random, min_ms, end_ms| Duration::from_millis(random.between(min_ms, end_ms));
     while let Some(kind) = pick(&mut random, kinds) {
-        at += milliseconds(&mut random, 20, 700);
-        if at >= load {
+        start_offset += random_millis(&mut random, 20, 700);
+        if start_offset >= load_duration {
             break;
         }
         let machines: Vec<Machine> = cluster.machines().collect();
@@ -254,9 +260,10 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
         let Some(machine) = pick(&mut random, &candidates) else {
             continue;
         };
-        let duration = milliseconds(&mut random, 20, 1_500).min(load.saturating_sub(at));
+        let duration =
+            random_millis(&mut random, 20, 1_500).min(load_duration.saturating_sub(start_offset));
         let fault = Fault {
-            at,
+            start_offset,
             duration,
             machine,
             kind,
@@ -274,17 +281,19 @@ const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
 fn is_within_budget(
     faults: &[Fault],
-    new: &Fault,
+    candidate: &Fault,
     role: Role,
     role_size: usize,
     cluster: &Cluster,
 ) -> bool {
     // A move does not reduce availability, and is meant to overlap with faults that do.
-    if new.kind == Kind::Move {
+    if candidate.kind == Kind::Move {
         return true;
     }
     let overlaps = |fault: &&Fault| {
-        fault.kind != Kind::Move && fault.at + fault.duration + fault.kind.recovery() > new.at
+        fault.kind != Kind::Move
+            && fault.start_offset + fault.duration + fault.kind.recovery_time()
+                > candidate.start_offset
     };
     let mut overlapping = faults.iter().filter(overlaps);
     let affected: Vec<Machine> = overlapping
@@ -294,12 +303,12 @@ fn is_within_budget(
         .collect();
     let data_loss_nodes: BTreeSet<Machine> = faults
         .iter()
-        .chain([new])
+        .chain([candidate])
         .filter(|fault| fault.kind.loses_data())
         .map(|fault| fault.machine)
         .collect();
     // A blackout never overlaps another fault.
-    if overlapping.any(|fault| fault.kind == Kind::Blackout || new.kind == Kind::Blackout) {
+    if overlapping.any(|fault| fault.kind == Kind::Blackout || candidate.kind == Kind::Blackout) {
         return false;
     }
     let limit = match role {
@@ -308,11 +317,11 @@ fn is_within_budget(
         Role::Meta => (cluster.voters() - 1) / 2,
         Role::Gateway => role_size - 1,
     };
-    !affected.contains(&new.machine)
+    !affected.contains(&candidate.machine)
         && affected.len() < limit.max(1)
         && data_loss_nodes.len() <= DATA_LOSS_NODES_MAX
 }
 
-fn pick<T: Copy>(random: &mut Random, from: &[T]) -> Option<T> {
-    (!from.is_empty()).then(|| from[random.below(from.len() as u64) as usize])
+fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> Option<T> {
+    (!choices.is_empty()).then(|| choices[random.below(choices.len() as u64) as usize])
 }

@@ -25,18 +25,18 @@ fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
 
 /// Takes a volume snapshot of a running replica, lets the replica run for `after`, and restarts it
 /// from the snapshot.
-pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> Result<()> {
-    let data = data_directory(cluster, machine);
-    let snapshot = data.with_extension("snapshot");
+pub async fn roll_back(cluster: &Cluster, machine: Machine, snapshot_age: Duration) -> Result<()> {
+    let data_dir = data_directory(cluster, machine);
+    let snapshot = data_dir.with_extension("snapshot");
     faults::freeze(machine, true);
-    let copied = copy_durably(&data, &snapshot);
+    let copy_result = copy_durably(&data_dir, &snapshot);
     faults::freeze(machine, false);
-    copied.context("failed to take the snapshot")?;
-    sleep(after).await;
-    cluster.stop(machine);
+    copy_result.context("failed to take the snapshot")?;
+    sleep(snapshot_age).await;
+    cluster.mark_stopped(machine);
     faults::kill(machine);
-    fs::remove_dir_all(&data)?;
-    fs::rename(&snapshot, &data)?;
+    fs::remove_dir_all(&data_dir)?;
+    fs::rename(&snapshot, &data_dir)?;
     File::open(cluster.dir(machine))?.sync_all()?;
     cluster.boot(machine);
     Ok(())
@@ -91,11 +91,11 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> 
             if !is_requested && let Some(location) = locations.groups.get(&group) {
                 let replicas = cluster
                     .machines_of(Role::Meta)
-                    .map(|machine| cluster.number(machine) as u64);
-                let (voters, others): (Vec<u64>, Vec<u64>) =
+                    .map(|machine| cluster.id_in_role(machine) as u64);
+                let (voters, non_voters): (Vec<u64>, Vec<u64>) =
                     replicas.partition(|id| location.replicas.contains(id));
                 let from = voters[(detail >> 8) as usize % voters.len()];
-                let to = *others
+                let to = *non_voters
                     .first()
                     .context("the group is already on every replica")?;
                 let outcome = metadata

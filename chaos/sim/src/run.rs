@@ -37,14 +37,14 @@ static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     /// Duration of the client load, in simulated time.
-    pub load: Duration,
+    pub load_duration: Duration,
     pub size: ClusterSize,
     /// Number of clients per gateway.
     pub clients: usize,
     /// Maximum object size.
     pub bytes_max: u64,
     /// Whether clients also use a versioned bucket.
-    pub versions: bool,
+    pub use_versioned_bucket: bool,
     pub faults: FaultSpec,
     /// Factor applied to the servers' timeouts and delays.
     pub time_scale: TimeScale,
@@ -82,9 +82,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (cluster, metadata) = Cluster::start(options.size, options.time_scale).await?;
     let cluster = Rc::new(cluster);
     let exits = Rc::new(RefCell::new(Vec::new()));
-    let (supervised, exit_log) = (Rc::clone(&cluster), Rc::clone(&exits));
-    tokio::task::spawn_local(async move { supervised.supervise(&exit_log).await });
-    let endpoints = endpoints(&cluster, options.versions).await?;
+    let (supervised_cluster, exit_log) = (Rc::clone(&cluster), Rc::clone(&exits));
+    tokio::task::spawn_local(async move { supervised_cluster.supervise(&exit_log).await });
+    let endpoints = endpoints(&cluster, options.use_versioned_bucket).await?;
     kernel::trace_note("the cluster is up; starting the load");
     let (journal, load_start) = (Journal::default(), Instant::now());
     let mut workers = JoinSet::new();
@@ -94,13 +94,13 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     for (client, endpoint) in (0..).zip(client_endpoints) {
         let worker = Worker::new(client, endpoint.clone(), journal.clone(), seed)
             .with_bytes_max(options.bytes_max);
-        workers.spawn_local(worker.run(load_start + options.load));
+        workers.spawn_local(worker.run(load_start + options.load_duration));
     }
-    let end = load_start + options.load;
+    let load_end = load_start + options.load_duration;
     // A shorter load would end before any object expires.
-    let expires = options.versions && options.load >= 2 * expiry::DAY;
+    let expiry_enabled = options.use_versioned_bucket && options.load_duration >= 2 * expiry::DAY;
     let mut day_ticker = JoinSet::new();
-    if expires {
+    if expiry_enabled {
         let address = cluster
             .endpoints()
             .into_iter()
@@ -109,33 +109,37 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         expiry::put_lifecycle_rule(&address).await?;
         day_ticker.spawn_local(expiry::advance_days(metadata.clone()));
     }
-    let mut guests = JoinSet::new();
-    if options.versions {
+    let mut permission_tasks = JoinSet::new();
+    if options.use_versioned_bucket {
         let gateways = || cluster.endpoints();
-        guests.spawn_local(permissions::run(
+        permission_tasks.spawn_local(permissions::run(
             metadata.clone(),
             gateways(),
             journal.clone(),
             seed,
-            end,
+            load_end,
         ));
-        guests.spawn_local(sharing::run(
+        permission_tasks.spawn_local(sharing::run(
             metadata.clone(),
             gateways(),
             journal.clone(),
             seed,
-            end,
+            load_end,
         ));
     }
-    let election_watch =
-        Elections::watch(metadata.clone(), options.size.metas, journal.clone(), end);
+    let election_watch = Elections::watch(
+        metadata.clone(),
+        options.size.metas,
+        journal.clone(),
+        load_end,
+    );
     let elections = tokio::task::spawn_local(election_watch);
-    let faults = plan(seed, options.load, &options.faults, &cluster);
-    let incomplete = inject(&cluster, &metadata, &faults, load_start).await;
+    let faults = plan(seed, options.load_duration, &options.faults, &cluster);
+    let injection_errors = inject(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
     // Wait for permission changes in flight: gateways may already apply them, but they are not in
     // the history yet.
-    guests.join_all().await;
+    permission_tasks.join_all().await;
     kernel::trace_note("all faults have ended; reading everything back");
     // An object's age depends on the clock of the gateway that stored it.
     let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
@@ -150,7 +154,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     violations.extend(check_history());
     violations.extend(elections.await?.violations);
     violations.extend(
-        incomplete
+        injection_errors
             .iter()
             .map(|error| Violation::new("I7", format!("{error:#}"))),
     );
@@ -177,8 +181,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // Each injected panic explains one exit of its replica.
     panics.retain(|text| !text.ends_with(RAFT_PANIC_FILE));
     for fault in faults.iter().filter(|fault| fault.kind == Kind::RaftPanic) {
-        if let Some(at) = exits.iter().position(|exit| *exit == (fault.machine, 1)) {
-            exits.remove(at);
+        if let Some(index) = exits.iter().position(|exit| *exit == (fault.machine, 1)) {
+            exits.remove(index);
         }
     }
     let exits = exits.into_iter().map(|(machine, status)| {
@@ -207,14 +211,14 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
 /// index, but reappear when the node rebuilds its index, and must then be garbage-collected again.
 async fn verify_quiescent(
     cluster: &Cluster,
-    metas: usize,
+    meta_replica_count: usize,
     may_have_lost_data: bool,
     read: impl AsyncFn() -> Vec<Violation>,
 ) -> Result<Vec<Violation>> {
     let gateway = internal_gateway(&Cluster::section()?, "tcp".parse()?).await?;
     let mut may_reappear = may_have_lost_data;
     loop {
-        let convergence = converge(&gateway, metas, REPAIR_TIMEOUT, true).await;
+        let convergence = converge(&gateway, meta_replica_count, REPAIR_TIMEOUT, true).await;
         let mut violations = convergence.violations();
         violations.extend(read().await);
         kernel::trace_note("the cluster is quiescent; checking its disks");
@@ -222,8 +226,8 @@ async fn verify_quiescent(
         let Ok(table) = convergence.table else {
             return Ok(violations);
         };
-        let (report, on_disks) = disks::check(Path::new("/"), &table, true);
-        violations.extend(on_disks);
+        let (report, disk_violations) = disks::check(Path::new("/"), &table, true);
+        violations.extend(disk_violations);
         if !may_reappear || !is_only_garbage(&violations) {
             return Ok(violations);
         }
@@ -247,14 +251,14 @@ fn is_only_garbage(violations: &[Violation]) -> bool {
 async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoint>> {
     let (access_key, secret_key) = tenfour_chaos::cluster::KEYS;
     let (versions, mut endpoints) = (VersionRegistry::default(), Vec::new());
-    let end = Instant::now() + RECOVERY_TIMEOUT;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (number, address) in (1..).zip(cluster.endpoints()) {
         loop {
             let gateway = S3::new(&address, "us-east-1", BUCKET, access_key, secret_key)?;
             match gateway.create_bucket().await {
-                Err(_) if Instant::now() < end => sleep(Duration::from_millis(50)).await,
-                created => {
-                    break created.with_context(|| format!("gateway {number} is not serving"))?;
+                Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(50)).await,
+                result => {
+                    break result.with_context(|| format!("gateway {number} is not serving"))?;
                 }
             }
         }
@@ -277,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pure_garbage_is_retried() {
+    fn only_garbage_violations_are_retried() {
         let is_retried = |invariants: &[&'static str]| {
             let violation = |invariant: &&'static str| Violation::new(invariant, String::new());
             is_only_garbage(&invariants.iter().map(violation).collect::<Vec<_>>())

@@ -22,7 +22,7 @@ const DIGEST_PREFIX: &str = "digest ";
 /// it is considered stuck.
 const CPU_TIME_MAX: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of history records printed per key.
-const SHOWN_MAX: usize = 40;
+const MAX_PRINTED_RECORDS: usize = 40;
 
 /// The parent's handle to the process that runs a seed.
 pub struct SeedProcess {
@@ -125,7 +125,7 @@ impl SeedProcess {
 pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     let seed = arguments.seed.context("--world requires --seed")?;
     let options = RunOptions {
-        load: Duration::from_secs_f64(arguments.load_s),
+        load_duration: Duration::from_secs_f64(arguments.load_s),
         size: ClusterSize {
             metas: arguments.metas.into(),
             has_spare_meta: arguments.fault_spec().has(Kind::Move),
@@ -134,11 +134,11 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         },
         clients: arguments.clients.into(),
         bytes_max: arguments.bytes_max.0,
-        versions: !arguments.plain,
+        use_versioned_bucket: !arguments.plain,
         faults: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
-    kernel::host::set_limits(CPU_TIME_MAX.0 + options.load * CPU_TIME_MAX.1);
+    kernel::host::set_limits(CPU_TIME_MAX.0 + options.load_duration * CPU_TIME_MAX.1);
     tenfour_daemon::log::init("info")?;
     // AWS-LC seeds itself from CPU jitter on first use, under a process-wide lock that a killed
     // machine would never release. Its output differs between runs, but only in key shares of a
@@ -155,17 +155,17 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
 
 /// Formats a one-line summary. After a violation, adds the affected keys' histories and the command
 /// to reproduce it.
-fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) -> String {
-    let unknown = result
+fn summary(seed: u64, result: &RunResult, elapsed: Duration, arguments: &Arguments) -> String {
+    let unknown_count = result
         .history
         .iter()
         .filter(|record| matches!(record.outcome, Saw::Unknown(_)))
         .count();
     let mut text = format!(
-        "seed {seed}: {} operations, {unknown} unknown, {} faults, {:.1} s, {}\n",
+        "seed {seed}: {} operations, {unknown_count} unknown, {} faults, {:.1} s, {}\n",
         result.history.len(),
         result.faults.len(),
-        now.as_secs_f64(),
+        elapsed.as_secs_f64(),
         if result.violations.is_empty() {
             "all invariants held"
         } else {
@@ -190,24 +190,25 @@ fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) 
         keys.entry(&record.key).or_default().push(record);
     }
     for (key, records) in keys {
-        let is_about = |text: &str| {
+        let mentions_key = |text: &str| {
             text.strip_prefix(key)
                 .is_some_and(|rest| rest.starts_with(':'))
         };
         let Some(violation) = result
             .violations
             .iter()
-            .find(|violation| is_about(&violation.text))
+            .find(|violation| mentions_key(&violation.text))
         else {
             continue;
         };
         let _ = writeln!(text, "  history of {key} up to that point:");
-        let mut earlier: Vec<_> = records
+        let mut earlier_records: Vec<_> = records
             .into_iter()
             .filter(|record| record.began <= violation.at)
             .collect();
-        earlier.sort_by_key(|record| record.began);
-        for record in &earlier[earlier.len().saturating_sub(SHOWN_MAX)..] {
+        earlier_records.sort_by_key(|record| record.began);
+        for record in &earlier_records[earlier_records.len().saturating_sub(MAX_PRINTED_RECORDS)..]
+        {
             let (started, ended, client, endpoint) =
                 (record.began, record.ended, record.client, &record.endpoint);
             let _ = writeln!(

@@ -29,13 +29,13 @@ fn same_seed_gives_identical_trace() {
         ]);
         assert!(passed, "{text}");
     }
-    let [one, other] = traces.map(|path| std::fs::read(path).expect("the steps"));
+    let [first_trace, second_trace] = traces.map(|path| std::fs::read(path).expect("the steps"));
     assert!(
-        one.len() > 100_000,
+        first_trace.len() > 100_000,
         "the trace is too short: {} bytes",
-        one.len()
+        first_trace.len()
     );
-    assert!(one == other, "the traces differ");
+    assert!(first_trace == second_trace, "the traces differ");
 }
 
 /// Cuts power to all machines at once, which exposes any write acknowledged before it was durable

@@ -12,7 +12,7 @@ use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::Value;
 use crate::load::versioned;
 use crate::load::workload::{Journal, Worker, keys};
-use crate::schedule::Kind;
+use crate::schedule::FaultKind;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -85,7 +85,7 @@ pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
 fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>) -> bool {
     faults.filter(|fault| fault.happened).any(|fault| {
         let grace_us = match fault.kind {
-            Kind::StopGateway => DOUBLE_RESTART_GRACE_US,
+            FaultKind::StopGateway => DOUBLE_RESTART_GRACE_US,
             kind if kind.causes_outage() => FULL_RESTART_GRACE_US,
             _ => RESTART_GRACE_US,
         };
@@ -101,7 +101,7 @@ pub async fn read_all(
     seed: u64,
 ) -> (usize, Vec<Violation>) {
     let (mut verified, mut violations) = (0, Vec::new());
-    let end = Instant::now() + RECOVERY_TIMEOUT;
+    let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (number, endpoint) in (0..).zip(endpoints) {
         let mut reader = Worker::new(
             FIRST_READER + number,
@@ -119,11 +119,11 @@ pub async fn read_all(
             );
         }
         while let Some((key, action)) = pending.pop_front() {
-            let until = end.max(Instant::now() + REQUEST_RETRY_TIMEOUT);
-            match retry_until(&mut reader, &key, |_| action.clone(), until).await {
+            let deadline = pass_deadline.max(Instant::now() + REQUEST_RETRY_TIMEOUT);
+            match retry_until(&mut reader, &key, |_| action.clone(), deadline).await {
                 Ok(outcome) => {
                     verified += 1;
-                    pending.extend(versions_of(outcome));
+                    pending.extend(version_reads(outcome));
                 }
                 Err(violation) => violations.push(violation),
             }
@@ -133,14 +133,14 @@ pub async fn read_all(
 }
 
 /// Returns a read action for each listed version.
-fn versions_of(outcome: Outcome) -> Vec<(String, Action)> {
+fn version_reads(outcome: Outcome) -> Vec<(String, Action)> {
     let Outcome::ListedVersions(listed) = outcome else {
         return Vec::new();
     };
-    let known = listed
+    let known_versions = listed
         .into_iter()
         .filter(|entry| entry.version != Value::default());
-    known
+    known_versions
         .map(|entry| (entry.key, Action::GetVersion(entry.version)))
         .collect()
 }
@@ -149,7 +149,7 @@ fn versions_of(outcome: Outcome) -> Vec<(String, Action)> {
 /// violation for each write that did not succeed in time.
 pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let end = Instant::now() + RECOVERY_TIMEOUT;
+    let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
     for ((number, endpoint), key) in (0..).zip(endpoints).zip(keys().iter().cycle()) {
         let mut writer = Worker::new(
             FIRST_WRITER + number,
@@ -163,7 +163,7 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
                 &mut writer,
                 key,
                 put,
-                end.max(Instant::now() + REQUEST_RETRY_TIMEOUT),
+                pass_deadline.max(Instant::now() + REQUEST_RETRY_TIMEOUT),
             )
             .await
             .err(),
@@ -214,7 +214,7 @@ mod tests {
             ended: started + 10,
             outcome: Outcome::Failed("no".to_owned()),
         };
-        let injected = |kind: Kind, victim: &str| InjectedFault {
+        let injected = |kind: FaultKind, victim: &str| InjectedFault {
             kind,
             victim: victim.to_owned(),
             at: 1_000_000,
@@ -227,27 +227,27 @@ mod tests {
         assert!(!is_violation(
             "gateway-1 http",
             2_000_000,
-            injected(Kind::KillGateway, "gateway-1")
+            injected(FaultKind::KillGateway, "gateway-1")
         ));
         assert!(is_violation(
             "gateway-2 http",
             2_000_000,
-            injected(Kind::KillGateway, "gateway-1")
+            injected(FaultKind::KillGateway, "gateway-1")
         ));
         assert!(is_violation(
             "gateway-1 http",
             40_000_000,
-            injected(Kind::KillGateway, "gateway-1")
+            injected(FaultKind::KillGateway, "gateway-1")
         ));
         assert!(is_violation(
             "gateway-1 http",
             2_000_000,
-            injected(Kind::KillNode, "node-01")
+            injected(FaultKind::KillNode, "node-01")
         ));
         assert!(!is_violation(
             "gateway-1 http",
             2_000_000,
-            injected(Kind::KillMany, "node-01")
+            injected(FaultKind::KillMany, "node-01")
         ));
         let intruder = Record {
             client: 2000,
@@ -259,11 +259,11 @@ mod tests {
     #[tokio::test]
     async fn write_that_never_succeeds_is_a_violation() {
         // The listener is dropped at once, so the port is closed.
-        let closed = std::net::TcpListener::bind("127.0.0.1:0")
+        let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap();
-        let address = format!("http://{closed}");
+        let address = format!("http://{closed_address}");
         let endpoint = Endpoint::open("gateway-1".to_owned(), &address, VersionRegistry::default())
             .await
             .unwrap();

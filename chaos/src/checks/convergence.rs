@@ -6,7 +6,7 @@
 
 use crate::checks::Violation;
 use crate::checks::replicas;
-use crate::cluster::{Cluster, METAS};
+use crate::cluster::{Cluster, META_REPLICAS};
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 /// Number of GC rounds after which a node has certainly scanned all its shards: one may have been
 /// in progress, and one not yet reported.
-const ROUNDS: u64 = 3;
+const GC_ROUNDS_PER_FULL_SCAN: u64 = 3;
 /// Time after the last fault within which every stripe must be back to full width.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time after the last write within which garbage must be collected.
@@ -55,20 +55,20 @@ pub struct Convergence {
     /// The final stripe table, or the error from reading it.
     pub table: Result<StripeTable>,
     /// Time until every stripe was intact, or the reason for the timeout.
-    pub repaired: Result<Duration>,
+    pub repair_result: Result<Duration>,
     /// The result of waiting for garbage collection; `Ok` if that was not requested.
-    pub collected: Result<()>,
+    pub gc_result: Result<()>,
     /// Differences between the metadata replicas.
     pub replica_mismatches: Vec<Violation>,
 }
 
 impl Convergence {
     pub fn violations(&self) -> Vec<Violation> {
-        let degraded = self.repaired.as_ref().err();
+        let degraded = self.repair_result.as_ref().err();
         let degraded = degraded.map(|reason| {
             Violation::new("I5", format!("some stripes are still degraded {reason:#}"))
         });
-        let garbage = self.collected.as_ref().err();
+        let garbage = self.gc_result.as_ref().err();
         let garbage = garbage.map(|reason| {
             Violation::new("I6", format!("garbage is still not collected {reason:#}"))
         });
@@ -114,14 +114,17 @@ async fn wait_while(
 /// Waits until garbage is collected: no replaced data is still held for readers, and every node has
 /// scanned all its shards since.
 async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
-    let mut first = BTreeMap::new();
+    let mut initial_rounds = BTreeMap::new();
     wait_while(GC_TIMEOUT, async || {
-        let held = pending_release(metadata).await?;
-        if held.is_some() {
-            first.clear();
-            return Ok(held);
+        let unreleased = pending_release(metadata).await?;
+        if unreleased.is_some() {
+            initial_rounds.clear();
+            return Ok(unreleased);
         }
-        Ok(lagging_node(&mut first, &gc_rounds(metadata).await?))
+        Ok(lagging_node(
+            &mut initial_rounds,
+            &gc_rounds(metadata).await?,
+        ))
     })
     .await
 }
@@ -129,20 +132,20 @@ async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
 /// Describes a node that has not completed a full scan since its round count in `first`, if there
 /// is one.
 fn lagging_node(
-    first: &mut BTreeMap<NodeId, u64>,
-    current: &BTreeMap<NodeId, u64>,
+    initial_rounds: &mut BTreeMap<NodeId, u64>,
+    current_rounds: &BTreeMap<NodeId, u64>,
 ) -> Option<String> {
     let is_behind = |(node, gc_rounds): (&NodeId, &u64)| {
-        let first = first.entry(*node).or_insert(*gc_rounds);
+        let initial_rounds = initial_rounds.entry(*node).or_insert(*gc_rounds);
         // A restarted node counts from zero again.
-        *first = *gc_rounds.min(first);
-        (*gc_rounds < *first + ROUNDS)
+        *initial_rounds = *gc_rounds.min(initial_rounds);
+        (*gc_rounds < *initial_rounds + GC_ROUNDS_PER_FULL_SCAN)
             .then(|| format!("{node} has not finished scanning its shards"))
     };
-    if current.is_empty() {
+    if current_rounds.is_empty() {
         Some("no node has reported".to_owned())
     } else {
-        current.iter().filter_map(is_behind).last()
+        current_rounds.iter().filter_map(is_behind).last()
     }
 }
 
@@ -151,15 +154,15 @@ async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
     for group in metadata.index_groups() {
         let response = metadata.query(group, IndexQuery::PendingRelease).await?;
         if let IndexResponse::PendingRelease(Some(PendingRelease {
-            since,
+            replaced_at_index: since,
             is_releasable: releasable,
         })) = response.response
         {
             let blocker = if releasable { "watermarks" } else { "readers" };
-            let now = response.applied;
+            let applied_index = response.applied;
             return Ok(Some(format!(
                 "{group} is holding data replaced at entry {since} for {blocker}, and is at entry \
-                 {now}"
+                 {applied_index}"
             )));
         }
     }
@@ -181,7 +184,7 @@ async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
 /// Runs [`converge`] against a cluster of real processes.
 pub async fn wait(cluster: &Cluster, timeout: Duration, wait_for_gc: bool) -> Result<Convergence> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
-    let convergence = converge(&gateway, METAS as usize, timeout, wait_for_gc).await;
+    let convergence = converge(&gateway, META_REPLICAS as usize, timeout, wait_for_gc).await;
     gateway.shutdown().await;
     Ok(convergence)
 }
@@ -189,7 +192,7 @@ pub async fn wait(cluster: &Cluster, timeout: Duration, wait_for_gc: bool) -> Re
 /// Waits until every stripe has 14 intact shards on their home targets. Returns the elapsed time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
-    let elapsed = wait_while(timeout, async || repair_pending(&gateway).await).await;
+    let elapsed = wait_while(timeout, async || describe_pending_repair(&gateway).await).await;
     gateway.shutdown().await;
     elapsed
 }
@@ -219,7 +222,7 @@ pub async fn converge(
     timeout: Duration,
     collected: bool,
 ) -> Convergence {
-    let repaired = wait_while(timeout, async || repair_pending(gateway).await).await;
+    let repaired = wait_while(timeout, async || describe_pending_repair(gateway).await).await;
     let collected = if collected {
         wait_for_collectors(gateway.metadata()).await.map(drop)
     } else {
@@ -228,14 +231,14 @@ pub async fn converge(
     let replica_mismatches = replicas::compare(gateway.metadata(), replicas).await;
     Convergence {
         table: StripeTable::read(gateway.metadata()).await,
-        repaired,
-        collected,
+        repair_result: repaired,
+        gc_result: collected,
         replica_mismatches,
     }
 }
 
 /// Describes the outstanding repair work, if there is any.
-async fn repair_pending(gateway: &Gateway) -> Result<Option<String>> {
+async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
     let (full, groups) = (map.groups_at_full_width(), map.groups.len());
     if full < groups {
@@ -254,8 +257,8 @@ async fn repair_pending(gateway: &Gateway) -> Result<Option<String>> {
     if widths.min_intact == 0 && widths.full == 0 {
         bail!("no node responded");
     }
-    let (full, all, min_shards) = (widths.full, widths.stripes, widths.min_intact);
+    let (full, total_stripes, min_shards) = (widths.full, widths.stripes, widths.min_intact);
     Ok(Some(format!(
-        "{full} of {all} stripes have 14 intact shards; the worst has {min_shards}"
+        "{full} of {total_stripes} stripes have 14 intact shards; the worst has {min_shards}"
     )))
 }

@@ -49,10 +49,14 @@ pub struct DiskReport {
 
 /// Compares the disks of the cluster in `dir` with `table`, and returns the report and its
 /// violations. An unreadable disk is a violation too.
-pub fn check(dir: &Path, table: &StripeTable, no_orphans: bool) -> (DiskReport, Vec<Violation>) {
+pub fn check(
+    dir: &Path,
+    table: &StripeTable,
+    forbid_orphans: bool,
+) -> (DiskReport, Vec<Violation>) {
     match compare(dir, table) {
         Ok(report) => {
-            let violations = report.violations(no_orphans);
+            let violations = report.violations(forbid_orphans);
             (report, violations)
         }
         Err(error) => {
@@ -64,15 +68,15 @@ pub fn check(dir: &Path, table: &StripeTable, no_orphans: bool) -> (DiskReport, 
 
 /// Reads all disks of the cluster in `dir`, and compares them with `table`.
 pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
-    let mut targets: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
+    let mut copies_by_disk: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
     std::thread::scope(|scope| {
-        let readers: Vec<_> = dirs(dir)?
+        let readers: Vec<_> = disk_dirs(dir)?
             .into_iter()
             .filter_map(|dir| Some((superblock_of(&dir).ok()??, dir)))
             .map(|(superblock, dir)| {
                 (
                     superblock.target,
-                    scope.spawn(move || read_target(&dir, &superblock)),
+                    scope.spawn(move || read_disk_shards(&dir, &superblock)),
                 )
             })
             .collect();
@@ -81,23 +85,23 @@ pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
                 .join()
                 .ok()
                 .context("a disk reader thread panicked")??;
-            targets.insert(target, copies);
+            copies_by_disk.insert(target, copies);
         }
         anyhow::Ok(())
     })?;
-    Ok(evaluate(targets, table))
+    Ok(evaluate(copies_by_disk, table))
 }
 
 /// Returns the target directories of all nodes.
-fn dirs(cluster: &Path) -> Result<Vec<PathBuf>> {
-    let mut target_dirs = Vec::new();
-    for node in std::fs::read_dir(cluster)? {
+fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut directories = Vec::new();
+    for node in std::fs::read_dir(cluster_dir)? {
         let node = node?.path();
         if node
             .file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("node-"))
         {
-            target_dirs.extend(
+            directories.extend(
                 std::fs::read_dir(&node)?
                     .flatten()
                     .map(|entry| entry.path())
@@ -105,18 +109,18 @@ fn dirs(cluster: &Path) -> Result<Vec<PathBuf>> {
             );
         }
     }
-    Ok(target_dirs)
+    Ok(directories)
 }
 
 fn evaluate(
-    mut targets: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>>,
+    mut copies_by_disk: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>>,
     table: &StripeTable,
 ) -> DiskReport {
     let mut report = DiskReport {
         stripes: table.rows.len(),
         ..DiskReport::default()
     };
-    report.bytes = targets
+    report.bytes = copies_by_disk
         .values()
         .flat_map(HashMap::values)
         .map(|copy| copy.record_bytes as u64)
@@ -135,7 +139,10 @@ fn evaluate(
             else {
                 continue;
             };
-            let problem = match targets.get_mut(&target).map(|copies| copies.remove(&key)) {
+            let problem = match copies_by_disk
+                .get_mut(&target)
+                .map(|copies| copies.remove(&key))
+            {
                 Some(Some(copy)) if copy.is_intact => {
                     intact += 1;
                     continue;
@@ -156,9 +163,9 @@ fn evaluate(
     }
     // A lost target gets no more writes, not even tombstones, so its leftover shards are not
     // orphans.
-    targets.retain(|target, _| !table.map.is_lost(*target));
+    copies_by_disk.retain(|target, _| !table.map.is_lost(*target));
     // Metadata backups have no stripe rows, and are not orphans.
-    let orphans = targets
+    let orphans = copies_by_disk
         .values()
         .flatten()
         .filter(|(key, _)| !key.stripe.is_backup())
@@ -173,17 +180,17 @@ impl fmt::Display for DiskReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mib = |bytes: u64| bytes >> 20;
         let (stripes, intact, orphans) = (self.stripes, self.intact, self.orphans);
-        let (total, orphaned) = (mib(self.bytes), mib(self.orphan_bytes));
+        let (total_mib, orphaned_mib) = (mib(self.bytes), mib(self.orphan_bytes));
         write!(
             out,
-            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, {orphaned} \
-             of {total} MiB"
+            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, {orphaned_mib} \
+             of {total_mib} MiB"
         )
     }
 }
 
 impl DiskReport {
-    pub fn violations(&self, no_orphans: bool) -> Vec<Violation> {
+    pub fn violations(&self, forbid_orphans: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
         if self.intact < self.stripes {
             let (intact, stripes) = (self.intact, self.stripes);
@@ -193,7 +200,7 @@ impl DiskReport {
             );
             violations.push(Violation::new("I5", text));
         }
-        if no_orphans && self.orphans > 0 {
+        if forbid_orphans && self.orphans > 0 {
             let text = format!("{} orphaned shards remain on disk", self.orphans);
             violations.push(Violation::new("I6", text));
         }
@@ -209,7 +216,7 @@ enum SegmentEvent {
 
 /// Returns a target's shard copies that are not tombstoned, as a node would find them when
 /// rebuilding its index.
-fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
+fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
     let mut events = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -251,20 +258,27 @@ fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, 
 fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
     let headers = [0, BLOCK_BYTES]
         .into_iter()
-        .filter_map(|at| SegmentHeader::from_bytes(segment.get(at..)?));
-    let ours = headers.filter(|header| header.target_generation == superblock.generation);
-    let Some(header) = ours.max_by_key(|header| header.order) else {
+        .filter_map(|offset| SegmentHeader::from_bytes(segment.get(offset..)?));
+    let own_headers = headers.filter(|header| header.target_generation == superblock.generation);
+    let Some(header) = own_headers.max_by_key(|header| header.order) else {
         return;
     };
-    let (mut next, mut last) = (FIRST_RECORD as usize, header.min_sequence.checked_sub(1));
-    while let Some(record) = segment.get(next..).filter(|rest| rest.len() >= BLOCK_BYTES) {
-        let at = next;
-        next += BLOCK_BYTES;
+    let (mut next_offset, mut last_sequence) =
+        (FIRST_RECORD as usize, header.min_sequence.checked_sub(1));
+    while let Some(record) = segment
+        .get(next_offset..)
+        .filter(|rest| rest.len() >= BLOCK_BYTES)
+    {
+        let offset = next_offset;
+        next_offset += BLOCK_BYTES;
         let Ok(stamp) = Stamp::read(record, crc64) else {
             continue;
         };
-        let is_in_place = stamp.segment == header.generation && stamp.belongs_at(at as u32);
-        if !is_in_place || last.is_some_and(|last| stamp.sequence <= last) {
+        let is_at_expected_position =
+            stamp.segment == header.generation_id && stamp.belongs_at(offset as u32);
+        if !is_at_expected_position
+            || last_sequence.is_some_and(|last_sequence| stamp.sequence <= last_sequence)
+        {
             continue;
         }
         let event = if let Some(tombstones) = read_tombstones(record) {
@@ -273,20 +287,20 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
             && shard.read_table(record).is_ok()
         {
             let copy = ShardCopy {
-                generation: header.generation,
+                generation: header.generation_id,
                 sequence: stamp.sequence,
                 record_bytes: shard.record_bytes(),
                 is_intact: is_intact(&shard, record),
             };
             if copy.is_intact {
-                next = at + copy.record_bytes;
+                next_offset = offset + copy.record_bytes;
             }
             SegmentEvent::Stored(ShardKey::from(&shard), copy)
         } else {
             continue;
         };
         events.insert(stamp.sequence, event);
-        last = Some(stamp.sequence);
+        last_sequence = Some(stamp.sequence);
     }
 }
 
@@ -294,7 +308,7 @@ fn is_intact(shard: &ShardHeader, record: &[u8]) -> bool {
     let bytes = shard.payload_bytes as usize;
     let start = header_bytes(bytes);
     match (shard.read_table(record), record.get(start..start + bytes)) {
-        (Ok(sums), Some(payload)) => verify_blocks(payload, 0, &sums).is_ok(),
+        (Ok(checksums), Some(payload)) => verify_blocks(payload, 0, &checksums).is_ok(),
         _ => false,
     }
 }

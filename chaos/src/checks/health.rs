@@ -10,7 +10,7 @@
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
 use crate::checks::convergence::{self, StripeTable};
-use crate::cluster::{Cluster, METAS};
+use crate::cluster::{Cluster, META_REPLICAS};
 use crate::faults::InjectedFault;
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::workload::Journal;
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
-use tenfour_report::model::{Budget, Health};
+use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::verdict::{State, Verdict};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
@@ -32,21 +32,21 @@ use tokio::time::{Instant, sleep};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive overstating samples that count as a violation. A single sample can be
 /// wrong because of a heartbeat that was in flight when its node died.
-const SAMPLES_IN_A_ROW: usize = 3;
+const CONSECUTIVE_SAMPLES: usize = 3;
 /// Minimum time, in µs, for which all writes must fail to count as an outage. Gateways need a
 /// moment to reconnect after a fault.
-const OUTAGE_MIN: u64 = 10_000_000;
+const MIN_OUTAGE_US: u64 = 10_000_000;
 
 /// Number of further failures of each kind that the cluster survives; `None` if too many have
 /// already occurred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Losses {
+pub struct FailureTolerance {
     pub nodes: Option<usize>,
     pub disks: Option<usize>,
     pub replicas: Option<usize>,
 }
 
-impl Losses {
+impl FailureTolerance {
     /// The claim of a model that guarantees nothing.
     pub const NONE: Self = Self {
         nodes: None,
@@ -75,9 +75,9 @@ impl Losses {
         down: &BTreeSet<String>,
     ) -> Self {
         let metas_down = down.iter().filter(|name| name.starts_with("meta-")).count();
-        let replicas = (METAS as usize / 2).checked_sub(metas_down);
-        let node_down = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
-        let nodes_down: BTreeSet<NodeId> = down.iter().filter_map(node_down).collect();
+        let replicas = (META_REPLICAS as usize / 2).checked_sub(metas_down);
+        let parse_node_id = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
+        let nodes_down: BTreeSet<NodeId> = down.iter().filter_map(parse_node_id).collect();
         let is_alive = |target: &TargetId| {
             !map.is_lost(*target)
                 && map
@@ -114,17 +114,18 @@ fn tolerated_losses<D: Ord>(
     shards: &[Vec<TargetId>],
     domain_of: impl Fn(TargetId) -> D,
 ) -> Option<usize> {
-    let mut held: BTreeMap<D, usize> = BTreeMap::new();
+    let mut shards_per_domain: BTreeMap<D, usize> = BTreeMap::new();
     for copies in shards {
-        if let [only] = copies[..] {
-            *held.entry(domain_of(only)).or_default() += 1;
+        if let [only_copy] = copies[..] {
+            *shards_per_domain.entry(domain_of(only_copy)).or_default() += 1;
         }
     }
-    let mut held: Vec<usize> = held.into_values().collect();
-    held.sort_unstable();
-    let left_after = |losses| shards.len() - held.iter().rev().take(losses).sum::<usize>();
+    let mut shards_per_domain: Vec<usize> = shards_per_domain.into_values().collect();
+    shards_per_domain.sort_unstable();
+    let shards_remaining_after =
+        |losses| shards.len() - shards_per_domain.iter().rev().take(losses).sum::<usize>();
     (0..=PARITY_SHARDS)
-        .take_while(|losses| left_after(*losses) >= DATA_SHARDS)
+        .take_while(|losses| shards_remaining_after(*losses) >= DATA_SHARDS)
         .last()
 }
 
@@ -138,9 +139,9 @@ pub struct Sample {
     /// Whether the state was `ok`.
     pub is_ok: bool,
     /// The losses that the model claimed to tolerate.
-    pub claimed: Losses,
+    pub claimed: FailureTolerance,
     /// An upper bound that held throughout the query.
-    pub bound: Losses,
+    pub bound: FailureTolerance,
 }
 
 /// Samples the model until `end`.
@@ -148,29 +149,37 @@ pub async fn watch(
     cluster: &Cluster,
     metadata: &Metadata,
     journal: &Journal,
-    end: Instant,
+    deadline: Instant,
 ) -> Vec<Sample> {
     let mut samples = Vec::new();
-    let mut earlier = StripeTable::read(metadata).await.ok();
-    while Instant::now() < end {
+    let mut earlier_table = StripeTable::read(metadata).await.ok();
+    while Instant::now() < deadline {
         let (started, down_before) = (journal.now(), down(cluster));
-        let health = Health::collect(metadata, Budget::check()).await.ok();
+        let health = Health::collect(metadata, TimeBudget::check()).await.ok();
         let (ended, down_after) = (journal.now(), down(cluster));
-        let later = StripeTable::read(metadata).await.ok();
+        let later_table = StripeTable::read(metadata).await.ok();
         let down_throughout = down_before
             .intersection(&down_after)
             .map(|(name, _)| name.clone())
             .collect();
-        let bound = match (&earlier, &later) {
-            (Some(earlier), Some(later)) => {
-                Losses::upper_bound(&earlier.map, unchanged(earlier, later), &down_throughout)
-            }
-            _ => Losses::upper_bound(&ClusterMap::default(), std::iter::empty(), &down_throughout),
+        let bound = match (&earlier_table, &later_table) {
+            (Some(earlier_table), Some(later_table)) => FailureTolerance::upper_bound(
+                &earlier_table.map,
+                unchanged_stripes(earlier_table, later_table),
+                &down_throughout,
+            ),
+            _ => FailureTolerance::upper_bound(
+                &ClusterMap::default(),
+                std::iter::empty(),
+                &down_throughout,
+            ),
         };
         let is_ok = health
             .as_ref()
             .is_some_and(|health| Verdict::new(health).state == State::Ok);
-        let claimed = health.as_ref().map_or(Losses::NONE, Losses::claimed_by);
+        let claimed = health
+            .as_ref()
+            .map_or(FailureTolerance::NONE, FailureTolerance::claimed_by);
         samples.push(Sample {
             started,
             ended,
@@ -178,26 +187,26 @@ pub async fn watch(
             claimed,
             bound,
         });
-        earlier = later;
+        earlier_table = later_table;
         sleep(SAMPLE_INTERVAL).await;
     }
     samples
 }
 
 /// Returns the live stripes whose placement is the same in both tables.
-fn unchanged<'a>(
-    earlier: &'a StripeTable,
-    later: &'a StripeTable,
+fn unchanged_stripes<'a>(
+    earlier_table: &'a StripeTable,
+    later_table: &'a StripeTable,
 ) -> impl Iterator<Item = &'a StripeRow> {
-    earlier.rows.iter().filter(move |row| {
-        let found = later
+    earlier_table.rows.iter().filter(move |row| {
+        let later_row = later_table
             .rows
             .binary_search_by_key(&row.id, |other| other.id)
             .ok()
-            .map(|at| &later.rows[at]);
-        found.is_some_and(|other| {
+            .map(|index| &later_table.rows[index]);
+        later_row.is_some_and(|other| {
             other.live_bytes > 0 && (other.group, &other.overrides) == (row.group, &row.overrides)
-        }) && earlier.map.row(row.group) == later.map.row(row.group)
+        }) && earlier_table.map.row(row.group) == later_table.map.row(row.group)
     })
 }
 
@@ -223,20 +232,21 @@ fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
 
 /// Reports the first overstatement, and the first outage during which the model was `ok`.
 pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
-    let overstates = |run: &&[Sample]| {
-        run.iter()
+    let overstates = |window: &&[Sample]| {
+        window
+            .iter()
             .all(|sample| sample.claimed.exceeds(sample.bound))
     };
     let overstated = samples
-        .windows(SAMPLES_IN_A_ROW)
+        .windows(CONSECUTIVE_SAMPLES)
         .find(overstates)
-        .map(|run| {
+        .map(|window| {
             let Sample {
                 started,
                 claimed,
                 bound,
                 ..
-            } = &run[0];
+            } = &window[0];
             let text = format!(
                 "the health model claimed {claimed:?}, but at most {bound:?} could be lost"
             );
@@ -247,8 +257,14 @@ pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -
             }
         });
     let mut healthy = samples.split(|sample| !sample.is_ok);
-    let outage =
-        healthy.find_map(|run| outage(run.first()?.ended, run.last()?.started, history, faults));
+    let outage = healthy.find_map(|window| {
+        outage(
+            window.first()?.ended,
+            window.last()?.started,
+            history,
+            faults,
+        )
+    });
     overstated.into_iter().chain(outage).collect()
 }
 
@@ -270,8 +286,11 @@ fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> O
             && !is_gateway_faulted(put, faults)
     };
     puts.split(|put| put.outcome == Outcome::Done)
-        .find_map(|stretch| {
-            let failed: Vec<&&Record> = stretch.iter().filter(|put| has_failed(put)).collect();
+        .find_map(|failure_streak| {
+            let failed: Vec<&&Record> = failure_streak
+                .iter()
+                .filter(|put| has_failed(put))
+                .collect();
             let (first, last) = (failed.first()?, failed.last()?);
             let duration = last.began.saturating_sub(first.ended);
             let text = format!(
@@ -280,7 +299,7 @@ fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> O
                 duration / 1_000_000,
                 first.outcome
             );
-            (duration >= OUTAGE_MIN).then_some(Violation {
+            (duration >= MIN_OUTAGE_US).then_some(Violation {
                 invariant: "I13",
                 text,
                 at: first.ended,
@@ -292,7 +311,7 @@ fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> O
 /// still has ten intact shards. All shards must be intact beforehand, since the model does not
 /// account for undetected damage. Returns the names of the stopped processes.
 pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<Vec<String>> {
-    let (nodes, replicas) = claim(metadata).await?;
+    let (nodes, replicas) = wait_for_claimed_tolerance(metadata).await?;
     let (pids, mut random) = (cluster.pids(), StdRng::seed_from_u64(seed ^ 0xd211));
     let mut victims = Vec::new();
     for (role, count) in [("node-", nodes), ("meta-", replicas)] {
@@ -321,19 +340,19 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
 }
 
 /// Waits until the model reports both numbers, and returns how many nodes and replicas may be lost.
-async fn claim(metadata: &Metadata) -> Result<(usize, usize)> {
-    let end = Instant::now() + RECOVERY_TIMEOUT;
+async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize)> {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let claimed = Health::collect(metadata, Budget::check())
+        let claimed = Health::collect(metadata, TimeBudget::check())
             .await
-            .map(|health| Losses::claimed_by(&health));
+            .map(|health| FailureTolerance::claimed_by(&health));
         match claimed {
-            Ok(Losses {
+            Ok(FailureTolerance {
                 nodes: Some(nodes),
                 replicas: Some(replicas),
                 ..
             }) => return Ok((nodes, replicas)),
-            other if Instant::now() > end => {
+            other if Instant::now() > deadline => {
                 bail!("all stripes are intact, but the health model reports {other:?}")
             }
             _ => sleep(SAMPLE_INTERVAL).await,

@@ -25,13 +25,13 @@ use tokio::time::{Instant, sleep, timeout};
 /// Range of pauses between an intruder's requests.
 const PAUSE_MS: std::ops::Range<u64> = 100..600;
 /// Delay before using a presigned URL that is valid for one second.
-const STALE_AFTER: Duration = Duration::from_millis(2500);
+const URL_EXPIRY_DELAY: Duration = Duration::from_millis(2500);
 /// Request timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum declared size of an aborted upload.
 const BYTES_MAX: u64 = 3 << 20;
 /// Maximum number of bytes trickled one at a time, and the pause after each.
-const DRIPS: (u32, Duration) = (6, Duration::from_secs(1));
+const TRICKLE: (u32, Duration) = (6, Duration::from_secs(1));
 /// Client number of the first intruder.
 const FIRST_CLIENT: u16 = 2000;
 
@@ -88,8 +88,8 @@ impl Intruder {
     }
 
     /// Sends requests until `end`.
-    pub async fn run(mut self, end: Instant) -> IntruderReport {
-        while Instant::now() < end {
+    pub async fn run(mut self, deadline: Instant) -> IntruderReport {
+        while Instant::now() < deadline {
             match self.random.random_range(0..3) {
                 0 => self.abort_upload().await,
                 1 => {
@@ -97,7 +97,7 @@ impl Intruder {
                         .await;
                 }
                 _ => {
-                    self.send_unauthorized("with an expired URL", KEYS.1, STALE_AFTER)
+                    self.send_unauthorized("with an expired URL", KEYS.1, URL_EXPIRY_DELAY)
                         .await;
                 }
             }
@@ -106,14 +106,14 @@ impl Intruder {
         self.report
     }
 
-    fn key(&mut self) -> String {
+    fn random_key(&mut self) -> String {
         keys().choose(&mut self.random).cloned().unwrap_or_default()
     }
 
     /// Sends a request with an invalid presigned URL, and checks that it is rejected.
-    async fn send_unauthorized(&mut self, description: &str, secret: &str, wait: Duration) {
-        let (key, credentials) = (self.key(), Credentials::new(KEYS.0, secret));
-        let validity = Duration::from_secs(if wait.is_zero() { 60 } else { 1 });
+    async fn send_unauthorized(&mut self, description: &str, secret: &str, delay: Duration) {
+        let (key, credentials) = (self.random_key(), Credentials::new(KEYS.0, secret));
+        let validity = Duration::from_secs(if delay.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"]
             .choose(&mut self.random)
             .unwrap_or(&"GET");
@@ -131,10 +131,10 @@ impl Intruder {
                 .delete_object(Some(&credentials), &key)
                 .sign(validity),
         };
-        sleep(wait).await;
+        sleep(delay).await;
         let body: &[u8] = if method == "PUT" { b"intruded" } else { b"" };
         let request = async {
-            let mut stream = send_head(method, url.as_str(), body.len() as u64).await?;
+            let mut stream = send_request_head(method, url.as_str(), body.len() as u64).await?;
             stream.write_all(body).await?;
             read_status(&mut stream).await
         };
@@ -158,7 +158,7 @@ impl Intruder {
     /// Starts a PUT, and disconnects before the body is complete. The object must never appear.
     async fn abort_upload(&mut self) {
         self.sequence += 1;
-        let (key, bytes) = (self.key(), self.random.random_range(1000..BYTES_MAX));
+        let (key, bytes) = (self.random_key(), self.random.random_range(1000..BYTES_MAX));
         let value = Value::new(self.number, self.sequence, bytes);
         self.versions.add(&key, value, value.etag());
         let url = self
@@ -166,27 +166,27 @@ impl Intruder {
             .put_object(Some(&Credentials::new(KEYS.0, KEYS.1)), &key)
             .sign(TIMEOUT);
         let content = value.pattern().to_bytes();
-        let sent = self.random.random_range(0..content.len());
-        let drips = if self.random.random_ratio(1, 4) {
-            DRIPS.0
+        let prefix_len = self.random.random_range(0..content.len());
+        let trickled_bytes = if self.random.random_ratio(1, 4) {
+            TRICKLE.0
         } else {
             0
         };
         let started = self.journal.now();
         let request = async {
-            let mut stream = send_head("PUT", url.as_str(), bytes).await?;
+            let mut stream = send_request_head("PUT", url.as_str(), bytes).await?;
             stream
-                .write_all(content.get(..sent).unwrap_or_default())
+                .write_all(content.get(..prefix_len).unwrap_or_default())
                 .await?;
             // The last byte is never sent.
             for byte in content
                 .iter()
                 .take(content.len() - 1)
-                .skip(sent)
-                .take(drips as usize)
+                .skip(prefix_len)
+                .take(trickled_bytes as usize)
             {
                 stream.write_all(&[*byte]).await?;
-                sleep(DRIPS.1).await;
+                sleep(TRICKLE.1).await;
             }
             anyhow::Ok(())
         };
@@ -208,7 +208,7 @@ impl Intruder {
 }
 
 /// Connects, and sends the request line and headers.
-async fn send_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
+async fn send_request_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
     let (host, path) = url
         .strip_prefix("http://")
         .and_then(|rest| rest.split_once('/'))

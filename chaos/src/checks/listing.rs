@@ -31,8 +31,8 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
             }
         }
         let is_in_bucket = |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
-        let known = writes.keys().copied().filter(is_in_bucket);
-        let keys: BTreeSet<&str> = known.chain(listed.keys().copied()).collect();
+        let written_keys = writes.keys().copied().filter(is_in_bucket);
+        let keys: BTreeSet<&str> = written_keys.chain(listed.keys().copied()).collect();
         for key in keys {
             let writes = writes.get(key).map_or(&[][..], Vec::as_slice);
             let problem = match listed.get(key) {
@@ -52,29 +52,32 @@ fn may_have_happened(record: &Record) -> bool {
 
 /// Returns an error description if a key that the listing omits should have been listed.
 fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
-    let persists = |put: &&&Record| match put.action {
+    let is_retained = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {
             latest_effect_time(put) < listing.began && !may_be_removed(writes, value, listing)
         }
         _ => false,
     };
-    let put = writes.iter().filter(persists).max_by_key(|put| put.began)?;
+    let put = writes
+        .iter()
+        .filter(is_retained)
+        .max_by_key(|put| put.began)?;
     let may_hide = |write: &&Record| match write.action {
         Action::Delete => true,
-        Action::Expire(value) => put.action.adds() == Some(value),
+        Action::Expire(value) => put.action.added_version() == Some(value),
         Action::Mark(marker) => !is_removed(writes, marker, listing),
         _ => false,
     };
-    let may_be_gone = writes.iter().any(|delete| {
+    let may_be_deleted = writes.iter().any(|delete| {
         may_hide(delete) && latest_effect_time(delete) >= put.began && delete.began <= listing.ended
     });
-    (!may_be_gone).then(|| "is missing, although it was stored earlier and not deleted".to_owned())
+    (!may_be_deleted)
+        .then(|| "is missing, although it was stored earlier and not deleted".to_owned())
 }
 
 /// Returns an error description if a listed version should not have been listed.
-fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<String> {
-    let is_match =
-        |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed);
+fn check_listed(writes: &[&Record], listing: &Record, listed_version: Value) -> Option<String> {
+    let is_match = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed_version);
     let Some(put) = writes
         .iter()
         .find(is_match)
@@ -82,20 +85,20 @@ fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<S
     else {
         return Some("is listed with a version that was never stored under this key".to_owned());
     };
-    if is_removed(writes, listed, listing) {
+    if is_removed(writes, listed_version, listing) {
         return Some("is listed with a version that had been removed".to_owned());
     }
-    let covers = |write: &Record| match write.action.adds() {
+    let supersedes = |write: &Record| match write.action.added_version() {
         Some(version) => !may_be_removed(writes, version, listing),
         None => write.action == Action::Delete,
     };
     let is_after = |write: &Record| {
         write.began > latest_effect_time(put) && latest_effect_time(write) < listing.began
     };
-    let after = writes
+    let superseding_write = writes
         .iter()
-        .find(|write| is_after(write) && covers(write))?;
-    let change = if matches!(after.action, Action::Put { .. }) {
+        .find(|write| is_after(write) && supersedes(write))?;
+    let change = if matches!(superseding_write.action, Action::Put { .. }) {
         "replaced"
     } else {
         "deleted"

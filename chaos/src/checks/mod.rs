@@ -73,8 +73,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     }
     violations.extend(versions::check(history));
     violations.extend(permissions::check(history));
-    let lists = listing::check(history).into_iter();
-    violations.extend(lists.map(|(text, record)| Violation {
+    let listing_errors = listing::check(history).into_iter();
+    violations.extend(listing_errors.map(|(text, record)| Violation {
         invariant: "I2",
         text: format!("LIST through {}: {text}", record.endpoint),
         at: record.ended,

@@ -24,33 +24,37 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     }
     buckets
         .into_values()
-        .flat_map(|(changes, uses)| check_requests(changes, &uses))
+        .flat_map(|(changes, requests)| check_requests(changes, &requests))
         .collect()
 }
 
 fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
     changes.sort_by_key(|change| change.began);
-    let is_certain = |change: &&Record| change.outcome == Outcome::Done;
+    let is_acknowledged = |change: &&Record| change.outcome == Outcome::Done;
     // A change with an unknown outcome may take effect at any later time, or never, so the changes
     // after it prove nothing.
-    let certain = changes
+    let acknowledged_count = changes
         .iter()
-        .take_while(|change| is_certain(change))
+        .take_while(|change| is_acknowledged(change))
         .count();
-    let known = changes.get(..=certain).unwrap_or(&changes);
+    let relevant_changes = changes.get(..=acknowledged_count).unwrap_or(&changes);
     let find_violation = |request: &&Record| {
-        let first = known
+        let last_acknowledged = relevant_changes
             .iter()
-            .rposition(|change| is_certain(change) && change.ended < request.began)?;
-        let mut possible = known
+            .rposition(|change| is_acknowledged(change) && change.ended < request.began)?;
+        let mut possibly_visible = relevant_changes
             .iter()
-            .skip(first)
+            .skip(last_acknowledged)
             .take_while(|change| change.began <= request.ended);
         let problem = match request.outcome {
-            Outcome::Done if !possible.any(|change| allows(&change.action, &request.action)) => {
+            Outcome::Done
+                if !possibly_visible.any(|change| allows(&change.action, &request.action)) =>
+            {
                 "succeeded, although it had been forbidden"
             }
-            Outcome::Refused if possible.all(|change| allows(&change.action, &request.action)) => {
+            Outcome::Refused
+                if possibly_visible.all(|change| allows(&change.action, &request.action)) =>
+            {
                 "was denied, although it had been allowed"
             }
             _ => return None,

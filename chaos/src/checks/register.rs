@@ -49,15 +49,15 @@ enum Effect {
 struct Operation<'a> {
     effect: Effect,
     record: &'a Record,
-    completes: bool,
+    has_known_outcome: bool,
     /// The previous unknown operation with the same effect, which must be applied first.
-    after: Option<usize>,
+    predecessor: Option<usize>,
 }
 
 /// The register's value, and the open operations that have been applied.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 struct SearchState {
-    state: Option<Value>,
+    register_value: Option<Value>,
     applied: BTreeSet<usize>,
 }
 
@@ -67,20 +67,20 @@ pub fn check(records: &[&Record]) -> Verdict {
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
     for (number, operation) in operations.iter().enumerate() {
         events.push((operation.record.began, false, number));
-        if operation.completes {
+        if operation.has_known_outcome {
             events.push((operation.record.ended, true, number));
         }
     }
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
     events.sort_unstable();
-    let (mut open, mut completed) = (BTreeSet::new(), BTreeSet::new());
+    let (mut pending, mut completed) = (BTreeSet::new(), BTreeSet::new());
     let mut states = HashSet::from([SearchState {
-        state: None,
+        register_value: None,
         applied: BTreeSet::new(),
     }]);
     for (_, is_response, number) in events {
         if !is_response {
-            open.insert(number);
+            pending.insert(number);
             continue;
         }
         let record = || {
@@ -90,14 +90,14 @@ pub fn check(records: &[&Record]) -> Verdict {
                     .map_or_else(placeholder_record, |it| it.record.clone()),
             )
         };
-        let Some(reached) = reachable_states(&operations, (&open, &completed), states, number)
+        let Some(reached) = reachable_states(&operations, (&pending, &completed), states, number)
         else {
             return Verdict::Undecided(record());
         };
         if reached.is_empty() {
             return Verdict::Violation(record());
         }
-        open.remove(&number);
+        pending.remove(&number);
         completed.insert(number);
         states = without_dominated(reached, &operations);
     }
@@ -111,21 +111,23 @@ fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .collect();
     // Treat acknowledged versions that may expire as observed, so that a read can detect a removal
     // before expiry.
-    let done = records
+    let acknowledged = records
         .iter()
         .filter(|record| record.outcome == Outcome::Done);
-    let done: HashSet<Value> = done.filter_map(|record| record.action.adds()).collect();
+    let acknowledged: HashSet<Value> = acknowledged
+        .filter_map(|record| record.action.added_version())
+        .collect();
     let expiring = records.iter().filter_map(|record| match record.action {
-        Action::Expire(value) => done.contains(&value).then_some(value),
+        Action::Expire(value) => acknowledged.contains(&value).then_some(value),
         _ => None,
     });
     observed.extend(expiring);
     let has_removals = records
         .iter()
-        .any(|record| record.action.removes().is_some());
+        .any(|record| record.action.removed_version().is_some());
     let mut sorted: Vec<&Record> = records.to_vec();
     sorted.sort_by_key(|record| record.began);
-    let mut last_of_kind: HashMap<Effect, usize> = HashMap::new();
+    let mut last_with_effect: HashMap<Effect, usize> = HashMap::new();
     let mut operations = Vec::new();
     for record in sorted {
         let Some((mut effect, completes)) = effect(record) else {
@@ -140,14 +142,14 @@ fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
             *condition = Condition::None;
         }
         let effect = anonymize(effect, &observed);
-        let after = (!completes)
-            .then(|| last_of_kind.insert(effect, operations.len()))
+        let predecessor = (!completes)
+            .then(|| last_with_effect.insert(effect, operations.len()))
             .flatten();
         operations.push(Operation {
             effect,
             record,
-            completes,
-            after,
+            has_known_outcome: completes,
+            predecessor,
         });
     }
     operations
@@ -164,7 +166,7 @@ fn observed_value(record: &Record) -> Option<Value> {
             },
             _,
         ) => Some(*value),
-        (action, _) => action.removes(),
+        (action, _) => action.removed_version(),
     }
 }
 
@@ -230,26 +232,30 @@ fn effect(record: &Record) -> Option<(Effect, bool)> {
 }
 
 /// Returns the possible register values after `effect`; empty if the effect is impossible in
-/// `state`.
+/// `register_value`.
 fn apply(
     effect: Effect,
     state: Option<Value>,
     underlying_versions: impl FnOnce(Value) -> Vec<Option<Value>>,
 ) -> Vec<Option<Value>> {
     let object = state.filter(|value| !value.is_marker());
-    let holds = |condition: Condition| match condition {
+    let condition_holds = |condition: Condition| match condition {
         Condition::None => true,
         Condition::Absent => object.is_none(),
         Condition::Is(value) => object == Some(value),
     };
-    let (is_possible, after) = match effect {
-        Effect::Write { new, condition } => (holds(condition), new),
-        Effect::Rejected { condition } => (!holds(condition), state),
+    let (is_possible, next_state) = match effect {
+        Effect::Write { new, condition } => (condition_holds(condition), new),
+        Effect::Rejected { condition } => (!condition_holds(condition), state),
         Effect::Read(observed_value) => (observed_value == object, state),
         Effect::Remove(value) if state == Some(value) => return underlying_versions(value),
         Effect::Remove(_) => (true, state),
     };
-    if is_possible { vec![after] } else { Vec::new() }
+    if is_possible {
+        vec![next_state]
+    } else {
+        Vec::new()
+    }
 }
 
 /// Returns the versions that can be the newest after `top` is removed: each remaining one, unless
@@ -258,34 +264,37 @@ fn underlying_versions(
     operations: &[Operation<'_>],
     completed: &BTreeSet<usize>,
     applied: &BTreeSet<usize>,
-    top: Value,
+    removed_version: Value,
 ) -> Vec<Option<Value>> {
-    let done = || {
+    let applied_operations = || {
         completed
             .iter()
             .chain(applied)
             .filter_map(|number| operations.get(*number))
     };
-    let removed = done().filter_map(|operation| match operation.effect {
+    let removed = applied_operations().filter_map(|operation| match operation.effect {
         Effect::Remove(value) => Some(value),
         _ => None,
     });
-    let removed: HashSet<Value> = removed.chain([top]).collect();
-    let added = done().filter_map(|operation| match operation.effect {
+    let removed: HashSet<Value> = removed.chain([removed_version]).collect();
+    let added = applied_operations().filter_map(|operation| match operation.effect {
         Effect::Write {
             new: Some(value), ..
         } if !removed.contains(&value) => Some((value, operation)),
         _ => None,
     });
-    let left: Vec<(Value, &Operation<'_>)> = added.collect();
-    let last = left
+    let remaining: Vec<(Value, &Operation<'_>)> = added.collect();
+    let latest_start = remaining
         .iter()
         .map(|(_, operation)| operation.record.began)
         .max()
         .unwrap_or(0);
-    let is_uncovered =
-        |operation: &Operation<'_>| !operation.completes || operation.record.ended >= last;
-    let newest = left.iter().filter(|(_, operation)| is_uncovered(operation));
+    let may_be_newest = |operation: &Operation<'_>| {
+        !operation.has_known_outcome || operation.record.ended >= latest_start
+    };
+    let newest = remaining
+        .iter()
+        .filter(|(_, operation)| may_be_newest(operation));
     let newest: HashSet<Option<Value>> = newest.map(|(value, _)| Some(*value)).collect();
     if newest.is_empty() {
         vec![None]
@@ -301,7 +310,7 @@ fn underlying_versions(
 /// the same outcomes.
 fn reachable_states(
     operations: &[Operation<'_>],
-    (open, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
+    (pending, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
     states: HashSet<SearchState>,
     number: usize,
 ) -> Option<Vec<SearchState>> {
@@ -309,39 +318,52 @@ fn reachable_states(
     let mut visited = VisitedStates::default();
     // Start with the states that have applied the fewest operations, so that dominating states are
     // visited first.
-    let mut next: VecDeque<SearchState> = VecDeque::new();
+    let mut queue: VecDeque<SearchState> = VecDeque::new();
     let mut states: Vec<SearchState> = states.into_iter().collect();
     states.sort_by_key(|search_state| search_state.applied.len());
-    next.extend(
+    queue.extend(
         states
             .into_iter()
             .filter(|search_state| visited.add(search_state, operations)),
     );
-    while let Some(search_state) = next.pop_front() {
+    while let Some(search_state) = queue.pop_front() {
         if search_state.applied.contains(&number) {
             let mut search_state = search_state;
             search_state.applied.remove(&number);
             reached.push(search_state);
             continue;
         }
-        for &candidate in open {
+        for &candidate in pending {
             let Some(operation) = operations.get(candidate) else {
                 continue;
             };
             let is_enabled = operation
-                .after
-                .is_none_or(|before| search_state.applied.contains(&before));
+                .predecessor
+                .is_none_or(|predecessor| search_state.applied.contains(&predecessor));
             if !is_enabled || search_state.applied.contains(&candidate) {
                 continue;
             }
-            let below =
-                |top| underlying_versions(operations, completed, &search_state.applied, top);
-            for state in apply(operation.effect, search_state.state, below) {
+            let versions_below = |removed_version| {
+                underlying_versions(
+                    operations,
+                    completed,
+                    &search_state.applied,
+                    removed_version,
+                )
+            };
+            for state in apply(
+                operation.effect,
+                search_state.register_value,
+                versions_below,
+            ) {
                 let mut applied = search_state.applied.clone();
                 applied.insert(candidate);
-                let later = SearchState { state, applied };
-                if visited.add(&later, operations) {
-                    next.push_back(later);
+                let next_state = SearchState {
+                    register_value: state,
+                    applied,
+                };
+                if visited.add(&next_state, operations) {
+                    queue.push_back(next_state);
                 }
             }
         }
@@ -366,18 +388,18 @@ impl VisitedStates {
         let completes = |number: &usize| {
             operations
                 .get(*number)
-                .is_some_and(|operation| operation.completes)
+                .is_some_and(|operation| operation.has_known_outcome)
         };
         let (completed, unknown): (BTreeSet<usize>, BTreeSet<usize>) =
             search_state.applied.iter().copied().partition(completes);
         let group = self
             .groups
             .entry(SearchState {
-                state: search_state.state,
+                register_value: search_state.register_value,
                 applied: completed,
             })
             .or_default();
-        if group.iter().any(|fewer| fewer.is_subset(&unknown)) {
+        if group.iter().any(|other_set| other_set.is_subset(&unknown)) {
             return false;
         }
         group.push(unknown);
@@ -394,14 +416,18 @@ fn without_dominated(
     let completes = |number: &usize| {
         operations
             .get(*number)
-            .is_some_and(|operation| operation.completes)
+            .is_some_and(|operation| operation.has_known_outcome)
     };
     let mut groups: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
-    for SearchState { state, applied } in states {
+    for SearchState {
+        register_value: state,
+        applied,
+    } in states
+    {
         let (completed, unknown) = applied.into_iter().partition(completes);
         groups
             .entry(SearchState {
-                state,
+                register_value: state,
                 applied: completed,
             })
             .or_default()
@@ -410,7 +436,7 @@ fn without_dominated(
     let mut kept = HashSet::new();
     for (
         SearchState {
-            state,
+            register_value: state,
             applied: completed,
         },
         mut unknown,
@@ -418,14 +444,17 @@ fn without_dominated(
     {
         unknown.sort_by_key(BTreeSet::len);
         let mut minimal: Vec<BTreeSet<usize>> = Vec::new();
-        for used in unknown {
-            if !minimal.iter().any(|fewer| fewer.is_subset(&used)) {
-                minimal.push(used);
+        for unknown_set in unknown {
+            if !minimal
+                .iter()
+                .any(|other_set| other_set.is_subset(&unknown_set))
+            {
+                minimal.push(unknown_set);
             }
         }
-        kept.extend(minimal.into_iter().map(|used| SearchState {
-            state,
-            applied: &completed | &used,
+        kept.extend(minimal.into_iter().map(|unknown_set| SearchState {
+            register_value: state,
+            applied: &completed | &unknown_set,
         }));
     }
     kept

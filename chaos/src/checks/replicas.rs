@@ -32,7 +32,7 @@ pub struct Elections {
 
 impl Elections {
     /// Returns the number of terms that had a leader, over all groups.
-    pub fn terms(&self) -> usize {
+    pub fn term_count(&self) -> usize {
         self.leaders.len()
     }
 
@@ -41,13 +41,13 @@ impl Elections {
         metadata: Metadata,
         replicas: usize,
         journal: Journal,
-        end: Instant,
+        deadline: Instant,
     ) -> Self {
         let mut elections = Self {
             last_all_voting: journal.now(),
             ..Self::default()
         };
-        while Instant::now() < end {
+        while Instant::now() < deadline {
             let status = metadata.status().await;
             if let Ok(status) = &status {
                 elections.observe(status, journal.now());
@@ -59,41 +59,43 @@ impl Elections {
         elections
     }
 
-    fn record_voting(&mut self, all_vote: bool, at: u64) {
-        let missing = Duration::from_micros(at.saturating_sub(self.last_all_voting));
-        if all_vote {
-            self.last_all_voting = at;
-        } else if missing > VOTING_TIMEOUT {
+    fn record_voting(&mut self, all_voting: bool, now_us: u64) {
+        let since_all_voting = Duration::from_micros(now_us.saturating_sub(self.last_all_voting));
+        if all_voting {
+            self.last_all_voting = now_us;
+        } else if since_all_voting > VOTING_TIMEOUT {
             let text = format!(
                 "for {} s, there was no moment at which all metadata replicas voted in every group",
-                missing.as_secs()
+                since_all_voting.as_secs()
             );
             self.violations.push(Violation {
                 invariant: "I8",
                 text,
-                at,
+                at: now_us,
             });
-            self.last_all_voting = at;
+            self.last_all_voting = now_us;
         }
     }
 
-    fn observe(&mut self, status: &MetadataStatus, at: u64) {
+    fn observe(&mut self, status: &MetadataStatus, now_us: u64) {
         for (_, replica) in &status.replicas {
-            for view in &replica.groups {
-                let Some(leader) = view.leader else { continue };
-                let first = *self
+            for group_status in &replica.groups {
+                let Some(leader) = group_status.leader else {
+                    continue;
+                };
+                let first_leader = *self
                     .leaders
-                    .entry((view.group, view.term))
+                    .entry((group_status.group, group_status.term))
                     .or_insert(leader);
-                if first != leader {
-                    let (group, term) = (view.group, view.term);
+                if first_leader != leader {
+                    let (group, term) = (group_status.group, group_status.term);
                     let text = format!(
-                        "{group} had two leaders in term {term}: replicas {first} and {leader}"
+                        "{group} had two leaders in term {term}: replicas {first_leader} and {leader}"
                     );
                     self.violations.push(Violation {
                         invariant: "I8",
                         text,
-                        at,
+                        at: now_us,
                     });
                 }
             }
@@ -188,7 +190,7 @@ mod tests {
         let mut elections = Elections::default();
         elections.observe(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
         elections.observe(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
-        assert_eq!((elections.terms(), elections.violations.len()), (3, 0));
+        assert_eq!((elections.term_count(), elections.violations.len()), (3, 0));
         elections.observe(&status(&[(2, 5, 2)]), 3);
         assert_eq!(elections.violations.len(), 1);
     }
@@ -204,8 +206,8 @@ mod tests {
             (100, false),
             (121, false),
         ];
-        for (second, all_vote) in votes {
-            elections.record_voting(all_vote, second * 1_000_000);
+        for (second, all_voting) in votes {
+            elections.record_voting(all_voting, second * 1_000_000);
             assert_eq!(elections.violations.len(), 0, "after {second} s");
         }
         elections.record_voting(false, 122_000_000);
@@ -214,18 +216,18 @@ mod tests {
 
     #[test]
     fn states_are_compared_at_the_same_entry_only() {
-        let at = |port| HostPort::from(([127, 0, 0, 1], port));
-        let same = [
-            (at(1), 9, [1; 16]),
-            (at(2), 9, [1; 16]),
-            (at(3), 9, [1; 16]),
+        let address = |port| HostPort::from(([127, 0, 0, 1], port));
+        let matching = [
+            (address(1), 9, [1; 16]),
+            (address(2), 9, [1; 16]),
+            (address(3), 9, [1; 16]),
         ];
-        assert_eq!(compare_digests(&same, 3), Some(Ok(())));
-        assert_eq!(compare_digests(&same[..2], 3), None);
-        let [first, second, _] = same;
-        let mut other = [first, second, (at(3), 8, [2; 16])];
-        assert_eq!(compare_digests(&other, 3), None);
-        other[2].1 = 9;
-        assert!(matches!(compare_digests(&other, 3), Some(Err(_))));
+        assert_eq!(compare_digests(&matching, 3), Some(Ok(())));
+        assert_eq!(compare_digests(&matching[..2], 3), None);
+        let [first, second, _] = matching;
+        let mut diverged = [first, second, (address(3), 8, [2; 16])];
+        assert_eq!(compare_digests(&diverged, 3), None);
+        diverged[2].1 = 9;
+        assert!(matches!(compare_digests(&diverged, 3), Some(Err(_))));
     }
 }

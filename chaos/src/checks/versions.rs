@@ -9,7 +9,7 @@ use crate::checks::Violation;
 use crate::checks::availability::FIRST_PROXIED_CLIENT;
 use crate::load::history::{Action, Condition, ListedVersion, Outcome, Record};
 use crate::load::value::Value;
-use crate::load::versioned::{Lock, lock_of};
+use crate::load::versioned::{Lock, lock_for_key};
 use std::collections::BTreeMap;
 
 /// Returns the latest time at which a write can have taken effect.
@@ -24,31 +24,31 @@ pub fn latest_effect_time(write: &Record) -> u64 {
 /// Whether the version was certainly removed before the listing started.
 pub fn is_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
     writes.iter().any(|write| {
-        write.action.removes() == Some(version) && latest_effect_time(write) < listing.began
+        write.action.removed_version() == Some(version) && latest_effect_time(write) < listing.began
     })
 }
 
 /// Whether the version may have been removed before the listing ended.
 pub fn may_be_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
-    writes
-        .iter()
-        .any(|write| write.action.removes() == Some(version) && write.began <= listing.ended)
+    writes.iter().any(|write| {
+        write.action.removed_version() == Some(version) && write.began <= listing.ended
+    })
 }
 
 /// Whether the record is a removal that must be rejected, because the version is locked and the
 /// request cannot bypass the lock.
-fn is_forbidden(record: &Record) -> bool {
+fn is_forbidden_removal(record: &Record) -> bool {
     let Action::RemoveVersion { version, bypass } = record.action else {
         return false;
     };
-    let holds = |lock| !(bypass && lock == Lock::Governance);
-    !version.is_marker() && lock_of(&record.key).is_some_and(holds)
+    let lock_applies = |lock| !(bypass && lock == Lock::Governance);
+    !version.is_marker() && lock_for_key(&record.key).is_some_and(lock_applies)
 }
 
 /// Whether the record is a forbidden removal with an unknown outcome, which therefore cannot have
 /// taken effect.
 pub fn is_impossible(record: &Record) -> bool {
-    is_forbidden(record) && matches!(record.outcome, Outcome::Unknown(_))
+    is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
 /// Value of a version's register while the version (an object or a delete marker) exists. Readers
@@ -60,13 +60,13 @@ const PRESENT: Value = Value(1);
 pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
     let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| !is_impossible(record)) {
-        let added = Action::Put {
+        let put_action = Action::Put {
             value: PRESENT,
             condition: Condition::None,
             parts: false,
         };
         let (version, action) = match record.action {
-            Action::Put { value, .. } | Action::Mark(value) => (value, added),
+            Action::Put { value, .. } | Action::Mark(value) => (value, put_action),
             Action::GetVersion(version) => (version, Action::Get),
             Action::HeadVersion(version) => (version, Action::Head),
             Action::RemoveVersion { version, .. } => (version, Action::Delete),
@@ -88,10 +88,11 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
     }
     // Skip versions that were only written: the check of their key already covers them.
     let is_non_write = |record: &Record| !matches!(record.action, Action::Put { .. });
-    let seen = histories
+    let accessed = histories
         .into_iter()
         .filter(|(_, records)| records.iter().any(is_non_write));
-    seen.map(|((key, version), records)| (key, version, records))
+    accessed
+        .map(|((key, version), records)| (key, version, records))
         .collect()
 }
 
@@ -161,19 +162,24 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 
 /// Checks the response to a removal. Removing a version that was already removed succeeds silently.
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
-    let version = record.action.removes()?;
-    let is_other = |write: &&&Record| {
-        write.action.removes() == Some(version)
-            && !is_forbidden(write)
+    let version = record.action.removed_version()?;
+    let is_permitted_removal = |write: &&&Record| {
+        write.action.removed_version() == Some(version)
+            && !is_forbidden_removal(write)
             && write.began <= record.ended
     };
     match record.outcome {
-        Outcome::Done if is_forbidden(record) && !writes.iter().any(|write| is_other(&write)) => {
+        Outcome::Done
+            if is_forbidden_removal(record)
+                && !writes.iter().any(|write| is_permitted_removal(&write)) =>
+        {
             Some("removed a locked version")
         }
         // The faulty proxy may corrupt a request's credentials, so its clients can be rejected
         // legitimately.
-        Outcome::Refused if !is_forbidden(record) && record.client < FIRST_PROXIED_CLIENT => {
+        Outcome::Refused
+            if !is_forbidden_removal(record) && record.client < FIRST_PROXIED_CLIENT =>
+        {
             Some("was rejected, although the version is not locked")
         }
         _ => None,
@@ -185,13 +191,13 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
     let write_that_added = |version: Value| {
         writes
             .iter()
-            .find(|write| write.action.adds() == Some(version))
+            .find(|write| write.action.added_version() == Some(version))
     };
     for write in writes
         .iter()
         .filter(|write| latest_effect_time(write) < listing.began)
     {
-        let Some(version) = write.action.adds() else {
+        let Some(version) = write.action.added_version() else {
             continue;
         };
         let is_listed = listed.iter().any(|entry| entry.version == version);
@@ -202,29 +208,30 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         }
     }
     // Skip delete markers that cannot be attributed to a request.
-    let known: Vec<&&ListedVersion> = listed
+    let attributed: Vec<&&ListedVersion> = listed
         .iter()
         .filter(|entry| entry.version != Value::default())
         .collect();
-    for (at, entry) in known.iter().enumerate() {
+    for (index, entry) in attributed.iter().enumerate() {
         let version = entry.version;
-        let Some(added) = write_that_added(version).filter(|added| added.began <= listing.ended)
+        let Some(adding_write) =
+            write_that_added(version).filter(|adding_write| adding_write.began <= listing.ended)
         else {
             return Some(format!("{version:?} is listed, but was never added"));
         };
         if is_removed(writes, version, listing) {
             return Some(format!("{version:?} is listed, but had been removed"));
         }
-        let after = &known[at + 1..];
-        if after.iter().any(|other| other.version == version) {
+        let later_entries = &attributed[index + 1..];
+        if later_entries.iter().any(|other| other.version == version) {
             return Some(format!("{version:?} is listed twice"));
         }
         let is_newer = |other: &&&&ListedVersion| {
             other.version.is_marker() == version.is_marker()
                 && write_that_added(other.version)
-                    .is_some_and(|other| other.began > latest_effect_time(added))
+                    .is_some_and(|other| other.began > latest_effect_time(adding_write))
         };
-        if let Some(newer) = after.iter().find(is_newer) {
+        if let Some(newer) = later_entries.iter().find(is_newer) {
             return Some(format!(
                 "{version:?} is listed before {:?}, which is newer",
                 newer.version
@@ -232,8 +239,8 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         }
         let supersedes = |write: &&&Record| {
             let persists = |version| !may_be_removed(writes, version, listing);
-            write.action.adds().is_some_and(persists)
-                && write.began > latest_effect_time(added)
+            write.action.added_version().is_some_and(persists)
+                && write.began > latest_effect_time(adding_write)
                 && latest_effect_time(write) < listing.began
         };
         if entry.is_latest && writes.iter().any(|write| supersedes(&write)) {

@@ -14,22 +14,22 @@ use std::path::{Path, PathBuf};
 
 /// Bits flipped per fault. Most data on a busy disk belongs to replaced objects, so few flips hit
 /// data that is read.
-const FLIPS: usize = 1000;
+const FLIPS_PER_FAULT: usize = 1000;
 /// Maximum number of random offsets probed in search of data.
 const PROBES_MAX: usize = 10_000;
 /// Size of an atomic disk write.
 const BLOCK_BYTES: usize = 4096;
 /// Maximum number of blocks lost per fault.
-const LOST_MAX: usize = 8;
+const MAX_LOST_BLOCKS: usize = 8;
 
 /// Returns a target's segment files, sorted.
-fn segments(target: &Path) -> Result<Vec<PathBuf>> {
+fn segments(disk_dir: &Path) -> Result<Vec<PathBuf>> {
     let is_segment = |path: &PathBuf| {
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("segment-"))
     };
-    let entries = std::fs::read_dir(target)
-        .with_context(|| format!("failed to read {}", target.display()))?;
+    let entries = std::fs::read_dir(disk_dir)
+        .with_context(|| format!("failed to read {}", disk_dir.display()))?;
     let mut segments: Vec<PathBuf> = entries
         .flatten()
         .map(|entry| entry.path())
@@ -45,13 +45,13 @@ fn open(segment: &Path) -> Result<File> {
 }
 
 /// Flips bits in non-zero bytes of the segments, and returns a summary.
-pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
+pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
     let open = |path: PathBuf| {
         let file = open(&path)?;
         let bytes = file.metadata()?.len();
         anyhow::Ok((file, bytes))
     };
-    let segments = segments(target)?
+    let segments = segments(disk_dir)?
         .into_iter()
         .map(open)
         .collect::<Result<Vec<_>>>()?;
@@ -67,7 +67,7 @@ pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
             file.write_all_at(&[byte[0] ^ 1 << bit], offset)?;
             flipped += 1;
         }
-        if flipped == FLIPS {
+        if flipped == FLIPS_PER_FAULT {
             break;
         }
     }
@@ -81,10 +81,10 @@ pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
 pub struct DiskSnapshot(BTreeMap<PathBuf, Vec<u8>>);
 
 impl DiskSnapshot {
-    pub fn take(target: &Path) -> Result<Self> {
+    pub fn take(disk_dir: &Path) -> Result<Self> {
         let read = |path: PathBuf| Ok((path.clone(), std::fs::read(path)?));
         Ok(Self(
-            segments(target)?
+            segments(disk_dir)?
                 .into_iter()
                 .map(read)
                 .collect::<Result<_>>()?,
@@ -94,7 +94,7 @@ impl DiskSnapshot {
     /// Reverts some blocks that were written since the snapshot. With `misdirect`, their new
     /// content is written to another block of the same segment. Returns a summary.
     pub fn lose_writes(&self, misdirect: bool, random: &mut StdRng) -> Result<String> {
-        let mut written = Vec::new();
+        let mut changed_blocks = Vec::new();
         for (path, old) in &self.0 {
             let new = std::fs::read(path).unwrap_or_default();
             let blocks = old
@@ -102,26 +102,30 @@ impl DiskSnapshot {
                 .zip(new.chunks_exact(BLOCK_BYTES))
                 .enumerate();
             let changed = blocks.filter(|(_, (old, new))| old != new);
-            written.extend(changed.map(|(at, (old, new))| (path, at, old, new.to_vec())));
+            changed_blocks.extend(
+                changed.map(|(block_index, (old, new))| (path, block_index, old, new.to_vec())),
+            );
         }
-        let lost = written.sample(random, LOST_MAX).collect::<Vec<_>>();
-        for (path, at, old, new) in &lost {
+        let lost = changed_blocks
+            .sample(random, MAX_LOST_BLOCKS)
+            .collect::<Vec<_>>();
+        for (path, block_index, old, new) in &lost {
             let file = open(path)?;
             if misdirect {
-                let last = written
+                let last_block = changed_blocks
                     .iter()
                     .filter(|(other, ..)| other == path)
-                    .map(|(_, at, ..)| *at)
+                    .map(|(_, block_index, ..)| *block_index)
                     .max();
-                let other_block = random.random_range(0..=last.unwrap_or(0));
+                let other_block = random.random_range(0..=last_block.unwrap_or(0));
                 file.write_all_at(new, (other_block * BLOCK_BYTES) as u64)?;
             }
-            file.write_all_at(old, (at * BLOCK_BYTES) as u64)?;
+            file.write_all_at(old, (block_index * BLOCK_BYTES) as u64)?;
         }
         if lost.is_empty() {
             bail!("nothing was written in the meantime");
         }
-        Ok(format!("{} of {} blocks", lost.len(), written.len()))
+        Ok(format!("{} of {} blocks", lost.len(), changed_blocks.len()))
     }
 }
 
@@ -138,14 +142,14 @@ mod tests {
             std::fs::read(&segment)
                 .unwrap()
                 .iter()
-                .filter(|found| **found == byte)
+                .filter(|actual| **actual == byte)
                 .count()
         };
         for misdirect in [false, true] {
             std::fs::write(&segment, vec![1; 64 * BLOCK_BYTES]).unwrap();
-            let before = DiskSnapshot::take(dir.path()).unwrap();
+            let snapshot = DiskSnapshot::take(dir.path()).unwrap();
             assert!(
-                before
+                snapshot
                     .lose_writes(misdirect, &mut StdRng::seed_from_u64(1))
                     .is_err()
             );
@@ -154,7 +158,7 @@ mod tests {
                 [vec![1; 32 * BLOCK_BYTES], vec![2; 32 * BLOCK_BYTES]].concat(),
             )
             .unwrap();
-            before
+            snapshot
                 .lose_writes(misdirect, &mut StdRng::seed_from_u64(1))
                 .unwrap();
             assert!(

@@ -7,7 +7,7 @@ pub mod proxy;
 use crate::cluster::{Cluster, SMALL_DISK_BYTES};
 use crate::load::workload::Journal;
 use crate::net::Partition;
-use crate::schedule::{Kind, NODES_DAMAGED_MAX, PlannedFault};
+use crate::schedule::{FaultKind, NODES_DAMAGED_MAX, PlannedFault};
 use anyhow::{Context, Result, anyhow, bail};
 use corruption::flip_bits;
 use rand::rngs::StdRng;
@@ -28,7 +28,8 @@ use tenfour_types::{ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Duty cycle of a throttled process: time paused, then time running.
-const SLOW: (Duration, Duration) = (Duration::from_millis(80), Duration::from_millis(20));
+const THROTTLE_DUTY_CYCLE: (Duration, Duration) =
+    (Duration::from_millis(80), Duration::from_millis(20));
 /// Attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
 /// The gateway crashes at a random hit of the crash point, up to this count. Large enough to cover
@@ -38,7 +39,7 @@ const CRASH_POINT_HITS_MAX: u32 = 15;
 /// Record of a fault injection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct InjectedFault {
-    pub kind: Kind,
+    pub kind: FaultKind,
     /// Name of the affected process.
     pub victim: String,
     /// Start time in µs.
@@ -74,7 +75,7 @@ pub async fn inject(
 ) -> Vec<InjectedFault> {
     let start = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
-    let all = planned.into_iter().enumerate().map(|(number, mut fault)| {
+    let injections = planned.into_iter().enumerate().map(|(number, mut fault)| {
         let mut random = StdRng::seed_from_u64(random.random());
         async move {
             sleep_until(start + fault.at).await;
@@ -86,13 +87,13 @@ pub async fn inject(
                     .await
                     .unwrap_or(fault.victim);
             }
-            let at = journal.now();
+            let start_us = journal.now();
             let injected = match fault.kind {
-                Kind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
+                FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
                     "skipped: losing this store would cost some group its majority, because \
                      another replica is not a voter yet"
                 )),
-                Kind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
+                FaultKind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
                     "skipped: a stripe was written while many nodes were down, and would not \
                      survive the loss of two of its nodes"
                 )),
@@ -116,16 +117,16 @@ pub async fn inject(
             InjectedFault {
                 kind: fault.kind,
                 victim: fault.victim,
-                at,
+                at: start_us,
                 until: journal.now(),
                 note,
                 happened,
             }
         }
     });
-    let mut all = futures::future::join_all(all).await;
-    all.sort_by_key(|injected| injected.at);
-    all
+    let mut injections = futures::future::join_all(injections).await;
+    injections.sort_by_key(|injected| injected.at);
+    injections
 }
 
 /// Whether every group keeps its majority if one replica loses its store.
@@ -139,11 +140,14 @@ async fn can_lose_replica_store(metadata: &Metadata) -> bool {
 /// Whether every stripe can survive as many node losses as a plan may cause.
 async fn can_lose_shards(metadata: &Metadata) -> bool {
     let rows = all_stripes(metadata).await;
-    rows.is_ok_and(|rows| rows.iter().all(|row| is_spread(&metadata.map(), row)))
+    rows.is_ok_and(|rows| {
+        rows.iter()
+            .all(|row| survives_node_losses(&metadata.map(), row))
+    })
 }
 
 /// Whether a stripe remains readable after losing any two of the nodes that hold its shards.
-fn is_spread(map: &ClusterMap, row: &StripeRow) -> bool {
+fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
     let target = |index| row.override_for(index).or_else(|| map.home(row, index));
     let nodes = ShardIndex::all().filter_map(|index| map.node_of(target(index)?));
     node_tolerance(nodes) >= Some(NODES_DAMAGED_MAX)
@@ -159,10 +163,12 @@ async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> 
         .replicas
         .iter()
         .find(|(_, replica)| replica.replica == leader)?;
-    let listed = cluster_section_of(&cluster.dir).ok()?.metadata;
+    let configured_addresses = cluster_section_of(&cluster.dir).ok()?.metadata;
     Some(format!(
         "meta-{}",
-        1 + listed.iter().position(|known| known == address)?
+        1 + configured_addresses
+            .iter()
+            .position(|configured| configured == address)?
     ))
 }
 
@@ -171,11 +177,11 @@ fn undo(cluster: &Cluster, action: Undo) -> Result<()> {
         Undo::None => Ok(()),
         Undo::RestoreSpace(disk) => resize(&disk, SMALL_DISK_BYTES),
         Undo::Resume(pid) | Undo::StopThrottling(pid) => Ok(kill_process(pid, Signal::CONT)?),
-        Undo::Heal(cut) => cluster
+        Undo::Heal(partition) => cluster
             .network
             .as_ref()
             .context("network isolation is not enabled")?
-            .heal(cut),
+            .heal(partition),
     }
 }
 
@@ -191,30 +197,36 @@ fn start_fault(
         .context("the process was not running")?;
     let process = format!("process {}", pid.as_raw_nonzero());
     match fault.kind {
-        Kind::KillNode | Kind::KillMeta | Kind::KillGateway | Kind::KillMany | Kind::KillAll => {
+        FaultKind::KillNode
+        | FaultKind::KillMeta
+        | FaultKind::KillGateway
+        | FaultKind::KillMany
+        | FaultKind::KillAll => {
             kill_process(pid, Signal::KILL)?;
             Ok((Undo::None, process))
         }
-        Kind::PauseNode | Kind::PauseMeta | Kind::PauseGateway => {
+        FaultKind::PauseNode | FaultKind::PauseMeta | FaultKind::PauseGateway => {
             kill_process(pid, Signal::STOP)?;
             Ok((
                 Undo::Resume(pid),
                 format!("{process} for {} ms", fault.duration.as_millis()),
             ))
         }
-        Kind::CutNode | Kind::CutMeta | Kind::CutGateway => cut(cluster, fault, number, random),
-        Kind::FlipBits => Ok((
+        FaultKind::CutNode | FaultKind::CutMeta | FaultKind::CutGateway => {
+            cut(cluster, fault, number, random)
+        }
+        FaultKind::FlipBits => Ok((
             Undo::None,
             flip_bits(&cluster.dir.join(&fault.victim).join("target"), random)?,
         )),
-        Kind::SlowNode => Ok((
+        FaultKind::SlowNode => Ok((
             Undo::StopThrottling(pid),
             format!(
                 "{process} runs a fifth of the time for {} ms",
                 fault.duration.as_millis()
             ),
         )),
-        Kind::FillDisk => {
+        FaultKind::FillDisk => {
             let disk = cluster.dir.join(&fault.victim).join("target");
             resize(&disk, 0)?;
             Ok((
@@ -222,15 +234,15 @@ fn start_fault(
                 format!("disk full for {} ms", fault.duration.as_millis()),
             ))
         }
-        Kind::WipeNode => Ok((
+        FaultKind::WipeNode => Ok((
             Undo::None,
             wipe(&cluster.dir.join(&fault.victim).join("target"))?,
         )),
-        Kind::WipeMeta => Ok((
+        FaultKind::WipeMeta => Ok((
             Undo::None,
             wipe(&cluster.dir.join(&fault.victim).join("data"))?,
         )),
-        Kind::StopGateway => {
+        FaultKind::StopGateway => {
             let point = NAMES
                 .choose(random)
                 .context("no crash points are defined")?;
@@ -247,13 +259,13 @@ fn start_fault(
 
 /// Throttles a process by alternately stopping and continuing it.
 async fn slow_down(pid: Pid, duration: Duration) {
-    let end = Instant::now() + duration;
-    while Instant::now() < end && kill_process(pid, Signal::STOP).is_ok() {
-        sleep(SLOW.0).await;
+    let deadline = Instant::now() + duration;
+    while Instant::now() < deadline && kill_process(pid, Signal::STOP).is_ok() {
+        sleep(THROTTLE_DUTY_CYCLE.0).await;
         if kill_process(pid, Signal::CONT).is_err() {
             return;
         }
-        sleep(SLOW.1).await;
+        sleep(THROTTLE_DUTY_CYCLE.1).await;
     }
 }
 
@@ -334,11 +346,11 @@ fn cut(
 }
 
 /// Removes a directory while its process is running.
-pub fn wipe(target: &Path) -> Result<String> {
-    if is_mounted(target) {
+pub fn wipe(dir: &Path) -> Result<String> {
+    if is_mounted(dir) {
         let output = Command::new("umount")
             .arg("--lazy")
-            .arg(target)
+            .arg(dir)
             .output()
             .context("failed to run umount")?;
         if !output.status.success() {
@@ -346,20 +358,20 @@ pub fn wipe(target: &Path) -> Result<String> {
         }
         return Ok("unmounted its disk while it was running".to_owned());
     }
-    let moved = target.with_file_name(format!("wiped-{}", rand::random::<u32>()));
-    std::fs::rename(target, &moved)
-        .with_context(|| format!("failed to move {}", target.display()))?;
+    let renamed_dir = dir.with_file_name(format!("wiped-{}", rand::random::<u32>()));
+    std::fs::rename(dir, &renamed_dir)
+        .with_context(|| format!("failed to move {}", dir.display()))?;
     // Retry, because the process may still be creating files in the directory.
     let removed = (0..REMOVE_ATTEMPTS)
-        .map(|_| std::fs::remove_dir_all(&moved))
+        .map(|_| std::fs::remove_dir_all(&renamed_dir))
         .find(Result::is_ok);
-    removed.with_context(|| format!("failed to remove {}", moved.display()))??;
+    removed.with_context(|| format!("failed to remove {}", renamed_dir.display()))??;
     Ok("removed its directory while it was running".to_owned())
 }
 
 /// Whether the directory is a mount point.
 pub fn is_mounted(dir: &Path) -> bool {
-    let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
+    let device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
     let parent_device = dir.parent().and_then(device);
     device(dir)
         .is_some_and(|device| parent_device.is_some_and(|parent_device| parent_device != device))
@@ -411,7 +423,7 @@ mod tests {
             map.targets.insert(TargetId(number), target);
         }
         map.groups = plan(&map, 1);
-        let written_to = |nodes: u32| {
+        let survives_when_on = |nodes: u32| {
             let placements = ShardIndex::all().zip((1..=nodes).cycle());
             let overrides = placements
                 .map(|(index, node)| Override {
@@ -434,9 +446,9 @@ mod tests {
                 digests,
                 overrides,
             };
-            is_spread(&map, &row)
+            survives_node_losses(&map, &row)
         };
-        assert!(written_to(14) && written_to(10) && written_to(7));
-        assert!(!written_to(6) && !written_to(5));
+        assert!(survives_when_on(14) && survives_when_on(10) && survives_when_on(7));
+        assert!(!survives_when_on(6) && !survives_when_on(5));
     }
 }

@@ -31,52 +31,52 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy in front of the gateway with the given URL.
     pub async fn start(gateway: &str, seed: u64) -> Result<Self> {
-        let to = gateway
+        let gateway_address = gateway
             .strip_prefix("http://")
             .context("the gateway URL must start with http://")?
             .to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = format!("http://{}", listener.local_addr()?);
-        let mut listening = JoinSet::new();
-        listening.spawn(async move {
+        let mut accept_task = JoinSet::new();
+        accept_task.spawn(async move {
             let mut connections = JoinSet::new();
             for number in 0.. {
                 let Ok((client, _)) = listener.accept().await else {
                     return;
                 };
                 let random = StdRng::seed_from_u64(seed ^ number << 20);
-                connections.spawn(proxy_connection(client, to.clone(), random));
+                connections.spawn(proxy_connection(client, gateway_address.clone(), random));
                 while connections.try_join_next().is_some() {}
             }
         });
         Ok(Self {
             address,
-            _task: listening,
+            _task: accept_task,
         })
     }
 }
 
 /// Forwards both directions, and closes the connection when either ends.
-async fn proxy_connection(mut client: TcpStream, to: String, mut random: StdRng) {
-    let Ok(mut gateway) = TcpStream::connect(&to).await else {
+async fn proxy_connection(mut client: TcpStream, gateway_address: String, mut random: StdRng) {
+    let Ok(mut gateway) = TcpStream::connect(&gateway_address).await else {
         return;
     };
-    let return_random = StdRng::seed_from_u64(random.random());
+    let response_random = StdRng::seed_from_u64(random.random());
     let ((from_client, to_client), (from_gateway, to_gateway)) = (client.split(), gateway.split());
     tokio::select! {
         () = forward(from_client, to_gateway, random, true) => {}
-        () = forward(from_gateway, to_client, return_random, false) => {}
+        () = forward(from_gateway, to_client, response_random, false) => {}
     }
 }
 
 async fn forward(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
     mut random: StdRng,
     may_corrupt: bool,
 ) {
     let mut chunk = vec![0; CHUNK_BYTES];
-    while let Ok(bytes) = from.read(&mut chunk).await {
+    while let Ok(bytes) = reader.read(&mut chunk).await {
         let Some(chunk) = chunk.get_mut(..bytes).filter(|chunk| !chunk.is_empty()) else {
             return;
         };
@@ -87,10 +87,10 @@ async fn forward(
             return;
         }
         if may_corrupt && random.random_ratio(1, FAULT_ONE_IN.2) {
-            let at = random.random_range(0..chunk.len());
-            chunk[at] ^= 1 << random.random_range(0..8);
+            let index = random.random_range(0..chunk.len());
+            chunk[index] ^= 1 << random.random_range(0..8);
         }
-        if to.write_all(chunk).await.is_err() {
+        if writer.write_all(chunk).await.is_err() {
             return;
         }
     }

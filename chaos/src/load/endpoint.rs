@@ -100,7 +100,7 @@ impl Endpoint {
                 value.etag()
             )),
             Ok(_) => Outcome::Done,
-            Err(error) => write_failed(&error, condition != Condition::None),
+            Err(error) => classify_write_error(&error, condition != Condition::None),
         }
     }
 
@@ -108,8 +108,9 @@ impl Endpoint {
     /// CompleteMultipartUpload.
     pub async fn put_parts(&self, key: &str, value: Value, on_complete: impl FnOnce()) -> Outcome {
         let content = value.pattern().to_bytes();
-        let ends = [PART_BYTES.min(content.len()), content.len()];
-        self.versions.add(key, value, value.etag_of_parts(&ends));
+        let part_ends = [PART_BYTES.min(content.len()), content.len()];
+        self.versions
+            .add(key, value, value.multipart_etag(&part_ends));
         let upload = match self
             .client
             .create_upload(BUCKET, key, &Headers::default(), None)
@@ -119,7 +120,7 @@ impl Endpoint {
             Err(error) => return Outcome::Failed(format!("failed to create the upload: {error}")),
         };
         let mut parts = Vec::new();
-        for (number, (start, end)) in (1..).zip([(0, ends[0]), (ends[0], ends[1])]) {
+        for (number, (start, end)) in (1..).zip([(0, part_ends[0]), (part_ends[0], part_ends[1])]) {
             match self
                 .put_part(
                     key,
@@ -150,7 +151,7 @@ impl Endpoint {
             Err(error) if error.code() == Some("NoSuchUpload") => Outcome::Wrong(
                 "the upload disappeared before it was completed or aborted".to_owned(),
             ),
-            Err(error) => write_failed(&error, false),
+            Err(error) => classify_write_error(&error, false),
         }
     }
 
@@ -179,7 +180,7 @@ impl Endpoint {
             .await
         {
             Ok(()) => Outcome::Done,
-            Err(error) => write_failed(&error, false),
+            Err(error) => classify_write_error(&error, false),
         }
     }
 
@@ -193,31 +194,33 @@ impl Endpoint {
             range,
             ..GetOptions::default()
         };
-        let (buffer, got) = self.client.get_object(BUCKET, key, buffer, &options).await;
-        let got = match got {
-            Ok(got) => got,
-            Err(error) => return read_failed(&error),
+        let (buffer, get_result) = self.client.get_object(BUCKET, key, buffer, &options).await;
+        let get_result = match get_result {
+            Ok(get_result) => get_result,
+            Err(error) => return classify_read_error(&error),
         };
         let data = buffer
             .as_deref()
-            .and_then(|buffer| buffer.get(..got.bytes))
+            .and_then(|buffer| buffer.get(..get_result.bytes))
             .unwrap_or_default();
-        let expected = |value: Value| match range {
+        let expected_range = |value: Value| match range {
             Range::From(first, end) => (first, end.unwrap_or(u64::MAX).min(value.bytes())),
             _ => (0, value.bytes()),
         };
-        self.observe(key, &got.object, |value| {
-            if got.range != expected(value) || data.len() as u64 != got.range.1 - got.range.0 {
+        self.observe(key, &get_result.object, |value| {
+            if get_result.range != expected_range(value)
+                || data.len() as u64 != get_result.range.1 - get_result.range.0
+            {
                 return Err(format!(
                     "got {} bytes of {:?}, requested {range:?}",
                     data.len(),
-                    got.range
+                    get_result.range
                 ));
             }
-            let matches = value.pattern().matches(got.range.0, data);
+            let matches = value.pattern().matches(get_result.range.0, data);
             matches
                 .then_some(())
-                .ok_or_else(|| format!("data does not match {value:?} in {:?}", got.range))
+                .ok_or_else(|| format!("data does not match {value:?} in {:?}", get_result.range))
         })
     }
 
@@ -229,7 +232,7 @@ impl Endpoint {
             .await
         {
             Ok(head) => self.observe(key, &head.object, |_| Ok(())),
-            Err(error) => read_failed(&error),
+            Err(error) => classify_read_error(&error),
         }
     }
 
@@ -274,7 +277,7 @@ impl Endpoint {
 
 /// Classifies a write error. The outcome is `Failed` only if the write certainly did not take
 /// effect.
-fn write_failed(error: &Error, has_condition: bool) -> Outcome {
+fn classify_write_error(error: &Error, has_condition: bool) -> Outcome {
     match error {
         Error::Refused(rejection) if has_condition && is_precondition_failure(&rejection.code) => {
             Outcome::Refused
@@ -295,7 +298,7 @@ fn is_precondition_failure(code: &str) -> bool {
     matches!(code, "PreconditionFailed" | "NoSuchKey")
 }
 
-fn read_failed(error: &Error) -> Outcome {
+fn classify_read_error(error: &Error) -> Outcome {
     match error.code() {
         Some("NoSuchKey") => Outcome::Saw(None),
         // The range starts beyond the end of the current object.

@@ -15,13 +15,13 @@ use tokio::time::{sleep, timeout};
 pub const DAY: Duration = Duration::from_secs(1);
 pub const PREFIX: &str = "expiring/";
 /// Number of expiring keys.
-pub const KEYS: u32 = 6;
+pub const KEY_COUNT: u32 = 6;
 /// Timeout for `SetTime`. If it is missed, the cluster catches up at the next midnight.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
 pub fn keys() -> impl Iterator<Item = String> {
-    (0..KEYS).map(|number| format!("{PREFIX}{number}"))
+    (0..KEY_COUNT).map(|number| format!("{PREFIX}{number}"))
 }
 
 /// Returns the keys to write today: every other one. Each key thus has a day without writes, after
@@ -72,13 +72,13 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
         Duration::ZERO
     };
     // The store's timestamps have millisecond resolution.
-    let after =
+    let min_age_us =
         u64::try_from(day.saturating_sub(Duration::from_millis(1)).as_micros()).unwrap_or(u64::MAX);
-    let stored = history
+    let expiring_records = history
         .iter()
         .filter(|record| record.key.starts_with(PREFIX));
     let mut writes: HashMap<&str, Vec<&Record>> = HashMap::new();
-    for record in stored
+    for record in expiring_records
         .clone()
         .filter(|record| record.action.is_write() && record.outcome == Outcome::Done)
     {
@@ -86,18 +86,18 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     }
     // Most objects are replaced within their day, and cannot expire. Omitting them spares the
     // checkers thousands of cases.
-    let is_replaced = |record: &Record, by: u64| {
-        let mut later = writes.get(record.key.as_str()).into_iter().flatten();
+    let is_replaced = |record: &Record, deadline_us: u64| {
+        let mut key_writes = writes.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done
-            && later.any(|write| write.began >= record.ended && write.ended <= by)
+            && key_writes.any(|write| write.began >= record.ended && write.ended <= deadline_us)
     };
-    let expires = stored.filter_map(|record| {
-        let started = record.began.saturating_add(after);
+    let expirations = expiring_records.filter_map(|record| {
+        let started = record.began.saturating_add(min_age_us);
         if is_replaced(record, started) {
             return None;
         }
         let (action, outcome) = (
-            Action::Expire(record.action.adds()?),
+            Action::Expire(record.action.added_version()?),
             Outcome::Unknown(String::new()),
         );
         Some(Record {
@@ -108,5 +108,5 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
             ..record.clone()
         })
     });
-    expires.collect()
+    expirations.collect()
 }

@@ -129,7 +129,7 @@ impl Action {
     }
 
     pub fn is_write(&self) -> bool {
-        self.adds().is_some()
+        self.added_version().is_some()
             || matches!(
                 self,
                 Self::Delete | Self::RemoveVersion { .. } | Self::Expire(_)
@@ -142,7 +142,7 @@ impl Action {
     }
 
     /// Returns the version that the action adds to its key.
-    pub fn adds(&self) -> Option<Value> {
+    pub fn added_version(&self) -> Option<Value> {
         match self {
             Self::Put { value, .. } | Self::Mark(value) => Some(*value),
             _ => None,
@@ -150,7 +150,7 @@ impl Action {
     }
 
     /// Returns the version that the action permanently deletes.
-    pub fn removes(&self) -> Option<Value> {
+    pub fn removed_version(&self) -> Option<Value> {
         match self {
             Self::RemoveVersion { version, .. } => Some(*version),
             _ => None,

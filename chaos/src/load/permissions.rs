@@ -6,7 +6,7 @@
 
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record};
-use crate::load::versioned::code;
+use crate::load::versioned::error_code;
 use crate::load::workload::Journal;
 use futures::future::join_all;
 use rand::rngs::StdRng;
@@ -19,10 +19,10 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time between permission changes.
-const HOLD_MS: std::ops::Range<u64> = 80..400;
+const CHANGE_INTERVAL_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the guest's requests to one gateway.
 const PAUSE_MS: std::ops::Range<u64> = 5..40;
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The guest's clients, one per gateway, take the following ids.
 const FIRST_CLIENT: u16 = 3000;
 const SECRET: &str = "a-guest-and-no-more";
@@ -33,7 +33,7 @@ pub async fn run(
     gateways: Vec<String>,
     journal: Journal,
     seed: u64,
-    end: Instant,
+    deadline: Instant,
 ) {
     // Number of the current guest; 0 until the first exists.
     let guest = AtomicU32::new(0);
@@ -45,7 +45,7 @@ pub async fn run(
             journal: &journal,
             random,
         };
-        user.run(&guest, end)
+        user.run(&guest, deadline)
     });
     let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT) << 40);
     let admin = Admin {
@@ -54,7 +54,7 @@ pub async fn run(
         journal: &journal,
         random,
     };
-    tokio::join!(admin.run(&guest, end), join_all(guest_clients));
+    tokio::join!(admin.run(&guest, deadline), join_all(guest_clients));
 }
 
 fn name(guest: u32) -> String {
@@ -70,28 +70,31 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    async fn run(mut self, guest: &AtomicU32, end: Instant) {
-        for next in 1.. {
-            let mut is_certain =
-                self.set_allowed(next, true).await && self.create_guest_bucket(next).await;
-            if is_certain {
-                guest.store(next, Ordering::Relaxed);
+    async fn run(mut self, guest: &AtomicU32, deadline: Instant) {
+        for guest_number in 1.. {
+            let mut is_acknowledged = self.set_allowed(guest_number, true).await
+                && self.create_guest_bucket(guest_number).await;
+            if is_acknowledged {
+                guest.store(guest_number, Ordering::Relaxed);
             }
             let mut is_allowed = true;
-            while is_certain && Instant::now() < end {
+            while is_acknowledged && Instant::now() < deadline {
                 self.pause().await;
                 is_allowed = !is_allowed;
-                is_certain = self.set_allowed(next, is_allowed).await;
+                is_acknowledged = self.set_allowed(guest_number, is_allowed).await;
             }
             self.pause().await;
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return;
             }
         }
     }
 
     async fn pause(&mut self) {
-        sleep(Duration::from_millis(self.random.random_range(HOLD_MS))).await;
+        sleep(Duration::from_millis(
+            self.random.random_range(CHANGE_INTERVAL_MS),
+        ))
+        .await;
     }
 
     /// Creates the guest's bucket, owned by the guest.
@@ -109,7 +112,10 @@ impl Admin<'_> {
         ) else {
             return false;
         };
-        matches!(timeout(DEADLINE, s3.create_bucket()).await, Ok(Ok(_)))
+        matches!(
+            timeout(REQUEST_TIMEOUT, s3.create_bucket()).await,
+            Ok(Ok(_))
+        )
     }
 
     /// Enables or disables the guest. Returns whether the change was acknowledged.
@@ -158,8 +164,8 @@ struct Guest<'a> {
 }
 
 impl Guest<'_> {
-    async fn run(mut self, guest: &AtomicU32, end: Instant) {
-        while Instant::now() < end {
+    async fn run(mut self, guest: &AtomicU32, deadline: Instant) {
+        while Instant::now() < deadline {
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
             let guest = guest.load(Ordering::Relaxed);
             if guest > 0 {
@@ -180,7 +186,7 @@ impl Guest<'_> {
         };
         let started = self.journal.now();
         let outcome = match timeout(
-            DEADLINE,
+            REQUEST_TIMEOUT,
             s3.ask("GET", Some("nothing"), &[], &[], String::new()),
         )
         .await
@@ -203,7 +209,7 @@ impl Guest<'_> {
 
 /// `NoSuchKey` counts as success, because it shows that the request was authorized.
 fn classify_error(error: &ClientError) -> Outcome {
-    match code(error) {
+    match error_code(error) {
         "NoSuchKey" => Outcome::Done,
         "AccessDenied" | "InvalidAccessKeyId" => Outcome::Refused,
         _ => Outcome::Failed(error.to_string()),

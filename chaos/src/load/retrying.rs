@@ -66,24 +66,24 @@ mod tests {
 
     #[test]
     fn merge_keeps_max_latency_and_all_failures() {
-        let one = ClientStats {
+        let first = ClientStats {
             requests: 3,
             retries: 1,
             max_latency: Duration::from_secs(2),
             failed: vec!["a".to_owned()],
         };
-        let other = ClientStats {
+        let second = ClientStats {
             requests: 4,
             max_latency: Duration::from_secs(1),
             ..ClientStats::default()
         };
-        let all = one.merge(other);
+        let merged = first.merge(second);
         assert_eq!(
             (
-                all.requests,
-                all.retries,
-                all.max_latency.as_secs(),
-                all.failed.len()
+                merged.requests,
+                merged.retries,
+                merged.max_latency.as_secs(),
+                merged.failed.len()
             ),
             (7, 1, 2, 1)
         );

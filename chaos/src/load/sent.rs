@@ -32,11 +32,11 @@ impl VersionRegistry {
         let ids = state.ids.entry(key.to_owned()).or_default();
         match ids
             .iter()
-            .find(|(owner, other_id)| *owner == value || other_id == id)
+            .find(|(other_value, other_id)| *other_value == value || other_id == id)
         {
-            Some((owner, other_id)) if *owner == value && other_id == id => Ok(()),
-            Some((owner, other_id)) => Err(format!(
-                "{value:?} has version id {id}, but {owner:?} had version id {other_id}"
+            Some((other_value, other_id)) if *other_value == value && other_id == id => Ok(()),
+            Some((other_value, other_id)) => Err(format!(
+                "{value:?} has version id {id}, but {other_value:?} had version id {other_id}"
             )),
             None => {
                 ids.push((value, id.to_owned()));
@@ -61,9 +61,9 @@ impl VersionRegistry {
     pub fn find(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match state.by_etag.get(&etag.to_string()) {
-            Some((owner, value)) if owner == key && value.bytes() == size => Ok(*value),
-            Some((owner, value)) => Err(format!(
-                "got {etag} with {size} bytes on {key}, but it was stored on {owner} with {} bytes",
+            Some((stored_key, value)) if stored_key == key && value.bytes() == size => Ok(*value),
+            Some((stored_key, value)) => Err(format!(
+                "got {etag} with {size} bytes on {key}, but it was stored on {stored_key} with {} bytes",
                 value.bytes()
             )),
             None => Err(format!(

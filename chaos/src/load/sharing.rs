@@ -7,7 +7,7 @@
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, PREFIXES, Record, VisitorOperation};
-use crate::load::versioned::code;
+use crate::load::versioned::error_code;
 use crate::load::workload::Journal;
 use futures::future::join_all;
 use rand::rngs::StdRng;
@@ -20,14 +20,14 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time between policy changes.
-const HOLD_MS: std::ops::Range<u64> = 80..400;
+const POLICY_CHANGE_INTERVAL_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the visitor's requests to one gateway.
 const PAUSE_MS: std::ops::Range<u64> = 5..40;
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The visitor's clients, one per gateway, take the following ids.
-const FIRST_CLIENT: u16 = 3100;
+const FIRST_CLIENT_ID: u16 = 3100;
 /// Access key and secret key of the visitor.
-const VISITOR: (&str, &str) = ("visitor", "a-visitor-and-no-more");
+const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 
 /// Runs the workload until `end`, with one visitor client per gateway.
 pub async fn run(
@@ -35,11 +35,12 @@ pub async fn run(
     gateways: Vec<String>,
     journal: Journal,
     seed: u64,
-    end: Instant,
+    deadline: Instant,
 ) {
     // Number of the current bucket; 0 until the first exists.
     let bucket = AtomicU32::new(0);
-    let random = |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
+    let random =
+        |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + number) << 40);
     let visits = (1..).zip(&gateways).map(|(number, address)| {
         let visitor = Visitor {
             number,
@@ -47,7 +48,7 @@ pub async fn run(
             journal: &journal,
             random: random(number),
         };
-        visitor.run(&bucket, end)
+        visitor.run(&bucket, deadline)
     });
     let admin = Admin {
         metadata,
@@ -55,42 +56,54 @@ pub async fn run(
         journal: &journal,
         random: random(0),
     };
-    tokio::join!(admin.run(&bucket, end), join_all(visits));
+    tokio::join!(admin.run(&bucket, deadline), join_all(visits));
 }
 
-fn object(prefix: u8) -> String {
+fn object_key(prefix: u8) -> String {
     format!("{prefix}/object")
 }
 
-fn name(bucket: u32) -> String {
+fn bucket_name(bucket: u32) -> String {
     format!("{BUCKET}-shared-{bucket}")
 }
 
-fn open(address: &str, bucket: u32, (access_key, secret_key): (&str, &str)) -> Option<S3> {
-    S3::new(address, "us-east-1", &name(bucket), access_key, secret_key).ok()
+fn s3_client(address: &str, bucket: u32, (access_key, secret_key): (&str, &str)) -> Option<S3> {
+    S3::new(
+        address,
+        "us-east-1",
+        &bucket_name(bucket),
+        access_key,
+        secret_key,
+    )
+    .ok()
 }
 
 /// Builds a policy that allows the visitor exactly `allowed`: by allowing each operation or, with
 /// `denies`, by allowing all and denying the others. Returns `None` if there would be no
 /// statements.
-pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Option<String> {
+pub fn policy(
+    bucket: &str,
+    allowed: &[VisitorOperation],
+    use_deny_statements: bool,
+) -> Option<String> {
     let statement = |effect: &str, (action, resource): (&str, &str)| {
         format!(
             r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{action}","Resource":"arn:aws:s3:::{bucket}/{resource}*"}}"#,
-            VISITOR.0
+            VISITOR_CREDENTIALS.0
         )
     };
     let action_and_resource = |operation: &VisitorOperation| match operation {
         VisitorOperation::Read(prefix) => ("s3:GetObject", format!("{prefix}/")),
         VisitorOperation::Write(prefix) => ("s3:PutObject", format!("{prefix}/")),
     };
-    let all: Vec<String> = if denies {
-        let others = VisitorOperation::ALL
+    let statements: Vec<String> = if use_deny_statements {
+        let deny_statements = VisitorOperation::ALL
             .iter()
             .filter(|operation| !allowed.contains(operation))
             .map(action_and_resource);
-        let others = others.map(|(action, resource)| statement("Deny", (action, &resource)));
-        others
+        let deny_statements =
+            deny_statements.map(|(action, resource)| statement("Deny", (action, &resource)));
+        deny_statements
             .chain([statement("Allow", ("s3:*Object", ""))])
             .collect()
     } else {
@@ -100,10 +113,10 @@ pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Optio
             .map(|(action, resource)| statement("Allow", (action, &resource)))
             .collect()
     };
-    (!all.is_empty()).then(|| {
+    (!statements.is_empty()).then(|| {
         format!(
             r#"{{"Version":"2012-10-17","Statement":[{}]}}"#,
-            all.join(",")
+            statements.join(",")
         )
     })
 }
@@ -117,44 +130,48 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    async fn run(mut self, bucket: &AtomicU32, end: Instant) {
+    async fn run(mut self, bucket: &AtomicU32, deadline: Instant) {
         while !self.add_visitor().await {
             self.pause().await;
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return;
             }
         }
-        for next in 1.. {
-            let mut is_certain = self.create_bucket(next).await && self.change_policy(next).await;
-            if is_certain {
-                bucket.store(next, Ordering::Relaxed);
+        for bucket_number in 1.. {
+            let mut is_acknowledged =
+                self.create_bucket(bucket_number).await && self.change_policy(bucket_number).await;
+            if is_acknowledged {
+                bucket.store(bucket_number, Ordering::Relaxed);
             }
-            while is_certain && Instant::now() < end {
+            while is_acknowledged && Instant::now() < deadline {
                 self.pause().await;
-                is_certain = self.change_policy(next).await;
+                is_acknowledged = self.change_policy(bucket_number).await;
             }
             self.pause().await;
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return;
             }
         }
     }
 
     async fn pause(&mut self) {
-        sleep(Duration::from_millis(self.random.random_range(HOLD_MS))).await;
+        sleep(Duration::from_millis(
+            self.random.random_range(POLICY_CHANGE_INTERVAL_MS),
+        ))
+        .await;
     }
 
-    fn gateway(&mut self) -> &str {
-        let chosen = self.random.random_range(0..self.gateways.len());
-        self.gateways.get(chosen).map_or("", String::as_str)
+    fn random_gateway(&mut self) -> &str {
+        let index = self.random.random_range(0..self.gateways.len());
+        self.gateways.get(index).map_or("", String::as_str)
     }
 
     /// Creates the visitor, who has no bucket or policy of its own. Idempotent.
     async fn add_visitor(&self) -> bool {
         let user = User {
-            access_key: VISITOR.0.to_owned(),
-            secret_key: VISITOR.1.to_owned(),
-            display_name: VISITOR.0.to_owned(),
+            access_key: VISITOR_CREDENTIALS.0.to_owned(),
+            secret_key: VISITOR_CREDENTIALS.1.to_owned(),
+            display_name: VISITOR_CREDENTIALS.0.to_owned(),
             enabled: true,
             root: false,
         };
@@ -169,17 +186,17 @@ impl Admin<'_> {
     /// Creates a bucket owned by root, with an object under each prefix: without list permission,
     /// reading a missing key would be denied.
     async fn create_bucket(&mut self, bucket: u32) -> bool {
-        let Some(s3) = open(self.gateway(), bucket, KEYS) else {
+        let Some(s3) = s3_client(self.random_gateway(), bucket, KEYS) else {
             return false;
         };
         let fill = async {
             s3.create_bucket().await?;
             for prefix in PREFIXES {
-                s3.put(&object(prefix), String::new()).await?;
+                s3.put(&object_key(prefix), String::new()).await?;
             }
             Ok::<_, ClientError>(())
         };
-        matches!(timeout(DEADLINE, fill).await, Ok(Ok(())))
+        matches!(timeout(REQUEST_TIMEOUT, fill).await, Ok(Ok(())))
     }
 
     /// Replaces or deletes the bucket's policy. Returns whether the change was acknowledged.
@@ -188,8 +205,8 @@ impl Admin<'_> {
             .into_iter()
             .filter(|_| self.random.random_bool(0.5))
             .collect();
-        let text = policy(&name(bucket), &allowed, self.random.random_bool(0.3));
-        let Some(s3) = open(self.gateway(), bucket, KEYS) else {
+        let text = policy(&bucket_name(bucket), &allowed, self.random.random_bool(0.3));
+        let Some(s3) = s3_client(self.random_gateway(), bucket, KEYS) else {
             return false;
         };
         let method = if text.is_some() { "PUT" } else { "DELETE" };
@@ -201,22 +218,22 @@ impl Admin<'_> {
             &[],
             text.unwrap_or_default(),
         );
-        let outcome = match timeout(DEADLINE, request).await {
+        let outcome = match timeout(REQUEST_TIMEOUT, request).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => Outcome::Unknown(error.to_string()),
             Err(_) => Outcome::Unknown("timed out".to_owned()),
         };
-        let is_done = outcome == Outcome::Done;
+        let is_acknowledged = outcome == Outcome::Done;
         self.journal.add(Record {
-            client: FIRST_CLIENT,
+            client: FIRST_CLIENT_ID,
             endpoint: "a gateway".to_owned(),
-            key: name(bucket),
+            key: bucket_name(bucket),
             action: Action::Share(allowed),
             began: started,
             ended: self.journal.now(),
             outcome,
         });
-        is_done
+        is_acknowledged
     }
 }
 
@@ -229,13 +246,15 @@ struct Visitor<'a> {
 }
 
 impl Visitor<'_> {
-    async fn run(mut self, bucket: &AtomicU32, end: Instant) {
-        while Instant::now() < end {
+    async fn run(mut self, bucket: &AtomicU32, deadline: Instant) {
+        while Instant::now() < deadline {
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
             let operation =
                 VisitorOperation::ALL[self.random.random_range(0..VisitorOperation::ALL.len())];
             let bucket = bucket.load(Ordering::Relaxed);
-            if let Some(s3) = open(self.address, bucket, VISITOR).filter(|_| bucket > 0) {
+            if let Some(s3) =
+                s3_client(self.address, bucket, VISITOR_CREDENTIALS).filter(|_| bucket > 0)
+            {
                 self.visit(&s3, operation).await;
             }
         }
@@ -243,12 +262,12 @@ impl Visitor<'_> {
 
     async fn visit(&self, s3: &S3, operation: VisitorOperation) {
         let (method, key) = match operation {
-            VisitorOperation::Read(prefix) => ("GET", object(prefix)),
-            VisitorOperation::Write(prefix) => ("PUT", object(prefix)),
+            VisitorOperation::Read(prefix) => ("GET", object_key(prefix)),
+            VisitorOperation::Write(prefix) => ("PUT", object_key(prefix)),
         };
         let started = self.journal.now();
         let outcome = match timeout(
-            DEADLINE,
+            REQUEST_TIMEOUT,
             s3.ask(method, Some(&key), &[], &[], String::new()),
         )
         .await
@@ -258,7 +277,7 @@ impl Visitor<'_> {
             Err(_) => Outcome::Failed("timed out".to_owned()),
         };
         self.journal.add(Record {
-            client: FIRST_CLIENT + self.number,
+            client: FIRST_CLIENT_ID + self.number,
             endpoint: format!("gateway-{}", self.number),
             key: s3.bucket().to_owned(),
             action: Action::Visit(operation),
@@ -270,7 +289,7 @@ impl Visitor<'_> {
 }
 
 fn classify_error(error: &ClientError) -> Outcome {
-    match code(error) {
+    match error_code(error) {
         "AccessDenied" => Outcome::Refused,
         _ => Outcome::Failed(error.to_string()),
     }
@@ -290,13 +309,13 @@ mod tests {
             arn: "arn:aws:iam::000000000000:user/visitor".to_owned(),
             ..Principal::anonymous()
         };
-        for (chosen, denies) in (0..16).flat_map(|chosen| [(chosen, false), (chosen, true)]) {
+        for (mask, use_deny_statements) in (0..16).flat_map(|mask| [(mask, false), (mask, true)]) {
             let allowed: Vec<VisitorOperation> = (0..)
                 .zip(VisitorOperation::ALL)
-                .filter(|(bit, _)| chosen >> bit & 1 == 1)
+                .filter(|(bit, _)| mask >> bit & 1 == 1)
                 .map(|(_, operation)| operation)
                 .collect();
-            let policy = policy("b", &allowed, denies).map(|text| NamedPolicy {
+            let policy = policy("b", &allowed, use_deny_statements).map(|text| NamedPolicy {
                 name: "the policy".to_owned(),
                 policy: Policy::parse_bucket(&text, "b").unwrap(),
             });
@@ -306,21 +325,21 @@ mod tests {
                     VisitorOperation::Read(prefix) => ("s3:GetObject", prefix),
                     VisitorOperation::Write(prefix) => ("s3:PutObject", prefix),
                 };
-                let resource = format!("arn:aws:s3:::b/{}", object(prefix));
+                let resource = format!("arn:aws:s3:::b/{}", object_key(prefix));
                 let request = Request {
                     principal: &visitor,
                     action,
                     resource: &resource,
                     context: &Context::default(),
                 };
-                let rules = ApplicablePolicies {
+                let policies = ApplicablePolicies {
                     resource: policy.as_ref(),
                     ..ApplicablePolicies::default()
                 };
                 assert_eq!(
-                    decide(&rules, &request).is_allowed,
+                    decide(&policies, &request).is_allowed,
                     allowed.contains(&operation),
-                    "{allowed:?} {denies} {operation:?}"
+                    "{allowed:?} {use_deny_statements} {operation:?}"
                 );
             }
         }

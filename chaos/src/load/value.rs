@@ -63,14 +63,14 @@ impl Value {
     }
 
     /// Returns the ETag of a multipart upload whose parts end at the offsets `ends`.
-    pub fn etag_of_parts(self, ends: &[usize]) -> String {
+    pub fn multipart_etag(self, part_ends: &[usize]) -> String {
         let content = self.pattern().to_bytes();
-        let starts = std::iter::once(0).chain(ends.iter().copied());
+        let starts = std::iter::once(0).chain(part_ends.iter().copied());
         let parts = starts
-            .zip(ends)
+            .zip(part_ends)
             .map(|(start, end)| content.get(start..*end).unwrap_or_default());
         let digests: Vec<u8> = parts.flat_map(Md5::digest).collect();
-        format!("{}-{}", hex(&Md5::digest(&digests)), ends.len())
+        format!("{}-{}", hex(&Md5::digest(&digests)), part_ends.len())
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
             content.etag(),
             hex(&Md5::digest(content.pattern().to_bytes()))
         );
-        assert!(content.etag_of_parts(&[2500, 5000]).ends_with("-2"));
+        assert!(content.multipart_etag(&[2500, 5000]).ends_with("-2"));
         let marker = Value::marker(3, 9);
         assert!(marker.is_marker() && !value.is_marker() && marker != Value::marker(3, 10));
     }

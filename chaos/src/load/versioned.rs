@@ -16,7 +16,7 @@ const BUCKET: &str = "chaos-versions";
 pub const UNLOCKED_KEYS: u32 = 4;
 /// Keys whose versions are locked, one for each kind of lock.
 pub const LOCKED_KEYS: [(&str, Lock); 3] = [
-    ("held/0", Lock::Hold),
+    ("held/0", Lock::LegalHold),
     ("governed/0", Lock::Governance),
     ("compliant/0", Lock::Compliance),
 ];
@@ -26,7 +26,7 @@ const RETAINED_UNTIL: &str = "2099-01-01T00:00:00Z";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lock {
     /// A legal hold.
-    Hold,
+    LegalHold,
     /// Governance-mode retention, which a privileged user can bypass.
     Governance,
     /// Compliance-mode retention, which cannot be bypassed.
@@ -34,7 +34,7 @@ pub enum Lock {
 }
 
 /// Returns the lock applied to all versions of `key`, if any.
-pub fn lock_of(key: &str) -> Option<Lock> {
+pub fn lock_for_key(key: &str) -> Option<Lock> {
     LOCKED_KEYS
         .iter()
         .find(|(locked, _)| *locked == key)
@@ -52,7 +52,7 @@ pub fn keys() -> Vec<String> {
 
 /// Whether a key in the history belongs to the versioned bucket.
 pub fn is_versioned(key: &str) -> bool {
-    key.starts_with("version/") || lock_of(key).is_some()
+    key.starts_with("version/") || lock_for_key(key).is_some()
 }
 
 /// A client of the versioned bucket.
@@ -85,7 +85,7 @@ impl VersionedBucket {
             .await
         {
             Ok(_) => {}
-            Err(error) if code(&error) == "BucketAlreadyOwnedByYou" => {}
+            Err(error) if error_code(&error) == "BucketAlreadyOwnedByYou" => {}
             Err(error) => bail!("failed to create the versioned bucket: {error}"),
         }
         let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
@@ -98,9 +98,9 @@ impl VersionedBucket {
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
         self.versions.add(key, value, etag.clone());
-        let lock: &[(&str, &str)] = match lock_of(key) {
+        let lock: &[(&str, &str)] = match lock_for_key(key) {
             None => &[],
-            Some(Lock::Hold) => &[("x-amz-object-lock-legal-hold", "ON")],
+            Some(Lock::LegalHold) => &[("x-amz-object-lock-legal-hold", "ON")],
             Some(Lock::Governance) => &[
                 ("x-amz-object-lock-mode", "GOVERNANCE"),
                 ("x-amz-object-lock-retain-until-date", RETAINED_UNTIL),
@@ -110,19 +110,19 @@ impl VersionedBucket {
                 ("x-amz-object-lock-retain-until-date", RETAINED_UNTIL),
             ],
         };
-        let expected = match condition {
-            Condition::Is(expected) => self
+        let expected_etag = match condition {
+            Condition::Is(expected_etag) => self
                 .versions
-                .etag(expected)
+                .etag(expected_etag)
                 .map(|etag| format!("\"{etag}\"")),
             _ => None,
         };
         let md5 = value.content_md5();
         // A PUT with object lock settings requires a checksum.
         let mut headers = [&[("content-md5", &*md5)], lock].concat();
-        match (condition, &expected) {
+        match (condition, &expected_etag) {
             (Condition::Absent, _) => headers.push(("if-none-match", "*")),
-            (_, Some(expected)) => headers.push(("if-match", expected)),
+            (_, Some(expected_etag)) => headers.push(("if-match", expected_etag)),
             _ => {}
         }
         match self
@@ -139,7 +139,7 @@ impl VersionedBucket {
                 ))
             }
             Ok(response) => self.record_version(key, value, &response),
-            Err(error) => write_failed(&error, condition != Condition::None),
+            Err(error) => classify_write_error(&error, condition != Condition::None),
         }
     }
 
@@ -150,7 +150,7 @@ impl VersionedBucket {
                 Outcome::Wrong("the DELETE did not create a delete marker".to_owned())
             }
             Ok(response) => self.record_version(key, marker, &response),
-            Err(error) => write_failed(&error, false),
+            Err(error) => classify_write_error(&error, false),
         }
     }
 
@@ -178,46 +178,46 @@ impl VersionedBucket {
     }
 
     async fn read(&self, method: &str, key: &str, version: Option<Value>) -> Outcome {
-        let id = match version.map(|version| self.id_of(key, version)) {
+        let id = match version.map(|version| self.version_id_for(key, version)) {
             Some(None) => return Outcome::Failed("the version's id is not known".to_owned()),
             id => id.flatten(),
         };
         let query: Vec<(&str, &str)> = id.iter().map(|id| ("versionId", &**id)).collect();
         let response = match self.s3.ask(method, Some(key), &query, &[], no_body()).await {
             Ok(response) => response,
-            Err(error) => return read_failed(&error, version),
+            Err(error) => return classify_read_error(&error, version),
         };
-        let (tag, size) = (
+        let (etag, size) = (
             response.header("etag").and_then(parse_etag),
             response.header("content-length"),
         );
-        let (Some(tag), Some(size)) = (tag, size.and_then(|size| size.parse().ok())) else {
+        let (Some(etag), Some(size)) = (etag, size.and_then(|size| size.parse().ok())) else {
             return Outcome::Wrong("missing ETag or size".to_owned());
         };
         let Some(version_id) = response.header(VERSION_ID) else {
             return Outcome::Wrong("missing version id".to_owned());
         };
-        let seen = self.versions.find(key, tag, size).and_then(|seen| {
-            self.versions.record_id(key, seen, version_id)?;
-            let is_intact = seen.bytes() == response.body.len() as u64
-                && seen.pattern().matches(0, &response.body);
+        let observed = self.versions.find(key, etag, size).and_then(|observed| {
+            self.versions.record_id(key, observed, version_id)?;
+            let is_intact = observed.bytes() == response.body.len() as u64
+                && observed.pattern().matches(0, &response.body);
             if method == "GET" && !is_intact {
                 return Err(format!(
-                    "received {} bytes that do not match {seen:?}",
+                    "received {} bytes that do not match {observed:?}",
                     response.body.len()
                 ));
             }
             match version {
-                Some(requested) if requested != seen => {
-                    Err(format!("got {seen:?}, requested {requested:?}"))
+                Some(requested) if requested != observed => {
+                    Err(format!("got {observed:?}, requested {requested:?}"))
                 }
-                _ => Ok(seen),
+                _ => Ok(observed),
             }
         });
-        seen.map_or_else(Outcome::Wrong, |seen| Outcome::Saw(Some(seen)))
+        observed.map_or_else(Outcome::Wrong, |observed| Outcome::Saw(Some(observed)))
     }
 
-    fn id_of(&self, key: &str, version: Value) -> Option<String> {
+    fn version_id_for(&self, key: &str, version: Value) -> Option<String> {
         self.versions
             .version_ids(key)
             .into_iter()
@@ -226,11 +226,16 @@ impl VersionedBucket {
     }
 
     /// Permanently deletes a version.
-    pub async fn remove(&self, key: &str, version: Value, bypass: bool) -> Outcome {
-        let Some(id) = self.id_of(key, version) else {
+    pub async fn delete_version(
+        &self,
+        key: &str,
+        version: Value,
+        bypass_governance: bool,
+    ) -> Outcome {
+        let Some(id) = self.version_id_for(key, version) else {
             return Outcome::Failed("the version's id is not known".to_owned());
         };
-        let headers: &[(&str, &str)] = if bypass {
+        let headers: &[(&str, &str)] = if bypass_governance {
             &[("x-amz-bypass-governance-retention", "true")]
         } else {
             &[]
@@ -247,22 +252,24 @@ impl VersionedBucket {
             .await
         {
             Ok(_) => Outcome::Done,
-            Err(error) if code(&error) == "AccessDenied" => Outcome::Refused,
-            Err(error) => write_failed(&error, false),
+            Err(error) if error_code(&error) == "AccessDenied" => Outcome::Refused,
+            Err(error) => classify_write_error(&error, false),
         }
     }
 
     /// Lists the current objects.
     pub async fn list(&self) -> Outcome {
-        let listed = self.pages(
+        let pages_future = self.fetch_all_pages(
             &[("list-type", "2")],
             &[("NextContinuationToken", "continuation-token")],
         );
-        let entries = match listed.await {
+        let entries = match pages_future.await {
             Ok(pages) => pages,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let entries = entries.iter().flat_map(|page| elements(page, "Contents"));
+        let entries = entries
+            .iter()
+            .flat_map(|page| xml_elements(page, "Contents"));
         let entry = |entry: &str| {
             self.entry(entry)
                 .map(|(key, value)| (key.to_owned(), value))
@@ -274,20 +281,23 @@ impl VersionedBucket {
     }
 
     pub async fn list_versions(&self) -> Outcome {
-        let next = [
+        let pagination_params = [
             ("NextKeyMarker", "key-marker"),
             ("NextVersionIdMarker", "version-id-marker"),
         ];
-        let pages = match self.pages(&[("versions", "")], &next).await {
+        let pages = match self
+            .fetch_all_pages(&[("versions", "")], &pagination_params)
+            .await
+        {
             Ok(pages) => pages,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let listed = pages.iter().flat_map(|page| {
-            let versions = elements(page, "Version")
+        let entries = pages.iter().flat_map(|page| {
+            let versions = xml_elements(page, "Version")
                 .into_iter()
                 .map(|entry| (entry, false));
             versions.chain(
-                elements(page, "DeleteMarker")
+                xml_elements(page, "DeleteMarker")
                     .into_iter()
                     .map(|entry| (entry, true)),
             )
@@ -314,7 +324,7 @@ impl VersionedBucket {
                 is_latest,
             })
         };
-        listed
+        entries
             .map(entry)
             .collect::<Result<_, _>>()
             .map_or_else(Outcome::Wrong, Outcome::ListedVersions)
@@ -323,28 +333,29 @@ impl VersionedBucket {
     /// Parses the key and version from a listing element.
     fn entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
         let key = text(entry, "Key").ok_or("object without a key")?;
-        let tag = text(entry, "ETag").map(|tag| tag.replace("&quot;", "\""));
+        let etag = text(entry, "ETag").map(|etag| etag.replace("&quot;", "\""));
         let size = text(entry, "Size").and_then(|size| size.parse().ok());
-        let (Some(tag), Some(size)) = (tag.as_deref().and_then(parse_etag), size) else {
+        let (Some(etag), Some(size)) = (etag.as_deref().and_then(parse_etag), size) else {
             return Err(format!("{key} has no ETag or size"));
         };
-        Ok((key, self.versions.find(key, tag, size)?))
+        Ok((key, self.versions.find(key, etag, size)?))
     }
 
     /// Fetches all pages of a listing. `next` maps the elements of a response to the query
     /// parameters that request the next page.
-    async fn pages(
+    async fn fetch_all_pages(
         &self,
         query: &[(&str, &str)],
-        next: &[(&str, &str)],
+        pagination_params: &[(&str, &str)],
     ) -> Result<Vec<String>, ClientError> {
         let mut pages: Vec<String> = Vec::new();
         loop {
             let mut query = query.to_vec();
-            let last = pages.last().map(String::as_str).unwrap_or_default();
+            let last_page = pages.last().map(String::as_str).unwrap_or_default();
             query.extend(
-                next.iter()
-                    .filter_map(|(name, option)| Some((*option, text(last, name)?))),
+                pagination_params
+                    .iter()
+                    .filter_map(|(name, parameter)| Some((*parameter, text(last_page, name)?))),
             );
             let response = self.s3.ask("GET", None, &query, &[], no_body()).await?;
             let page = String::from_utf8_lossy(&response.body).into_owned();
@@ -375,7 +386,7 @@ fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Returns all elements with this name.
-fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
+fn xml_elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
     let (start, end) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(&start)
         .skip(1)
@@ -384,7 +395,7 @@ fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
 }
 
 /// Returns the S3 error code, or an empty string if there is none.
-pub(super) fn code(error: &ClientError) -> &str {
+pub(super) fn error_code(error: &ClientError) -> &str {
     match error {
         ClientError::Status { text: body, .. } => text(body, "Code").unwrap_or_default(),
         _ => "",
@@ -393,15 +404,15 @@ pub(super) fn code(error: &ClientError) -> &str {
 
 /// Classifies a write error. The outcome is `Failed` only if the write certainly did not take
 /// effect.
-fn write_failed(error: &ClientError, has_condition: bool) -> Outcome {
+fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
     let is_certain = match error {
         ClientError::Status { status, .. } => {
-            !status.is_server_error() || !matches!(code(error), "" | "InternalError")
+            !status.is_server_error() || !matches!(error_code(error), "" | "InternalError")
         }
         ClientError::Connection(_) | ClientError::TimedOut => false,
         _ => true,
     };
-    match code(error) {
+    match error_code(error) {
         "PreconditionFailed" | "NoSuchKey" if has_condition => Outcome::Refused,
         _ if is_certain => Outcome::Failed(error.to_string()),
         _ => Outcome::Unknown(error.to_string()),
@@ -409,14 +420,14 @@ fn write_failed(error: &ClientError, has_condition: bool) -> Outcome {
 }
 
 /// Classifies a read error. HEAD responses carry no error code.
-fn read_failed(error: &ClientError, version: Option<Value>) -> Outcome {
+fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),
         _ => 0,
     };
     match (status, version) {
-        (404, None) if matches!(code(error), "" | "NoSuchKey") => Outcome::Saw(None),
-        (404, Some(_)) if matches!(code(error), "" | "NoSuchVersion") => Outcome::Saw(None),
+        (404, None) if matches!(error_code(error), "" | "NoSuchKey") => Outcome::Saw(None),
+        (404, Some(_)) if matches!(error_code(error), "" | "NoSuchVersion") => Outcome::Saw(None),
         (405, Some(version)) if version.is_marker() => Outcome::Saw(Some(version)),
         (405, _) => {
             Outcome::Wrong("a version that is not a delete marker was reported as one".to_owned())

@@ -88,7 +88,7 @@ pub struct Worker {
     pub journal: Journal,
     random: StdRng,
     sequence: u32,
-    seen: HashMap<String, Value>,
+    last_seen: HashMap<String, Value>,
     bytes_max: u64,
 }
 
@@ -101,7 +101,7 @@ impl Worker {
             journal,
             random,
             sequence: 0,
-            seen: HashMap::new(),
+            last_seen: HashMap::new(),
             bytes_max: BYTES_MAX,
         }
     }
@@ -113,8 +113,8 @@ impl Worker {
     }
 
     /// Runs random operations until `end`.
-    pub async fn run(mut self, end: Instant) {
-        while Instant::now() < end {
+    pub async fn run(mut self, deadline: Instant) {
+        while Instant::now() < deadline {
             let (key, action) = self.next_request();
             self.perform(&key, action).await;
             self.pause().await;
@@ -128,7 +128,7 @@ impl Worker {
         if is_versioned_request {
             self.choose_versioned()
         } else {
-            self.choose()
+            self.choose_unversioned()
         }
     }
 
@@ -145,7 +145,7 @@ impl Worker {
                 condition,
                 parts,
             },
-            Action::Mark(_) => Action::Mark(self.marker()),
+            Action::Mark(_) => Action::Mark(self.next_marker()),
             action => action,
         }
     }
@@ -155,7 +155,7 @@ impl Worker {
         sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
     }
 
-    fn choose(&mut self) -> (String, Action) {
+    fn choose_unversioned(&mut self) -> (String, Action) {
         if self.endpoint.versioned.is_some() && self.random.random_ratio(1, 6) {
             return self.choose_expiring();
         }
@@ -173,15 +173,20 @@ impl Worker {
             0..24 => Action::Get,
             24..34 => Action::GetRange,
             34..42 => Action::Head,
-            42..64 => put(self.value(), Condition::None),
-            64..73 => put(self.value(), Condition::Absent),
+            42..64 => put(self.random_value(), Condition::None),
+            64..73 => put(self.random_value(), Condition::Absent),
             73..83 => {
-                let seen = self.seen.get(&key).copied();
-                put(self.value(), seen.map_or(Condition::None, Condition::Is))
+                let seen = self.last_seen.get(&key).copied();
+                put(
+                    self.random_value(),
+                    seen.map_or(Condition::None, Condition::Is),
+                )
             }
             83..94 => Action::Delete,
             94..98 => Action::List,
-            _ if self.bytes_max <= PART_BYTES as u64 + 1 => put(self.value(), Condition::None),
+            _ if self.bytes_max <= PART_BYTES as u64 + 1 => {
+                put(self.random_value(), Condition::None)
+            }
             _ => {
                 let bytes = self
                     .random
@@ -228,17 +233,17 @@ impl Worker {
     }
 
     fn choose_versioned(&mut self) -> (String, Action) {
-        let locked = self.random.random_range(0..3 * LOCKED_KEYS.len());
-        if let Some((key, _)) = LOCKED_KEYS.get(locked) {
+        let locked_index = self.random.random_range(0..3 * LOCKED_KEYS.len());
+        if let Some((key, _)) = LOCKED_KEYS.get(locked_index) {
             return ((*key).to_owned(), self.choose_locked(key));
         }
         let key = format!("version/{}", self.random.random_range(0..UNLOCKED_KEYS));
-        let seen = self.seen.get(&key).copied();
+        let seen = self.last_seen.get(&key).copied();
         let action = match self.random.random_range(0..100) {
             0..18 => self.put_version(Condition::None),
             18..22 => self.put_version(Condition::Absent),
             22..26 => self.put_version(seen.map_or(Condition::None, Condition::Is)),
-            26..38 => Action::Mark(self.marker()),
+            26..38 => Action::Mark(self.next_marker()),
             38..56 => Action::Get,
             56..62 => Action::Head,
             62..66 => Action::ListLatest,
@@ -259,7 +264,7 @@ impl Worker {
     fn choose_locked(&mut self, key: &str) -> Action {
         match self.random.random_range(0..100) {
             0..12 => self.put_version(Condition::None),
-            12..15 => Action::Mark(self.marker()),
+            12..15 => Action::Mark(self.next_marker()),
             15..30 => Action::Get,
             30..50 => self
                 .pick_version(key)
@@ -288,7 +293,7 @@ impl Worker {
         })
     }
 
-    fn marker(&mut self) -> Value {
+    fn next_marker(&mut self) -> Value {
         self.sequence += 1;
         Value::marker(self.client, self.sequence)
     }
@@ -317,7 +322,7 @@ impl Worker {
     }
 
     /// Returns a new value of random size, usually small.
-    fn value(&mut self) -> Value {
+    fn random_value(&mut self) -> Value {
         let max_bytes = match self.random.random_range(0..100) {
             0..50 => 4 << 10,
             50..85 => 128 << 10,
@@ -338,16 +343,16 @@ impl Worker {
     /// Performs the action, records it in the journal, and returns its outcome.
     pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
         let mut started = self.journal.now();
-        let range = Range::From(0, Some(self.random.random_range(1..BYTES_MIN)));
-        let ranged = match self.seen.get(key) {
+        let default_range = Range::From(0, Some(self.random.random_range(1..BYTES_MIN)));
+        let read_range = match self.last_seen.get(key) {
             Some(seen) => {
-                let first = self.random.random_range(0..seen.bytes());
+                let start = self.random.random_range(0..seen.bytes());
                 Range::From(
-                    first,
-                    Some(self.random.random_range(first..seen.bytes()) + 1),
+                    start,
+                    Some(self.random.random_range(start..seen.bytes()) + 1),
                 )
             }
-            None => range,
+            None => default_range,
         };
         let journal = self.journal.clone();
         let endpoint = self.endpoint.clone();
@@ -371,7 +376,7 @@ impl Worker {
                 } => endpoint.put(key, *value, *condition).await,
                 Action::Delete => endpoint.delete(key).await,
                 Action::Get => endpoint.get(key, Range::All).await,
-                Action::GetRange => endpoint.get(key, ranged).await,
+                Action::GetRange => endpoint.get(key, read_range).await,
                 Action::Head => endpoint.head(key).await,
                 Action::List => endpoint.list().await,
                 _ => Outcome::Failed("this action requires the versioned bucket".to_owned()),
@@ -391,7 +396,7 @@ impl Worker {
             (Outcome::Saw(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
                 if !value.is_marker() =>
             {
-                self.seen.insert(key.to_owned(), *value);
+                self.last_seen.insert(key.to_owned(), *value);
             }
             _ => {}
         }
@@ -419,7 +424,9 @@ async fn perform_versioned(versioned: &VersionedBucket, key: &str, action: &Acti
         Action::Head => versioned.head(key, None).await,
         Action::GetVersion(version) => versioned.get(key, Some(version)).await,
         Action::HeadVersion(version) => versioned.head(key, Some(version)).await,
-        Action::RemoveVersion { version, bypass } => versioned.remove(key, version, bypass).await,
+        Action::RemoveVersion { version, bypass } => {
+            versioned.delete_version(key, version, bypass).await
+        }
         Action::ListLatest => versioned.list().await,
         Action::ListVersions => versioned.list_versions().await,
         _ => Outcome::Failed("this action is not supported on the versioned bucket".to_owned()),

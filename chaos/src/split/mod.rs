@@ -11,7 +11,7 @@ mod tables;
 mod verify;
 
 use crate::checks::{self, Violation, availability, replicas};
-use crate::cluster::{Cluster, ClusterOptions, KEYS, METAS};
+use crate::cluster::{Cluster, ClusterOptions, KEYS, META_REPLICAS};
 use crate::load::endpoint::BUCKET;
 use crate::load::history::save;
 use crate::load::retrying::{self, ClientStats};
@@ -19,9 +19,9 @@ use crate::load::sent::VersionRegistry;
 use crate::load::versioned::VersionedBucket;
 use crate::load::workload::{Journal, Worker};
 use crate::resources;
-use crate::run::{endpoints, keep, program, remove_data};
+use crate::run::{endpoints, keep, remove_data, resolve_binary};
 use anyhow::{Context, Result, bail};
-use objects::Objects;
+use objects::SyntheticObjects;
 use progress::SplitProgress;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -82,7 +82,7 @@ struct SplitReport {
 /// Fills a group, splits it and checks the result. Returns the number of invariant violations.
 pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
-        program: program(arguments.tenfour.as_deref())?,
+        program: resolve_binary(arguments.tenfour.as_deref())?,
         nodes: CLUSTER_SIZE.0,
         gateways: CLUSTER_SIZE.1,
         isolated: false,
@@ -93,10 +93,10 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     };
     let parent_dir = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
     tables::check_space(&parent_dir, arguments.objects)?;
-    let temporary = tempfile::Builder::new()
+    let temp_dir = tempfile::Builder::new()
         .prefix("tenfour-split-")
         .tempdir_in(&parent_dir)?;
-    let dir = temporary.path().to_path_buf();
+    let dir = temp_dir.path().to_path_buf();
 
     let started = Instant::now();
     let group = INDEX_GROUP.0;
@@ -127,9 +127,9 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         ))
         .await;
     save(&dir.join("history.jsonl"), &journal.records())?;
-    let stopped = cluster.stop().await;
-    let checked = result.map(|mut report| {
-        if let Err(error) = stopped {
+    let stop_result = cluster.stop().await;
+    let report_result = result.map(|mut report| {
+        if let Err(error) = stop_result {
             report
                 .violations
                 .push(Violation::new("I9", format!("{error:#}")));
@@ -137,33 +137,33 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         let start_time = u64::try_from(start_time.as_micros()).unwrap_or(0);
         report.violations.extend(resources::check_exits(
             &cluster,
-            &report.progress.killed,
+            &report.progress.leader_kills,
             start_time,
         ));
         report
     });
-    if !checked
+    if !report_result
         .as_ref()
         .is_ok_and(|report| report.violations.is_empty())
     {
         // Keep the logs and history for diagnosis, but not the bulky data.
         remove_data(&cluster.dir)?;
-        keep(Some(temporary));
+        keep(Some(temp_dir));
     }
-    let report = checked?;
-    print(&arguments, fill_time, &report);
+    let report = report_result?;
+    print_report(&arguments, fill_time, &report);
     Ok(report.violations.len())
 }
 
 /// Bootstraps a cluster in `dir`, stops it, and writes the objects directly to its tables.
-async fn fill(dir: &Path, options: &ClusterOptions, count: u64) -> Result<Objects> {
+async fn fill(dir: &Path, options: &ClusterOptions, count: u64) -> Result<SyntheticObjects> {
     let mut cluster = Cluster::start(dir, options).await?;
-    let objects = Objects::create(&cluster, count).await;
+    let objects = SyntheticObjects::create(&cluster, count).await;
     cluster.stop().await?;
     let (objects, data) = (objects?, cluster.dir.clone());
-    let filling =
+    let fill_task =
         tokio::task::spawn_blocking(move || tables::fill(&data, &objects).map(|()| objects));
-    filling.await?
+    fill_task.await?
 }
 
 /// Runs the split under load, followed by the checks.
@@ -171,7 +171,7 @@ async fn run_split(
     cluster: &Cluster,
     tenfour: &Path,
     arguments: &SplitArguments,
-    objects: &Objects,
+    objects: &SyntheticObjects,
     journal: &Journal,
 ) -> Result<SplitReport> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
@@ -189,16 +189,16 @@ async fn run_split(
         .await?;
     VersionedBucket::create(http).await?;
     let endpoints = endpoints(cluster, &VersionRegistry::default()).await?;
-    let before = resources::usage(cluster);
+    let initial_usage = resources::usage(cluster);
 
-    let (stop, stopped) = watch::channel(false);
+    let (stop, stop_receiver) = watch::channel(false);
     let mut clients = JoinSet::new();
     let per_client = endpoints
         .iter()
         .flat_map(|each| std::iter::repeat_n(each, arguments.clients.into()));
     for (client, endpoint) in (0..).zip(per_client) {
         let worker = Worker::new(client, endpoint.clone(), journal.clone(), arguments.seed);
-        clients.spawn_local(retrying::run(worker, stopped.clone()));
+        clients.spawn_local(retrying::run(worker, stop_receiver.clone()));
     }
     sleep(WARM_UP).await;
     request_split(cluster, tenfour).await?;
@@ -225,10 +225,13 @@ async fn run_split(
             .await
             .1,
     );
-    let (groups, wrong) = verify::check(cluster, &metadata, objects).await?;
-    violations.extend(wrong);
-    violations.extend(replicas::compare(&metadata, METAS as usize).await);
-    violations.extend(resources::check_usage(&before, &resources::usage(cluster)));
+    let (groups, object_violations) = verify::check(cluster, &metadata, objects).await?;
+    violations.extend(object_violations);
+    violations.extend(replicas::compare(&metadata, META_REPLICAS as usize).await);
+    violations.extend(resources::check_usage(
+        &initial_usage,
+        &resources::usage(cluster),
+    ));
     let history = journal.records();
     violations.extend(tokio::task::spawn_blocking(move || checks::check(&history)).await?);
     Ok(SplitReport {
@@ -257,7 +260,7 @@ async fn request_split(cluster: &Cluster, tenfour: &Path) -> Result<()> {
     Ok(())
 }
 
-fn print(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) {
+fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) {
     let SplitReport {
         progress,
         stats,
@@ -280,18 +283,18 @@ fn print(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) 
         .phases
         .iter()
         .for_each(|(phase, duration)| line(progress::phase_name(*phase), seconds(*duration)));
-    line("leaders killed", progress.killed.len().to_string());
+    line("leaders killed", progress.leader_kills.len().to_string());
     line("client requests", stats.requests.to_string());
     line("  retries", stats.retries.to_string());
     line("  failed", stats.failed.len().to_string());
     line("maximum latency, with retries", seconds(stats.max_latency));
     line(
         "peak memory of a metadata replica",
-        format!("{} MiB", progress.memory_kib >> 10),
+        format!("{} MiB", progress.peak_memory_kib >> 10),
     );
     line(
         "peak disk usage of a replica",
-        format!("{} MiB", progress.disk_bytes >> 20),
+        format!("{} MiB", progress.peak_disk_bytes >> 20),
     );
     line("final disk usage", format!("{} MiB", disk_bytes >> 20));
     println!("\n{} violations", violations.len());

@@ -28,7 +28,7 @@ const FIRST_COMMAND: u64 = 1 << 32;
 
 /// The set of synthetic objects.
 #[derive(Clone, Debug)]
-pub(super) struct Objects {
+pub(super) struct SyntheticObjects {
     pub(super) bucket: BucketId,
     pub(super) lease: LeaseId,
     pub(super) count: u64,
@@ -52,7 +52,7 @@ pub(super) fn etag() -> ETag {
     }
 }
 
-impl Objects {
+impl SyntheticObjects {
     /// Creates the bucket, acquires a lease, and commits the first object as a gateway would, so
     /// that the group knows the lease and accepts the other objects.
     pub(super) async fn create(cluster: &Cluster, count: u64) -> Result<Self> {
@@ -92,7 +92,10 @@ impl Objects {
             .numbers()
             .next()
             .context("there are no objects to store")?;
-        if let Err(error) = metadata.commit(INDEX_GROUP, objects.put(first)?).await? {
+        if let Err(error) = metadata
+            .commit(INDEX_GROUP, objects.put_command(first)?)
+            .await?
+        {
             bail!("{INDEX_GROUP} rejected the first object: {error}");
         }
         objects.end = objects.numbers().last().unwrap_or(first) + 1;
@@ -114,13 +117,13 @@ impl Objects {
     }
 
     /// Builds the command that a gateway would send to store an object.
-    pub(super) fn put(&self, number: u64) -> Result<Envelope<IndexCommand>> {
+    pub(super) fn put_command(&self, number: u64) -> Result<Envelope<IndexCommand>> {
         let id = CommandId {
             lease: self.lease,
             sequence: FIRST_COMMAND + number,
         };
         let header = |name: &str, value: String| (name.to_owned(), value);
-        let mixed = number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let hash = number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let manifest = Manifest {
             version: id,
             size: 0,
@@ -132,7 +135,7 @@ impl Objects {
                 // Padding that accounts for the size of one extent and a tenth of a stripe row.
                 header(
                     "x-amz-meta-origin",
-                    format!("{mixed:016x}{:016x}", mixed.rotate_left(29) ^ !number),
+                    format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !number),
                 ),
             ]),
             body: Body::Extents(Vec::new()),
@@ -157,7 +160,7 @@ impl Objects {
     }
 
     /// Builds a command that lets the group discard its stored replies to commands up to `number`.
-    pub(super) fn forget_replies(&self, number: u64) -> Envelope<IndexCommand> {
+    pub(super) fn watermark_command(&self, number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
             commands_below: FIRST_COMMAND + number + 1,
             ..Watermark::default()

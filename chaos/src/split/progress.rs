@@ -2,11 +2,11 @@
 //! leaders killed.
 
 use super::tables::replicas;
-use crate::cluster::{Cluster, METAS};
+use crate::cluster::{Cluster, META_REPLICAS};
 use crate::faults::InjectedFault;
 use crate::load::workload::Journal;
-use crate::resources::peak_kib;
-use crate::schedule::Kind;
+use crate::resources::peak_memory_kib;
+use crate::schedule::FaultKind;
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::fs::MetadataExt;
@@ -29,10 +29,10 @@ pub(super) struct SplitProgress {
     /// Duration of each phase.
     pub(super) phases: Vec<(SplitPhase, Duration)>,
     /// Peak memory of any metadata replica.
-    pub(super) memory_kib: u64,
+    pub(super) peak_memory_kib: u64,
     /// Peak disk usage of any replica's directory.
-    pub(super) disk_bytes: u64,
-    pub(super) killed: Vec<InjectedFault>,
+    pub(super) peak_disk_bytes: u64,
+    pub(super) leader_kills: Vec<InjectedFault>,
 }
 
 /// Returns the phase's label in the report.
@@ -55,20 +55,20 @@ impl SplitProgress {
         timeout: Duration,
     ) -> Result<Self> {
         let (mut progress, started) = (Self::default(), Instant::now());
-        let mut last = started;
+        let mut last_poll = started;
         loop {
             let split = splitting::fetch(metadata).await;
             let now = Instant::now();
-            let elapsed = now - std::mem::replace(&mut last, now);
+            let elapsed = now - std::mem::replace(&mut last_poll, now);
             progress.measure(cluster);
-            let reason = match split.map(|splits| splits.current) {
+            let last_status = match split.map(|splits| splits.current) {
                 Ok(None) => return Ok(progress),
                 Ok(Some(split)) => {
                     progress.record_phase(split.phase, elapsed);
-                    if kill_leaders && progress.may_kill(&split) {
+                    if kill_leaders && progress.should_kill_leader(&split) {
                         // Errors are ignored: the group may have no leader at the moment.
                         progress
-                            .killed
+                            .leader_kills
                             .extend(kill_leader(cluster, metadata, split.parent, journal).await);
                     }
                     format!("{split:?}")
@@ -78,7 +78,7 @@ impl SplitProgress {
             };
             if started.elapsed() > timeout {
                 bail!(
-                    "the split did not complete within {} s: {reason}",
+                    "the split did not complete within {} s: {last_status}",
                     timeout.as_secs()
                 );
             }
@@ -87,28 +87,36 @@ impl SplitProgress {
     }
 
     fn record_phase(&mut self, phase: SplitPhase, elapsed: Duration) {
-        match self.phases.last_mut().filter(|(last, _)| *last == phase) {
+        match self
+            .phases
+            .last_mut()
+            .filter(|(last_phase, _)| *last_phase == phase)
+        {
             Some((_, duration)) => *duration += elapsed,
             None => {
-                if let Some((last, duration)) = self.phases.last() {
-                    println!("  {} in {:.0} s", phase_name(*last), duration.as_secs_f64());
+                if let Some((last_phase, duration)) = self.phases.last() {
+                    println!(
+                        "  {} in {:.0} s",
+                        phase_name(*last_phase),
+                        duration.as_secs_f64()
+                    );
                 }
                 self.phases.push((phase, elapsed));
             }
         }
     }
 
-    fn may_kill(&self, split: &Split) -> bool {
+    fn should_kill_leader(&self, split: &Split) -> bool {
         let duration = self
             .phases
             .last()
             .map_or(Duration::ZERO, |(_, duration)| *duration);
         match split.phase {
             SplitPhase::Copying => {
-                self.killed.is_empty() && (!split.copied.is_empty() || duration > KILL_AFTER)
+                self.leader_kills.is_empty() && (!split.copied.is_empty() || duration > KILL_AFTER)
             }
             SplitPhase::Bootstrapping => false,
-            SplitPhase::Trimming => self.killed.len() < 2,
+            SplitPhase::Trimming => self.leader_kills.len() < 2,
         }
     }
 
@@ -117,9 +125,9 @@ impl SplitProgress {
             .pids()
             .into_iter()
             .filter(|(name, _)| name.starts_with("meta"));
-        let memory = metas.filter_map(|(_, pid)| peak_kib(pid)).max();
-        self.memory_kib = self.memory_kib.max(memory.unwrap_or(0));
-        self.disk_bytes = self.disk_bytes.max(largest_replica_bytes(cluster));
+        let memory = metas.filter_map(|(_, pid)| peak_memory_kib(pid)).max();
+        self.peak_memory_kib = self.peak_memory_kib.max(memory.unwrap_or(0));
+        self.peak_disk_bytes = self.peak_disk_bytes.max(largest_replica_bytes(cluster));
     }
 }
 
@@ -158,12 +166,12 @@ async fn kill_leader(
     let pid = cluster.pids().get(&victim).copied();
     let pid = pid
         .and_then(Pid::from_raw)
-        .with_context(|| format!("{victim} of {METAS} is not running"))?;
+        .with_context(|| format!("{victim} of {META_REPLICAS} is not running"))?;
     kill_process(pid, Signal::KILL)?;
     println!("  killed {victim}, the group's leader");
     let at = journal.now();
     Ok(InjectedFault {
-        kind: Kind::KillMeta,
+        kind: FaultKind::KillMeta,
         victim,
         at,
         until: at,
@@ -186,12 +194,12 @@ mod tests {
         };
         let mut progress = SplitProgress::default();
         progress.record_phase(SplitPhase::Copying, Duration::from_secs(1));
-        assert!(!progress.may_kill(&split(SplitPhase::Copying, &[])));
-        assert!(progress.may_kill(&split(SplitPhase::Copying, &[2])));
+        assert!(!progress.should_kill_leader(&split(SplitPhase::Copying, &[])));
+        assert!(progress.should_kill_leader(&split(SplitPhase::Copying, &[2])));
         progress.record_phase(SplitPhase::Copying, KILL_AFTER);
-        assert!(progress.may_kill(&split(SplitPhase::Copying, &[])));
-        let (kind, victim, note) = (Kind::KillMeta, "meta-1".to_owned(), String::new());
-        progress.killed.push(InjectedFault {
+        assert!(progress.should_kill_leader(&split(SplitPhase::Copying, &[])));
+        let (kind, victim, note) = (FaultKind::KillMeta, "meta-1".to_owned(), String::new());
+        progress.leader_kills.push(InjectedFault {
             kind,
             victim,
             at: 0,
@@ -199,9 +207,9 @@ mod tests {
             note,
             happened: true,
         });
-        assert!(!progress.may_kill(&split(SplitPhase::Copying, &[2])));
-        assert!(!progress.may_kill(&split(SplitPhase::Bootstrapping, &[1, 2, 3])));
-        assert!(progress.may_kill(&split(SplitPhase::Trimming, &[1, 2, 3])));
+        assert!(!progress.should_kill_leader(&split(SplitPhase::Copying, &[2])));
+        assert!(!progress.should_kill_leader(&split(SplitPhase::Bootstrapping, &[1, 2, 3])));
+        assert!(progress.should_kill_leader(&split(SplitPhase::Trimming, &[1, 2, 3])));
         assert_eq!(
             progress.phases,
             [(SplitPhase::Copying, Duration::from_secs(1) + KILL_AFTER)]

@@ -5,8 +5,8 @@
 //! committed them. The tables are then copied to the other replicas. At startup each log resumes
 //! after them, as it does after a snapshot.
 
-use super::objects::Objects;
-use crate::cluster::METAS;
+use super::objects::SyntheticObjects;
+use crate::cluster::META_REPLICAS;
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.
 pub(super) fn replicas(cluster: &Path) -> Vec<PathBuf> {
-    (1..=METAS)
+    (1..=META_REPLICAS)
         .map(|number| cluster.join(format!("meta-{number}")).join("data"))
         .collect()
 }
@@ -53,36 +53,36 @@ pub(super) fn check_space(dir: &Path, objects: u64) -> Result<()> {
 }
 
 /// Stores all objects in the directory of a stopped cluster. Blocking.
-pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
+pub(super) fn fill(cluster: &Path, objects: &SyntheticObjects) -> Result<()> {
     let mut replicas = replicas(cluster);
-    let mut applied = Vec::new();
+    let mut applied_indexes = Vec::new();
     for replica in &replicas {
-        applied.push(IndexGroup::open(replica)?.applied());
+        applied_indexes.push(IndexGroup::open(replica)?.applied());
     }
     // The most advanced replica has every acknowledged command, since the leader applied it.
-    let furthest = (0..replicas.len())
-        .max_by_key(|at| applied.get(*at).copied())
+    let most_advanced = (0..replicas.len())
+        .max_by_key(|index| applied_indexes.get(*index).copied())
         .context("there are no replicas")?;
-    let first = replicas.swap_remove(furthest);
+    let source_replica = replicas.swap_remove(most_advanced);
 
-    let (mut group, started, mut stored) = (IndexGroup::open(&first)?, Instant::now(), 0);
+    let (mut group, started, mut stored) = (IndexGroup::open(&source_replica)?, Instant::now(), 0);
     let (mut numbers, mut batch) = (
         objects.numbers().peekable(),
         Vec::with_capacity(BATCH_SIZE + 1),
     );
     while let Some(number) = numbers.next() {
-        batch.push(objects.put(number)?);
+        batch.push(objects.put_command(number)?);
         stored += 1;
         if batch.len() < BATCH_SIZE && numbers.peek().is_some() {
             continue;
         }
-        batch.push(objects.forget_replies(number));
+        batch.push(objects.watermark_command(number));
         group.apply(&batch)?;
-        let (before, steps) = (
+        let (stored_before, report_interval) = (
             stored + 1 - batch.len() as u64,
             objects.count / PROGRESS_STEPS,
         );
-        if steps > 0 && before / steps < stored / steps {
+        if report_interval > 0 && stored_before / report_interval < stored / report_interval {
             println!(
                 "  {stored} of {} objects after {} s",
                 objects.count,
@@ -94,18 +94,18 @@ pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
     group.checkpoint()?;
     drop(group);
 
-    let tables = IndexGroup::tables_in(&first);
-    remove(&tables.join(CHANGE_LOG_DIR))?;
+    let tables = IndexGroup::tables_path(&source_replica);
+    remove_dir_if_exists(&tables.join(CHANGE_LOG_DIR))?;
     for replica in &replicas {
-        let destination = IndexGroup::tables_in(replica);
-        remove(&destination)?;
-        copy(&tables, &destination)
+        let destination = IndexGroup::tables_path(replica);
+        remove_dir_if_exists(&destination)?;
+        copy_dir(&tables, &destination)
             .with_context(|| format!("failed to copy the tables to {}", destination.display()))?;
     }
     Ok(())
 }
 
-fn remove(dir: &Path) -> Result<()> {
+fn remove_dir_if_exists(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("failed to remove {}", dir.display()))
@@ -114,12 +114,12 @@ fn remove(dir: &Path) -> Result<()> {
     }
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let (entry, destination) = entry.map(|entry| (entry.path(), to.join(entry.file_name())))?;
         if entry.is_dir() {
-            copy(&entry, &destination)?;
+            copy_dir(&entry, &destination)?;
         } else {
             fs::copy(&entry, &destination)?;
         }

@@ -1,7 +1,7 @@
 //! Verifies the objects after a split: each must be in one of the two groups, and be counted,
 //! listed and readable there.
 
-use super::objects::{BUCKET, Objects, etag, key};
+use super::objects::{BUCKET, SyntheticObjects, etag, key};
 use crate::checks::Violation;
 use crate::cluster::{Cluster, KEYS};
 use anyhow::{Context, Result, bail};
@@ -23,18 +23,18 @@ const NUMBERS_PER_LIST: u64 = 100;
 pub(super) async fn check(
     cluster: &Cluster,
     metadata: &Metadata,
-    objects: &Objects,
+    objects: &SyntheticObjects,
 ) -> Result<(BTreeMap<MetaGroupId, u64>, Vec<Violation>)> {
     metadata.refresh_config().await?;
     let groups = metadata.index_groups();
-    let listed =
+    let listings =
         futures::future::try_join_all(groups.iter().map(|group| list(metadata, *group, objects)));
-    let (mut found, mut counts, mut violations) = (0, BTreeMap::new(), Vec::new());
-    for (group, (count, misplaced)) in groups.iter().zip(listed.await?) {
-        let counted = usage_count(metadata, *group, objects).await?;
-        if counted != count {
+    let (mut total_listed, mut counts, mut violations) = (0, BTreeMap::new(), Vec::new());
+    for (group, (count, misplaced)) in groups.iter().zip(listings.await?) {
+        let reported_count = usage_count(metadata, *group, objects).await?;
+        if reported_count != count {
             let text = format!(
-                "{group} lists {count} of the objects, but its usage counter says {counted}"
+                "{group} lists {count} of the objects, but its usage counter says {reported_count}"
             );
             violations.push(Violation::new("I2", text));
         }
@@ -44,14 +44,14 @@ pub(super) async fn check(
                 format!("{group} lists {key}, which belongs to another group"),
             )
         }));
-        found += count;
+        total_listed += count;
         if count > 0 {
             counts.insert(*group, count);
         }
     }
-    if found != objects.count {
+    if total_listed != objects.count {
         let text = format!(
-            "{} objects were stored, but the groups contain {found}",
+            "{} objects were stored, but the groups contain {total_listed}",
             objects.count
         );
         violations.push(Violation::new("I1", text));
@@ -66,7 +66,7 @@ pub(super) async fn check(
 async fn list(
     metadata: &Metadata,
     group: MetaGroupId,
-    objects: &Objects,
+    objects: &SyntheticObjects,
 ) -> Result<(u64, Option<String>)> {
     let (slots, mut after) = (metadata.config().slots.clone(), None);
     let (mut count, mut misplaced) = (0, None);
@@ -87,13 +87,13 @@ async fn list(
         };
         let is_misplaced =
             |key: &&str| slots.get(usize::from(key_slot(objects.bucket, key))) != Some(&group);
-        let first = page
+        let first_misplaced = page
             .entries
             .iter()
             .map(ListEntry::sort_key)
             .find(is_misplaced)
             .map(str::to_owned);
-        misplaced = misplaced.or(first);
+        misplaced = misplaced.or(first_misplaced);
         count += page.entries.len() as u64;
         after = page.entries.last().map(|last| last.sort_key().to_owned());
         if !page.has_more || after.is_none() {
@@ -102,7 +102,11 @@ async fn list(
     }
 }
 
-async fn usage_count(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Result<u64> {
+async fn usage_count(
+    metadata: &Metadata,
+    group: MetaGroupId,
+    objects: &SyntheticObjects,
+) -> Result<u64> {
     let query = IndexQuery::Usage {
         buckets: vec![objects.bucket],
     };
@@ -113,21 +117,21 @@ async fn usage_count(metadata: &Metadata, group: MetaGroupId, objects: &Objects)
 }
 
 /// Checks a sample of the objects with HEAD and LIST requests, rotating through the gateways.
-async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Violation>> {
+async fn sample_requests(cluster: &Cluster, objects: &SyntheticObjects) -> Result<Vec<Violation>> {
     let clients: Vec<S3> = cluster
         .http
         .iter()
         .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
         .collect::<Result<_, _>>()?;
     let mut clients = clients.iter().cycle();
-    let mut client = || clients.next().context("no gateway serves HTTP");
+    let mut next_client = || clients.next().context("no gateway serves HTTP");
     let mut violations = Vec::new();
     for number in evenly_spaced(objects, HEAD_SAMPLES) {
         let Some(number) = (number..objects.end).find(|number| objects.contains(*number)) else {
             continue;
         };
         let key = key(number);
-        match client()?
+        match next_client()?
             .ask("HEAD", Some(key.as_str()), &[], &[], String::new())
             .await
         {
@@ -144,7 +148,7 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
         let existing = (first..first + NUMBERS_PER_LIST).filter(|number| objects.contains(*number));
         let (expected, mut prefix) = (existing.map(key).collect::<Vec<_>>(), key(first));
         prefix.truncate(prefix.len() - 2);
-        let listed = client()?.list(&prefix, None, None).await?;
+        let listed = next_client()?.list(&prefix, None, None).await?;
         let listed: Vec<String> = listed.objects.into_iter().map(|(key, _)| key).collect();
         if listed != expected {
             let text = format!(
@@ -159,7 +163,7 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
 }
 
 /// Returns up to `parts` evenly spaced object numbers.
-fn evenly_spaced(objects: &Objects, parts: u64) -> impl Iterator<Item = u64> {
+fn evenly_spaced(objects: &SyntheticObjects, sample_count: u64) -> impl Iterator<Item = u64> {
     let end = objects.end;
-    (0..parts.min(end)).map(move |part| part * end / parts.min(end))
+    (0..sample_count.min(end)).map(move |index| index * end / sample_count.min(end))
 }

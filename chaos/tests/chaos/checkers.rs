@@ -3,14 +3,14 @@
 
 use proptest::prelude::*;
 use tenfour_chaos::checks::check;
-use tenfour_chaos::checks::health::{self, Losses, Sample};
+use tenfour_chaos::checks::health::{self, FailureTolerance, Sample};
 use tenfour_chaos::checks::register::{self, Verdict};
 use tenfour_chaos::faults::InjectedFault;
 use tenfour_chaos::load::history::{
     Action, Condition, ListedVersion, Outcome, Record, VisitorOperation, load, save,
 };
 use tenfour_chaos::load::value::Value;
-use tenfour_chaos::schedule::Kind;
+use tenfour_chaos::schedule::FaultKind;
 use tenfour_placement::{ClusterMap, Node, NodeState, Target, TargetState, plan};
 use tenfour_types::{
     Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, ShardIndex, StripeId,
@@ -33,10 +33,10 @@ fn value(number: u32) -> Value {
     Value::new(1, number, 100)
 }
 
-fn put_if(number: u32, condition: Condition, when: (u64, u64), outcome: Outcome) -> Record {
+fn put_if(number: u32, condition: Condition, interval: (u64, u64), outcome: Outcome) -> Record {
     record(
         "k",
-        when,
+        interval,
         Action::Put {
             value: value(number),
             condition,
@@ -46,38 +46,38 @@ fn put_if(number: u32, condition: Condition, when: (u64, u64), outcome: Outcome)
     )
 }
 
-fn put(number: u32, when: (u64, u64)) -> Record {
-    put_if(number, Condition::None, when, Outcome::Done)
+fn put(number: u32, interval: (u64, u64)) -> Record {
+    put_if(number, Condition::None, interval, Outcome::Done)
 }
 
-fn put_unknown(number: u32, when: (u64, u64)) -> Record {
-    put_if(number, Condition::None, when, unknown())
+fn put_unknown(number: u32, interval: (u64, u64)) -> Record {
+    put_if(number, Condition::None, interval, unknown())
 }
 
 fn unknown() -> Outcome {
     Outcome::Unknown("no answer".to_owned())
 }
 
-fn delete(when: (u64, u64), outcome: Outcome) -> Record {
-    record("k", when, Action::Delete, outcome)
+fn delete(interval: (u64, u64), outcome: Outcome) -> Record {
+    record("k", interval, Action::Delete, outcome)
 }
 
-fn get(seen: Option<u32>, when: (u64, u64)) -> Record {
-    record("k", when, Action::Get, Outcome::Saw(seen.map(value)))
+fn get(seen: Option<u32>, interval: (u64, u64)) -> Record {
+    record("k", interval, Action::Get, Outcome::Saw(seen.map(value)))
 }
 
-fn list(seen: &[(&str, u32)], when: (u64, u64)) -> Record {
+fn list(seen: &[(&str, u32)], interval: (u64, u64)) -> Record {
     let seen = seen
         .iter()
         .map(|(key, number)| ((*key).to_owned(), value(*number)))
         .collect();
-    record("", when, Action::List, Outcome::Listed(seen))
+    record("", interval, Action::List, Outcome::Listed(seen))
 }
 
 fn violations(history: &[Record]) -> Vec<String> {
     check(history)
         .into_iter()
-        .map(|found| format!("{} {}", found.invariant, found.text))
+        .map(|violation| format!("{} {}", violation.invariant, violation.text))
         .collect()
 }
 
@@ -88,15 +88,15 @@ fn assert_accepted(history: &[Record]) {
 
 #[track_caller]
 fn assert_caught(history: &[Record], message: &str) {
-    let found = violations(history);
+    let actual = violations(history);
     assert!(
-        found.len() == 1 && found[0].contains(message),
-        "got {found:?}, expected {message:?}"
+        actual.len() == 1 && actual[0].contains(message),
+        "got {actual:?}, expected {message:?}"
     );
 }
 
 #[test]
-fn a_stale_read_is_caught() {
+fn stale_read_is_caught() {
     assert_caught(
         &[put(1, (0, 10)), put(2, (20, 30)), get(Some(1), (40, 50))],
         "not linearizable at GET",
@@ -106,13 +106,13 @@ fn a_stale_read_is_caught() {
 
 #[test]
 fn non_monotonic_read_is_caught() {
-    let both = [
+    let history = [
         put(1, (0, 10)),
         put(2, (20, 100)),
         get(Some(2), (30, 40)),
         get(Some(1), (50, 60)),
     ];
-    assert_caught(&both, "not linearizable at GET");
+    assert_caught(&history, "not linearizable at GET");
     assert_accepted(&[
         put(1, (0, 10)),
         put(2, (20, 100)),
@@ -122,7 +122,7 @@ fn non_monotonic_read_is_caught() {
 }
 
 #[test]
-fn a_lost_acknowledged_write_is_caught() {
+fn lost_acknowledged_write_is_caught() {
     assert_caught(
         &[put(1, (0, 10)), get(None, (20, 30))],
         "not linearizable at GET",
@@ -138,21 +138,21 @@ fn a_lost_acknowledged_write_is_caught() {
 }
 
 #[test]
-fn a_lost_update_is_caught() {
+fn lost_update_is_caught() {
     let put_if_match =
-        |number, when, outcome| put_if(number, Condition::Is(value(1)), when, outcome);
-    let both = [
+        |number, interval, outcome| put_if(number, Condition::Is(value(1)), interval, outcome);
+    let history = [
         put(1, (0, 10)),
         put_if_match(2, (20, 40), Outcome::Done),
         put_if_match(3, (25, 45), Outcome::Done),
     ];
-    assert_caught(&both, "not linearizable at PUT if-match");
+    assert_caught(&history, "not linearizable at PUT if-match");
     assert_accepted(&[
         put(1, (0, 10)),
         put_if_match(2, (20, 40), Outcome::Done),
         put_if_match(3, (25, 45), Outcome::Refused),
     ]);
-    let created = |number, when| put_if(number, Condition::Absent, when, Outcome::Done);
+    let created = |number, interval| put_if(number, Condition::Absent, interval, Outcome::Done);
     assert_caught(
         &[created(1, (0, 10)), created(2, (5, 15))],
         "not linearizable at PUT if-none-match",
@@ -165,7 +165,7 @@ fn a_lost_update_is_caught() {
 
 #[test]
 fn spurious_precondition_failure_is_caught() {
-    let rejected = |when| put_if(2, Condition::Absent, when, Outcome::Refused);
+    let rejected = |interval| put_if(2, Condition::Absent, interval, Outcome::Refused);
     assert_caught(
         &[rejected((0, 10))],
         "not linearizable at PUT if-none-match",
@@ -182,7 +182,7 @@ fn spurious_precondition_failure_is_caught() {
 }
 
 #[test]
-fn a_resurrected_object_is_caught() {
+fn resurrected_object_is_caught() {
     assert_caught(
         &[
             put(1, (0, 10)),
@@ -214,13 +214,13 @@ fn unknown_write_applies_at_most_once() {
         get(Some(1), (40, 50)),
     ]);
     assert_accepted(&[put_unknown(1, (0, 10)), get(None, (20, 30))]);
-    let twice = [
+    let history = [
         put_unknown(1, (0, 10)),
         get(Some(1), (20, 30)),
         put(2, (40, 50)),
         get(Some(1), (60, 70)),
     ];
-    assert_caught(&twice, "not linearizable at GET");
+    assert_caught(&history, "not linearizable at GET");
     assert_caught(
         &[get(Some(1), (0, 10)), put_unknown(1, (20, 30))],
         "not linearizable at GET",
@@ -234,7 +234,7 @@ fn many_unknown_outcomes_hide_no_violation() {
     let mut history = Vec::new();
     for round in 0..150 {
         let at = u64::from(round) * 100;
-        let number = |which: u32| 10 * round + which + 1;
+        let number = |offset: u32| 10 * round + offset + 1;
         history.extend([
             put_unknown(number(0), (at, at + 10)),
             delete((at, at + 10), unknown()),
@@ -262,7 +262,7 @@ fn many_unknown_outcomes_hide_no_violation() {
 }
 
 #[test]
-fn a_write_that_certainly_failed_must_not_be_seen() {
+fn visible_failed_write_is_caught() {
     let failed = put_if(
         1,
         Condition::None,
@@ -290,17 +290,20 @@ fn wrong_bytes_are_caught() {
 #[test]
 fn listing_must_include_stored_keys() {
     let stored = [put(1, (0, 10))];
-    let with = |more: &[Record]| [&stored[..], more].concat();
-    assert_accepted(&with(&[list(&[("k", 1)], (20, 30))]));
-    assert_caught(&with(&[list(&[], (20, 30))]), "k: is missing");
-    assert_accepted(&with(&[list(&[], (5, 30))]));
-    assert_accepted(&with(&[
+    let history_with = |extra: &[Record]| [&stored[..], extra].concat();
+    assert_accepted(&history_with(&[list(&[("k", 1)], (20, 30))]));
+    assert_caught(&history_with(&[list(&[], (20, 30))]), "k: is missing");
+    assert_accepted(&history_with(&[list(&[], (5, 30))]));
+    assert_accepted(&history_with(&[
         delete((15, 25), Outcome::Done),
         list(&[], (20, 30)),
     ]));
-    assert_accepted(&with(&[delete((11, 12), unknown()), list(&[], (20, 30))]));
+    assert_accepted(&history_with(&[
+        delete((11, 12), unknown()),
+        list(&[], (20, 30)),
+    ]));
     assert_caught(
-        &with(&[delete((31, 40), Outcome::Done), list(&[], (20, 30))]),
+        &history_with(&[delete((31, 40), Outcome::Done), list(&[], (20, 30))]),
         "k: is missing",
     );
 }
@@ -331,28 +334,28 @@ fn listing_must_not_include_stale_entries() {
     ]);
 }
 
-fn add(number: u32, when: (u64, u64)) -> Record {
+fn put_version(number: u32, interval: (u64, u64)) -> Record {
     let action = Action::Put {
         value: value(number),
         condition: Condition::None,
         parts: false,
     };
-    record("version/0", when, action, Outcome::Done)
+    record("version/0", interval, action, Outcome::Done)
 }
 
-fn mark(number: u32, when: (u64, u64)) -> Record {
+fn put_delete_marker(number: u32, interval: (u64, u64)) -> Record {
     record(
         "version/0",
-        when,
+        interval,
         Action::Mark(Value::marker(1, number)),
         Outcome::Done,
     )
 }
 
-fn remove(version: Value, when: (u64, u64), outcome: Outcome) -> Record {
+fn remove(version: Value, interval: (u64, u64), outcome: Outcome) -> Record {
     record(
         "version/0",
-        when,
+        interval,
         Action::RemoveVersion {
             version,
             bypass: false,
@@ -361,10 +364,10 @@ fn remove(version: Value, when: (u64, u64), outcome: Outcome) -> Record {
     )
 }
 
-fn read(seen: Option<u32>, when: (u64, u64)) -> Record {
+fn read(seen: Option<u32>, interval: (u64, u64)) -> Record {
     record(
         "version/0",
-        when,
+        interval,
         Action::Get,
         Outcome::Saw(seen.map(value)),
     )
@@ -373,28 +376,28 @@ fn read(seen: Option<u32>, when: (u64, u64)) -> Record {
 #[test]
 fn removing_latest_version_exposes_previous() {
     let both = [
-        add(1, (0, 10)),
-        add(2, (20, 30)),
+        put_version(1, (0, 10)),
+        put_version(2, (20, 30)),
         remove(value(2), (40, 50), Outcome::Done),
     ];
-    let then = |seen, when| [&both[..], &[read(seen, when)]].concat();
-    assert_accepted(&then(Some(1), (60, 70)));
-    assert_accepted(&then(Some(2), (45, 70)));
-    assert_caught(&then(Some(2), (60, 70)), "not linearizable at GET");
-    assert_caught(&then(None, (60, 70)), "not linearizable at GET");
+    let history_then = |seen, interval| [&both[..], &[read(seen, interval)]].concat();
+    assert_accepted(&history_then(Some(1), (60, 70)));
+    assert_accepted(&history_then(Some(2), (45, 70)));
+    assert_caught(&history_then(Some(2), (60, 70)), "not linearizable at GET");
+    assert_caught(&history_then(None, (60, 70)), "not linearizable at GET");
     // The order of two concurrent writes is unknown.
-    let three = [
-        add(1, (0, 10)),
-        add(2, (0, 10)),
-        add(3, (20, 30)),
+    let history = [
+        put_version(1, (0, 10)),
+        put_version(2, (0, 10)),
+        put_version(3, (20, 30)),
         remove(value(3), (40, 50), Outcome::Done),
     ];
     for seen in [1, 2] {
-        assert_accepted(&[&three[..], &[read(Some(seen), (60, 70))]].concat());
+        assert_accepted(&[&history[..], &[read(Some(seen), (60, 70))]].concat());
     }
     assert_caught(
         &[
-            &three[..],
+            &history[..],
             &[read(Some(1), (60, 70)), read(Some(2), (80, 90))],
         ]
         .concat(),
@@ -403,11 +406,11 @@ fn removing_latest_version_exposes_previous() {
 }
 
 #[test]
-fn a_lost_marker_is_caught() {
+fn lost_delete_marker_is_caught() {
     let hidden = [
-        add(1, (0, 10)),
-        mark(2, (20, 30)),
-        add(3, (40, 50)),
+        put_version(1, (0, 10)),
+        put_delete_marker(2, (20, 30)),
+        put_version(3, (40, 50)),
         remove(value(3), (60, 70), Outcome::Done),
     ];
     assert_accepted(&[&hidden[..], &[read(None, (80, 90))]].concat());
@@ -416,10 +419,10 @@ fn a_lost_marker_is_caught() {
         "not linearizable at GET",
     );
     let marker = Value::marker(1, 2);
-    let head_version = |seen, when| {
+    let head_version = |seen, interval| {
         record(
             "version/0",
-            when,
+            interval,
             Action::HeadVersion(marker),
             Outcome::Saw(seen),
         )
@@ -441,15 +444,19 @@ fn a_lost_marker_is_caught() {
 
 #[test]
 fn version_persists_until_removed() {
-    let get_version = |seen: Option<u32>, when| {
+    let get_version = |seen: Option<u32>, interval| {
         record(
             "version/0",
-            when,
+            interval,
             Action::GetVersion(value(1)),
             Outcome::Saw(seen.map(value)),
         )
     };
-    let covered = [add(1, (0, 10)), add(2, (20, 30)), mark(3, (40, 50))];
+    let covered = [
+        put_version(1, (0, 10)),
+        put_version(2, (20, 30)),
+        put_delete_marker(3, (40, 50)),
+    ];
     assert_accepted(&[&covered[..], &[get_version(Some(1), (60, 70))]].concat());
     assert_caught(
         &[&covered[..], &[get_version(None, (60, 70))]].concat(),
@@ -534,13 +541,13 @@ fn removal_of_locked_version_is_caught() {
 #[test]
 fn version_listing_must_be_complete() {
     let stored = [
-        add(1, (0, 10)),
-        mark(2, (20, 30)),
-        add(3, (40, 50)),
+        put_version(1, (0, 10)),
+        put_delete_marker(2, (20, 30)),
+        put_version(3, (40, 50)),
         remove(value(1), (60, 70), Outcome::Done),
     ];
     let (marker, newest) = (Value::marker(1, 2), value(3));
-    let with = |listed: &[(Value, bool)], when| {
+    let history_with = |listed: &[(Value, bool)], interval| {
         let listed = listed.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
             version: *version,
@@ -548,38 +555,38 @@ fn version_listing_must_be_complete() {
         });
         let listing = record(
             "",
-            when,
+            interval,
             Action::ListVersions,
             Outcome::ListedVersions(listed.collect()),
         );
         [&stored[..], &[listing]].concat()
     };
-    assert_accepted(&with(&[(newest, true), (marker, false)], (80, 90)));
-    assert_accepted(&with(
+    assert_accepted(&history_with(&[(newest, true), (marker, false)], (80, 90)));
+    assert_accepted(&history_with(
         &[(newest, true), (value(1), false), (marker, false)],
         (65, 90),
     ));
-    assert_caught(&with(&[(newest, true)], (80, 90)), "is missing");
+    assert_caught(&history_with(&[(newest, true)], (80, 90)), "is missing");
     assert_caught(
-        &with(
+        &history_with(
             &[(newest, true), (value(1), false), (marker, false)],
             (80, 90),
         ),
         "had been removed",
     );
     assert_caught(
-        &with(&[(newest, false), (marker, true)], (80, 90)),
+        &history_with(&[(newest, false), (marker, true)], (80, 90)),
         "had been superseded",
     );
     assert_caught(
-        &with(
+        &history_with(
             &[(value(1), false), (newest, true), (marker, false)],
             (55, 90),
         ),
         "which is newer",
     );
     assert_caught(
-        &with(
+        &history_with(
             &[(newest, true), (marker, false), (value(9), false)],
             (80, 90),
         ),
@@ -608,10 +615,10 @@ fn only_eligible_objects_may_expire() {
         expires(1, 100),
         expires(2, 190),
     ];
-    let then = |seen, when| [&replaced[..], &[get(seen, when)]].concat();
-    assert_accepted(&then(Some(2), (110, 120)));
-    assert_caught(&then(None, (110, 120)), "not linearizable at GET");
-    assert_accepted(&then(None, (200, 210)));
+    let history_then = |seen, interval| [&replaced[..], &[get(seen, interval)]].concat();
+    assert_accepted(&history_then(Some(2), (110, 120)));
+    assert_caught(&history_then(None, (110, 120)), "not linearizable at GET");
+    assert_accepted(&history_then(None, (200, 210)));
     assert_caught(
         &[&replaced[..], &[list(&[], (110, 120))]].concat(),
         "k: is missing",
@@ -621,42 +628,50 @@ fn only_eligible_objects_may_expire() {
 
 #[test]
 fn guest_is_served_only_while_allowed() {
-    let change = |action, when, outcome| record("guest-1", when, action, outcome);
+    let change = |action, interval, outcome| record("guest-1", interval, action, outcome);
     let history = [
         change(Action::Allow, (0, 10), Outcome::Done),
         change(Action::Forbid, (100, 110), Outcome::Done),
         change(Action::Allow, (200, 210), unknown()),
     ];
-    let then = |when, outcome| {
+    let history_then = |interval, outcome| {
         [
             &history[..],
-            &[record("guest-1", when, Action::Use, outcome)],
+            &[record("guest-1", interval, Action::Use, outcome)],
         ]
         .concat()
     };
-    assert_accepted(&then((20, 30), Outcome::Done));
+    assert_accepted(&history_then((20, 30), Outcome::Done));
     assert_caught(
-        &then((20, 30), Outcome::Refused),
+        &history_then((20, 30), Outcome::Refused),
         "I12 guest-1: GET by guest through test was denied",
     );
-    assert_accepted(&then((120, 130), Outcome::Refused));
+    assert_accepted(&history_then((120, 130), Outcome::Refused));
     assert_caught(
-        &then((120, 130), Outcome::Done),
+        &history_then((120, 130), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
     // Either outcome is legal for a request that overlaps a permission change, or follows a change
     // with an unknown outcome.
-    for when in [(95, 120), (105, 130), (190, 205), (300, 310)] {
-        assert_accepted(&then(when, Outcome::Done));
-        assert_accepted(&then(when, Outcome::Refused));
+    for interval in [(95, 120), (105, 130), (190, 205), (300, 310)] {
+        assert_accepted(&history_then(interval, Outcome::Done));
+        assert_accepted(&history_then(interval, Outcome::Refused));
     }
-    assert_accepted(&then((120, 130), Outcome::Failed("away".to_owned())));
+    assert_accepted(&history_then(
+        (120, 130),
+        Outcome::Failed("away".to_owned()),
+    ));
 }
 
 #[test]
 fn visitor_access_follows_bucket_policy() {
-    let share = |allowed: &[VisitorOperation], when, outcome| {
-        record("shared-1", when, Action::Share(allowed.to_vec()), outcome)
+    let share = |allowed: &[VisitorOperation], interval, outcome| {
+        record(
+            "shared-1",
+            interval,
+            Action::Share(allowed.to_vec()),
+            outcome,
+        )
     };
     let (read, write) = (VisitorOperation::Read(0), VisitorOperation::Write(1));
     let history = [
@@ -664,43 +679,48 @@ fn visitor_access_follows_bucket_policy() {
         share(&[read, write], (100, 110), Outcome::Done),
         share(&[], (200, 210), unknown()),
     ];
-    let then = |operation, when, outcome| {
+    let history_then = |operation, interval, outcome| {
         [
             &history[..],
-            &[record("shared-1", when, Action::Visit(operation), outcome)],
+            &[record(
+                "shared-1",
+                interval,
+                Action::Visit(operation),
+                outcome,
+            )],
         ]
         .concat()
     };
-    assert_accepted(&then(read, (20, 30), Outcome::Done));
-    assert_accepted(&then(write, (20, 30), Outcome::Refused));
+    assert_accepted(&history_then(read, (20, 30), Outcome::Done));
+    assert_accepted(&history_then(write, (20, 30), Outcome::Refused));
     assert_caught(
-        &then(write, (20, 30), Outcome::Done),
+        &history_then(write, (20, 30), Outcome::Done),
         "PUT by visitor through test succeeded",
     );
     assert_caught(
-        &then(VisitorOperation::Read(1), (20, 30), Outcome::Done),
+        &history_then(VisitorOperation::Read(1), (20, 30), Outcome::Done),
         "GET by visitor through test succeeded",
     );
     assert_caught(
-        &then(read, (20, 30), Outcome::Refused),
+        &history_then(read, (20, 30), Outcome::Refused),
         "was denied, although it had been allowed",
     );
     // A request that overlaps a change is still checked if the old and new policies agree on it.
     assert_caught(
-        &then(read, (95, 105), Outcome::Refused),
+        &history_then(read, (95, 105), Outcome::Refused),
         "was denied, although it had been allowed",
     );
     assert_caught(
-        &then(VisitorOperation::Write(0), (95, 205), Outcome::Done),
+        &history_then(VisitorOperation::Write(0), (95, 205), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
-    assert_accepted(&then(write, (95, 105), Outcome::Done));
-    assert_accepted(&then(write, (95, 105), Outcome::Refused));
+    assert_accepted(&history_then(write, (95, 105), Outcome::Done));
+    assert_accepted(&history_then(write, (95, 105), Outcome::Refused));
     // The last change has an unknown outcome, so it may take effect at any time.
-    assert_accepted(&then(read, (300, 310), Outcome::Done));
-    assert_accepted(&then(read, (300, 310), Outcome::Refused));
+    assert_accepted(&history_then(read, (300, 310), Outcome::Done));
+    assert_accepted(&history_then(read, (300, 310), Outcome::Refused));
     assert_caught(
-        &then(VisitorOperation::Write(0), (300, 310), Outcome::Done),
+        &history_then(VisitorOperation::Write(0), (300, 310), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
 }
@@ -725,7 +745,7 @@ type Step = (u8, u64, u64, u64, u8);
 
 /// Generates the history of a correct register. Each operation takes effect at one instant within
 /// its interval, unless its response is lost, in which case it may do so late or never.
-fn simulated(clients: &[Vec<Step>]) -> Vec<Record> {
+fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut pending = Vec::new();
     let mut number = 0;
     for steps in clients {
@@ -733,43 +753,43 @@ fn simulated(clients: &[Vec<Step>]) -> Vec<Record> {
         for &(kind, pause, before, after, disposition) in steps {
             number += 1;
             let started = clock + pause;
-            let (moment, ended) = (started + before, started + before + after);
+            let (effect_time, ended) = (started + before, started + before + after);
             clock = ended + 1;
             let is_lost = disposition < 3 && kind < 5;
             // 0: never, 1: late, 2: within the interval.
-            let moment = match disposition {
+            let effect_time = match disposition {
                 0 if is_lost => None,
                 1 if is_lost => Some(ended + 100 * u64::from(kind)),
-                _ => Some(moment),
+                _ => Some(effect_time),
             };
-            pending.push((moment, number, kind, (started, ended), is_lost));
+            pending.push((effect_time, number, kind, (started, ended), is_lost));
         }
     }
-    pending.sort_by_key(|(moment, number, ..)| (*moment, *number));
+    pending.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
     let (mut state, mut last_seen) = (None, 1);
     let mut history = Vec::new();
-    for (moment, number, kind, when, is_lost) in pending {
+    for (effect_time, number, kind, interval, is_lost) in pending {
         let condition = match kind {
             2 => Condition::Absent,
             3 => Condition::Is(value(last_seen)),
             _ => Condition::None,
         };
-        let holds = match condition {
+        let condition_holds = match condition {
             Condition::None => true,
             Condition::Absent => state.is_none(),
             Condition::Is(value) => state == Some(value),
         };
-        let outcome = match (is_lost, holds) {
+        let outcome = match (is_lost, condition_holds) {
             (true, _) => unknown(),
             (false, true) => Outcome::Done,
             (false, false) => Outcome::Refused,
         };
         match kind {
-            0..=3 => history.push(put_if(number, condition, when, outcome)),
-            4 => history.push(delete(when, outcome)),
-            _ => history.push(record("k", when, Action::Get, Outcome::Saw(state))),
+            0..=3 => history.push(put_if(number, condition, interval, outcome)),
+            4 => history.push(delete(interval, outcome)),
+            _ => history.push(record("k", interval, Action::Get, Outcome::Saw(state))),
         }
-        if moment.is_some() && holds && kind < 5 {
+        if effect_time.is_some() && condition_holds && kind < 5 {
             state = (kind != 4).then(|| value(number));
             last_seen = number;
         }
@@ -777,8 +797,8 @@ fn simulated(clients: &[Vec<Step>]) -> Vec<Record> {
     history
 }
 
-/// Like `simulated`, for a versioned key. Clients remove only versions whose ids they can know.
-fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
+/// Like `simulate_register`, for a versioned key. Clients remove only versions whose ids they can know.
+fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut pending = Vec::new();
     let mut number = 0;
     for steps in clients {
@@ -787,13 +807,13 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
             number += 1;
             let (started, ended) = (clock + pause, clock + pause + before + after);
             clock = ended + 1;
-            let moment = match disposition {
+            let effect_time = match disposition {
                 0 if kind < 6 => None,
                 1 if kind < 6 => Some(ended + 100 * u64::from(kind)),
                 _ => Some(started + before),
             };
             pending.push((
-                moment,
+                effect_time,
                 number,
                 kind,
                 (started, ended),
@@ -805,13 +825,13 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
             ));
         }
     }
-    pending.sort_by_key(|(moment, number, ..)| (*moment, *number));
-    let (mut versions, mut named): (Vec<Value>, Vec<(u64, Value)>) = Default::default();
+    pending.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
+    let (mut versions, mut acknowledged): (Vec<Value>, Vec<(u64, Value)>) = Default::default();
     let mut history = Vec::new();
-    for (moment, number, kind, when, outcome) in pending {
-        let known: Vec<Value> = named
+    for (effect_time, number, kind, interval, outcome) in pending {
+        let known: Vec<Value> = acknowledged
             .iter()
-            .filter(|(at, _)| *at < when.0)
+            .filter(|(at, _)| *at < interval.0)
             .map(|(_, version)| *version)
             .collect();
         let (added, action) = match kind {
@@ -829,7 +849,7 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
             ),
             3..=5 if !known.is_empty() => {
                 let version = known[known.len() - 1 - number as usize % 3 % known.len()];
-                if moment.is_some() {
+                if effect_time.is_some() {
                     versions.retain(|existing| *existing != version);
                 }
                 (
@@ -847,17 +867,22 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
                     .last()
                     .copied()
                     .filter(|version| !version.is_marker());
-                history.push(record("version/0", when, Action::Get, Outcome::Saw(seen)));
+                history.push(record(
+                    "version/0",
+                    interval,
+                    Action::Get,
+                    Outcome::Saw(seen),
+                ));
                 continue;
             }
         };
-        if let Some(version) = added.filter(|_| moment.is_some()) {
+        if let Some(version) = added.filter(|_| effect_time.is_some()) {
             versions.push(version);
             if outcome == Outcome::Done {
-                named.push((when.1, version));
+                acknowledged.push((interval.1, version));
             }
         }
-        history.push(record("version/0", when, action, outcome));
+        history.push(record("version/0", interval, action, outcome));
     }
     history
 }
@@ -872,19 +897,19 @@ proptest! {
 
     #[test]
     fn a_true_register_is_accepted(clients in steps()) {
-        let history = simulated(&clients);
+        let history = simulate_register(&clients);
         let records: Vec<&Record> = history.iter().collect();
         prop_assert_eq!(register::check(&records), Verdict::Linearizable);
     }
 
     #[test]
     fn true_versions_are_accepted(clients in steps()) {
-        prop_assert_eq!(violations(&simulated_versions(&clients)), [""; 0]);
+        prop_assert_eq!(violations(&simulate_versioned_key(&clients)), [""; 0]);
     }
 
     #[test]
     fn a_read_of_a_version_from_before_an_acknowledged_write_is_caught(clients in steps(), lie in 0..1000usize) {
-        let mut history = simulated(&clients);
+        let mut history = simulate_register(&clients);
         let end = history.iter().map(|record| record.ended).max().unwrap_or(0) + 10_000;
         let old = history.iter().filter(|record| record.action.is_write() && record.outcome == Outcome::Done);
         let Some(old) = old.clone().nth(lie % old.count().max(1)).cloned() else { return Ok(()) };
@@ -906,8 +931,8 @@ proptest! {
 
 const SECOND: u64 = 1_000_000;
 
-fn losses(nodes: usize, disks: usize, replicas: usize) -> Losses {
-    Losses {
+fn losses(nodes: usize, disks: usize, replicas: usize) -> FailureTolerance {
+    FailureTolerance {
         nodes: Some(nodes),
         disks: Some(disks),
         replicas: Some(replicas),
@@ -915,8 +940,8 @@ fn losses(nodes: usize, disks: usize, replicas: usize) -> Losses {
 }
 
 /// Builds one healthy sample per second, for a cluster that tolerates three node losses.
-fn samples(claims: &[Losses]) -> Vec<Sample> {
-    let sample = |(second, claimed): (u64, &Losses)| {
+fn samples(claims: &[FailureTolerance]) -> Vec<Sample> {
+    let sample = |(second, claimed): (u64, &FailureTolerance)| {
         let started = second * SECOND;
         Sample {
             started,
@@ -968,7 +993,7 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
         overrides: Vec::new(),
     };
     let bound = |row: &StripeRow, down: &[&str]| {
-        Losses::upper_bound(
+        FailureTolerance::upper_bound(
             &map,
             std::iter::once(row),
             &down.iter().map(|name| (*name).to_owned()).collect(),
@@ -978,7 +1003,7 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
     assert_eq!(bound(&row, &["node-03", "meta-2"]), losses(1, 2, 0));
     assert_eq!(
         bound(&row, &["node-01", "node-02", "node-07", "meta-1", "meta-2"]),
-        Losses::NONE
+        FailureTolerance::NONE
     );
     let overrides = ShardIndex::all()
         .take(5)
@@ -1000,26 +1025,28 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
 }
 
 #[test]
-fn health_claim_above_the_bound_is_a_violation_only_if_it_persists() {
-    let found = |claims: &[Losses]| health::check(&samples(claims), &[], &[]);
+fn only_persistent_overstated_tolerance_is_a_violation() {
+    let check_claims = |claims: &[FailureTolerance]| health::check(&samples(claims), &[], &[]);
     let truthful = losses(3, 3, 0);
-    assert!(found(&[truthful, losses(1, 2, 0), Losses::NONE, truthful]).is_empty());
+    assert!(
+        check_claims(&[truthful, losses(1, 2, 0), FailureTolerance::NONE, truthful]).is_empty()
+    );
     for overstated in [losses(4, 3, 0), losses(3, 4, 0), losses(3, 3, 1)] {
-        assert!(found(&[overstated, overstated, truthful, overstated]).is_empty());
-        let violations = found(&[truthful, overstated, overstated, overstated]);
+        assert!(check_claims(&[overstated, overstated, truthful, overstated]).is_empty());
+        let violations = check_claims(&[truthful, overstated, overstated, overstated]);
         assert!(
-            matches!(&violations[..], [one] if (one.invariant, one.at) == ("I13", SECOND)),
+            matches!(&violations[..], [violation] if (violation.invariant, violation.at) == ("I13", SECOND)),
             "{violations:?}"
         );
     }
 }
 
 #[test]
-fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
-    let when = |second: u64| (second * SECOND, second * SECOND + 10);
+fn healthy_status_during_write_outage_is_a_violation() {
+    let interval = |second: u64| (second * SECOND, second * SECOND + 10);
     let failures = |seconds: u64| {
         (1..=seconds)
-            .map(|second| put_unknown(1, when(second)))
+            .map(|second| put_unknown(1, interval(second)))
             .collect::<Vec<_>>()
     };
     let ok = samples(&[losses(3, 3, 0); 20]);
@@ -1029,13 +1056,17 @@ fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
     assert_eq!(count(&ok, &failures(15), &[]), 1);
     assert_eq!(count(&ok, &failures(5), &[]), 0, "a short outage");
     assert_eq!(
-        count(&ok, &[failures(15), vec![put(2, when(8))]].concat(), &[]),
+        count(
+            &ok,
+            &[failures(15), vec![put(2, interval(8))]].concat(),
+            &[]
+        ),
         0,
         "some writes succeed"
     );
-    let mut noticed = ok.clone();
-    noticed[8].is_ok = false;
-    assert_eq!(count(&noticed, &failures(15), &[]), 0);
+    let mut with_unhealthy_sample = ok.clone();
+    with_unhealthy_sample[8].is_ok = false;
+    assert_eq!(count(&with_unhealthy_sample, &failures(15), &[]), 0);
     let fault = |kind, victim: &str| InjectedFault {
         kind,
         victim: victim.to_owned(),
@@ -1045,12 +1076,12 @@ fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
         happened: true,
     };
     assert_eq!(
-        count(&ok, &failures(15), &[fault(Kind::KillGateway, "test")]),
+        count(&ok, &failures(15), &[fault(FaultKind::KillGateway, "test")]),
         0,
         "the gateway was dead"
     );
     assert_eq!(
-        count(&ok, &failures(15), &[fault(Kind::KillMany, "node-01")]),
+        count(&ok, &failures(15), &[fault(FaultKind::KillMany, "node-01")]),
         1,
         "dead nodes do not excuse the failures"
     );

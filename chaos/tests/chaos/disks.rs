@@ -16,8 +16,8 @@ use tenfour_types::{
     StripeRow, TargetId,
 };
 
-const PAYLOAD: usize = 40_000;
-const SEGMENT: u32 = 1 << 20;
+const PAYLOAD_BYTES: usize = 40_000;
+const SEGMENT_BYTES: u32 = 1 << 20;
 
 fn stripe(counter: u64) -> StripeId {
     StripeId {
@@ -28,11 +28,16 @@ fn stripe(counter: u64) -> StripeId {
 }
 
 fn payload(index: ShardIndex) -> Vec<u8> {
-    vec![index.get() as u8 + 1; PAYLOAD]
+    vec![index.get() as u8 + 1; PAYLOAD_BYTES]
 }
 
 fn digest(stripe: StripeId, index: ShardIndex) -> Digest {
-    shard_digest(stripe, index, PAYLOAD as u32, &block_sums(&payload(index)))
+    shard_digest(
+        stripe,
+        index,
+        PAYLOAD_BYTES as u32,
+        &block_sums(&payload(index)),
+    )
 }
 
 fn map() -> ClusterMap {
@@ -63,7 +68,7 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
         id: stripe(counter),
         group: GroupId(0),
         epoch: map.epoch,
-        data_bytes: 10 * PAYLOAD as u32,
+        data_bytes: 10 * PAYLOAD_BYTES as u32,
         live_bytes: 1,
         digests: digests.try_into().unwrap(),
         overrides: Vec::new(),
@@ -81,25 +86,27 @@ fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
             cluster: ClusterId([1; 16]),
             node: NodeId(id.0),
             target: id,
-            capacity_bytes: 4 * u64::from(SEGMENT),
-            segment_bytes: SEGMENT,
+            capacity_bytes: 4 * u64::from(SEGMENT_BYTES),
+            segment_bytes: SEGMENT_BYTES,
         };
         let disk = RealDisk::open_plain(&dir).unwrap();
         let target = Target::create(disk, settings, Arc::new(|_| {})).unwrap();
         for stripe in stripes {
-            let (payload, start) = (payload(index), header_bytes(PAYLOAD));
-            let mut memory = AlignedBuffer::zeroed(record_bytes(PAYLOAD));
+            let (payload, start) = (payload(index), header_bytes(PAYLOAD_BYTES));
+            let mut memory = AlignedBuffer::zeroed(record_bytes(PAYLOAD_BYTES));
             let header = ShardHeader {
                 stripe: *stripe,
                 index,
-                payload_bytes: PAYLOAD as u32,
+                payload_bytes: PAYLOAD_BYTES as u32,
                 epoch: Epoch(1),
                 target: id,
                 digest: digest(*stripe, index),
             };
             assert!(header.write(&block_sums(&payload), crc64, &mut memory[..start]));
-            memory[start..start + PAYLOAD].copy_from_slice(&payload);
-            let record = Verified::verify(memory, start + PAYLOAD).ok().unwrap();
+            memory[start..start + PAYLOAD_BYTES].copy_from_slice(&payload);
+            let record = Verified::verify(memory, start + PAYLOAD_BYTES)
+                .ok()
+                .unwrap();
             let (sender, receiver) = channel();
             target.store(
                 record,
@@ -121,42 +128,42 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
         map: map.clone(),
         rows,
     };
-    let both = table(vec![row(&map, 1), row(&map, 2)]);
-    let found = compare(dir.path(), &both).unwrap();
+    let full_table = table(vec![row(&map, 1), row(&map, 2)]);
+    let report = compare(dir.path(), &full_table).unwrap();
     assert_eq!(
-        (found.stripes, found.intact, found.orphans),
+        (report.stripes, report.intact, report.orphans),
         (2, 2, 0),
-        "{found:?}"
+        "{report:?}"
     );
-    assert!(found.violations(true).is_empty());
+    assert!(report.violations(true).is_empty());
 
-    let found = compare(dir.path(), &table(vec![row(&map, 1)])).unwrap();
-    assert_eq!((found.intact, found.orphans), (1, 14));
-    assert!(found.violations(false).is_empty() && found.violations(true).len() == 1);
+    let report = compare(dir.path(), &table(vec![row(&map, 1)])).unwrap();
+    assert_eq!((report.intact, report.orphans), (1, 14));
+    assert!(report.violations(false).is_empty() && report.violations(true).len() == 1);
 
-    let found = compare(
+    let report = compare(
         dir.path(),
         &table(vec![row(&map, 1), row(&map, 2), row(&map, 3)]),
     )
     .unwrap();
-    assert_eq!((found.stripes, found.intact), (3, 2));
-    assert_eq!(found.violations(true).len(), 1);
+    assert_eq!((report.stripes, report.intact), (3, 2));
+    assert_eq!(report.violations(true).len(), 1);
 
     // Flip a bit in the last byte of the first shard on one disk.
     let segment = dir.path().join("node-05/target/segment-00000000");
     let mut bytes = std::fs::read(&segment).unwrap();
-    bytes[8192 + header_bytes(PAYLOAD) + PAYLOAD - 1] ^= 1;
+    bytes[8192 + header_bytes(PAYLOAD_BYTES) + PAYLOAD_BYTES - 1] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
-    let found = compare(dir.path(), &both).unwrap();
+    let report = compare(dir.path(), &full_table).unwrap();
     assert_eq!(
-        (found.stripes, found.intact, found.missing.len()),
+        (report.stripes, report.intact, report.missing.len()),
         (2, 1, 1),
-        "{found:?}"
+        "{report:?}"
     );
     assert!(
-        found.missing[0].contains("is damaged"),
+        report.missing[0].contains("is damaged"),
         "{:?}",
-        found.missing
+        report.missing
     );
 }
 
@@ -166,11 +173,14 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
     store(dir.path(), &map, &[stripe(1), stripe(2)]);
     // Copy the second record's header into the first record's payload.
     let segment = dir.path().join("node-05/target/segment-00000000");
-    let (mut bytes, second) = (
+    let (mut bytes, second_record_offset) = (
         std::fs::read(&segment).unwrap(),
-        8192 + record_bytes(PAYLOAD),
+        8192 + record_bytes(PAYLOAD_BYTES),
     );
-    bytes.copy_within(second..second + 4096, 8192 + 4096);
+    bytes.copy_within(
+        second_record_offset..second_record_offset + 4096,
+        8192 + 4096,
+    );
     std::fs::write(&segment, bytes).unwrap();
     // Flip a bit in a block table, after which no node could find the record.
     let segment = dir.path().join("node-06/target/segment-00000000");
@@ -178,7 +188,7 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
     bytes[8192 + TABLE_OFFSET] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let rows = vec![row(&map, 1), row(&map, 2)];
-    let found = compare(
+    let report = compare(
         dir.path(),
         &StripeTable {
             map: map.clone(),
@@ -186,10 +196,10 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
         },
     )
     .unwrap();
-    assert_eq!((found.intact, found.missing.len()), (1, 2), "{found:?}");
+    assert_eq!((report.intact, report.missing.len()), (1, 2), "{report:?}");
 
     map.targets.get_mut(&TargetId(5)).unwrap().state = TargetState::Poisoned;
-    let found = compare(
+    let report = compare(
         dir.path(),
         &StripeTable {
             map,
@@ -197,5 +207,5 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
         },
     )
     .unwrap();
-    assert_eq!(found.orphans, 25);
+    assert_eq!(report.orphans, 25);
 }

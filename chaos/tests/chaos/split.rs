@@ -27,14 +27,14 @@ fn group_splits_under_load_and_leader_kills() {
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("\n0 violations"), "{stdout}");
     // The new group takes half of the key slots.
-    let halves = ["metadata group 1", "metadata group 3"].map(|group| {
+    let object_counts = ["metadata group 1", "metadata group 3"].map(|group| {
         let line = stdout
             .lines()
             .find_map(|line| line.trim().strip_prefix("in ")?.strip_prefix(group));
         line.and_then(|count| count.trim().parse::<u64>().ok())
     });
     assert!(
-        matches!(halves, [Some(one), Some(other)] if one + other == 20_000 && one.min(other) > 8_000),
+        matches!(object_counts, [Some(first), Some(second)] if first + second == 20_000 && first.min(second) > 8_000),
         "{stdout}"
     );
 }

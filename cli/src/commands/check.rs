@@ -8,7 +8,7 @@ use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::{NodeState, Tolerance};
 use tenfour_report::disks::offline_disks;
 use tenfour_report::gateways::leases;
-use tenfour_report::model::{Budget, Health};
+use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::repair;
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_types::{NodeId, Scaled};
@@ -28,7 +28,7 @@ pub struct RequiredTolerance {
 /// Fails unless the cluster accepts writes, and tolerates the required failures and the loss of a
 /// metadata replica.
 pub async fn run(cluster: &ClusterArguments, required: RequiredTolerance) -> Result<()> {
-    match collect(cluster)
+    match collect_health(cluster)
         .await
         .and_then(|health| evaluate(&health, required))
     {
@@ -43,11 +43,12 @@ pub async fn run(cluster: &ClusterArguments, required: RequiredTolerance) -> Res
     }
 }
 
-async fn collect(cluster: &ClusterArguments) -> Result<Health> {
+async fn collect_health(cluster: &ClusterArguments) -> Result<Health> {
     let section = cluster.section()?;
     let deadline = DEADLINE.scaled();
-    let health =
-        async { anyhow::Ok(Health::collect(&connect(&section).await?, Budget::check()).await?) };
+    let health = async {
+        anyhow::Ok(Health::collect(&connect(&section).await?, TimeBudget::check()).await?)
+    };
     tokio::time::timeout(deadline, health).await.map_err(|_| {
         let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
         let seconds = deadline.as_secs_f32();
@@ -108,9 +109,9 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
     if leases(status).next().is_some() && leases(status).all(|gateway| gateway.is_silent()) {
         problems.push("no gateway is responding".to_owned());
     }
-    let damage = describe_failures(health);
+    let failures = describe_failures(health);
     if !problems.is_empty() {
-        bail!("{}{damage}", problems.join("; "));
+        bail!("{}{failures}", problems.join("; "));
     }
     let Tolerance { nodes, disks } = health.tolerance.unwrap_or_default();
     let replicas = health.tolerated_replica_failures().unwrap_or(0);
@@ -118,7 +119,7 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
     if required.disks.is_some() || disks != nodes {
         line += &format!("; {disks} more disks may be lost");
     }
-    Ok(line + &damage)
+    Ok(line + &failures)
 }
 
 /// Describes the current failures, whether or not the check passes.
@@ -132,21 +133,21 @@ fn describe_failures(health: &Health) -> String {
     let (silent, down): (Vec<NodeId>, Vec<NodeId>) = down
         .map(|(id, _)| *id)
         .partition(|id| health.silent_nodes.contains(id));
-    let names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let node_names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let lists = [
-        ("down", names(down)),
-        ("no heartbeat since the check started", names(silent)),
+        ("down", node_names(down)),
+        ("no heartbeat since the check started", node_names(silent)),
         ("disks out of service", offline_disks(status)),
     ];
-    let mut damage = String::new();
+    let mut failures = String::new();
     for (label, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
-        damage += &format!("; {label}: {}", list.join(", "));
+        failures += &format!("; {label}: {}", list.join(", "));
     }
     let shards_left = repair::sum(status).shards_left;
     if shards_left > 0 {
-        damage += &format!("; {shards_left} shards still need to be rebuilt");
+        failures += &format!("; {shards_left} shards still need to be rebuilt");
     }
-    damage
+    failures
 }
 
 #[cfg(test)]
@@ -195,7 +196,7 @@ mod tests {
         }
     }
 
-    fn replicas(present: u64, voters: u64) -> MetadataStatus {
+    fn replicas(responding: u64, voters: u64) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
             leader: Some(1),
@@ -216,7 +217,7 @@ mod tests {
             )
         };
         MetadataStatus {
-            replicas: (1..=present).map(replica).collect(),
+            replicas: (1..=responding).map(replica).collect(),
             unreachable: Vec::new(),
         }
     }
@@ -229,7 +230,7 @@ mod tests {
         evaluate(health, RequiredTolerance { nodes, disks }).map_err(|error| error.to_string())
     }
 
-    fn failure_line(health: &Health, nodes: usize) -> String {
+    fn failure_message(health: &Health, nodes: usize) -> String {
         line(health, nodes, None).unwrap_err()
     }
 
@@ -246,10 +247,10 @@ mod tests {
                 .ends_with("may be lost; down: n1, n2")
         );
         assert_eq!(
-            failure_line(&down(2), 3),
+            failure_message(&down(2), 3),
             "only 2 more nodes may be lost, but 3 are required; down: n1, n2"
         );
-        assert!(failure_line(&down(5), 0).starts_with("some objects cannot be read"));
+        assert!(failure_message(&down(5), 0).starts_with("some objects cannot be read"));
         let mut damaged = down(0);
         damaged.status.repair.insert(
             NodeId(1),
@@ -263,7 +264,7 @@ mod tests {
                 .unwrap()
                 .ends_with("; 3 shards still need to be rebuilt")
         );
-        assert!(failure_line(&health(ClusterStatus::default()), 0).contains("lay-groups"));
+        assert!(failure_message(&health(ClusterStatus::default()), 0).contains("lay-groups"));
     }
 
     #[test]
@@ -281,13 +282,13 @@ mod tests {
         assert!(line(&host, 0, None).is_ok() && line(&host, 1, None).is_err());
         let one_replica = Health::new(status(4, 4, 0), BTreeSet::new(), replicas(1, 1));
         assert_eq!(
-            failure_line(&one_replica, 1),
+            failure_message(&one_replica, 1),
             "no other metadata replica may be lost"
         );
     }
 
     #[test]
-    fn unserved_disks_and_silent_nodes_count_before_the_map_changes() {
+    fn failures_count_before_the_map_records_them() {
         let disk = TargetStatus {
             target: TargetId(3),
             healthy: false,
@@ -301,7 +302,7 @@ mod tests {
             ..status(14, 14, 0)
         });
         assert_eq!(
-            failure_line(&unserved, 4),
+            failure_message(&unserved, 4),
             "only 3 more nodes may be lost, but 4 are required; disks out of service: t3 of n3"
         );
         let silent = Health::new(
@@ -311,7 +312,7 @@ mod tests {
         );
         let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the \
              check started: n2, n3";
-        assert_eq!(failure_line(&silent, 2), expected);
+        assert_eq!(failure_message(&silent, 2), expected);
     }
 
     #[test]
@@ -330,7 +331,7 @@ mod tests {
             ..status(1, 4, 0)
         });
         assert_eq!(
-            failure_line(&full, 0),
+            failure_message(&full, 0),
             "disks are full, and PUTs are rejected"
         );
         let mut unserved = health(status(14, 14, 0));
@@ -342,13 +343,13 @@ mod tests {
             .status
             .holders_silent_ms
             .insert(LeaseId(1), 3_600_000);
-        assert_eq!(failure_line(&unserved, 0), "no gateway is responding");
+        assert_eq!(failure_message(&unserved, 0), "no gateway is responding");
     }
 
     #[test]
-    fn misplaced_stripes_and_metadata_replicas_count() {
+    fn check_considers_misplaced_stripes_and_metadata_replicas() {
         let healthy = || health(status(14, 14, 0));
-        let with = |nodes, unreadable, complete| {
+        let with_stripes = |nodes, unreadable, complete| {
             let worst = Some(Tolerance {
                 nodes,
                 disks: nodes,
@@ -361,16 +362,18 @@ mod tests {
             })
         };
         assert_eq!(
-            failure_line(&with(1, 0, true), 2),
+            failure_message(&with_stripes(1, 0, true), 2),
             "only 1 more nodes may be lost, but 2 are required"
         );
         assert_eq!(
-            failure_line(&with(1, 1, true), 0),
+            failure_message(&with_stripes(1, 1, true), 0),
             "some objects cannot be read until disks return"
         );
-        assert!(failure_line(&with(3, 0, false), 2).contains("too many misplaced shards"));
+        assert!(
+            failure_message(&with_stripes(3, 0, false), 2).contains("too many misplaced shards")
+        );
         let present = |present| {
-            failure_line(
+            failure_message(
                 &Health {
                     metadata: replicas(present, 3),
                     ..healthy()
@@ -385,7 +388,7 @@ mod tests {
             ..healthy()
         };
         assert_eq!(
-            failure_line(&stalled, 0),
+            failure_message(&stalled, 0),
             "a metadata group is not responding"
         );
     }

@@ -113,8 +113,8 @@ fn create(arguments: &NewArguments) -> Result<()> {
         bail!("{hosts:?} expands to {nodes} hosts, too few for {replicas} metadata replicas");
     }
     let first_gateway = nodes.saturating_sub(gateways.map_or(nodes, |count| count as usize));
-    let mut random = rand::rng();
-    let quoted = |text: &str| toml::Value::String(text.to_owned()).to_string();
+    let mut rng = rand::rng();
+    let toml_string = |text: &str| toml::Value::String(text.to_owned()).to_string();
     let mut text = format!(
         "# The same file on every host: each process finds its part by the name of its host.\n# \
          `tenfour config check` says what runs where.\n\n[cluster]\nid = \"{}\"\nkey_file = \
@@ -122,13 +122,13 @@ fn create(arguments: &NewArguments) -> Result<()> {
          \"/var/lib/tenfour/meta\"\ncredentials_file = \
          \"/etc/tenfour/credentials\"\n\n[node]\ndisks = [{}]\ncapacity = \
          \"{capacity}\"\n\n[gateway]\nmaster_key_file = \"/etc/tenfour/master.key\"\n",
-        hex::encode(random.random::<[u8; 16]>()),
-        quoted(disks)
+        hex::encode(rng.random::<[u8; 16]>()),
+        toml_string(disks)
     );
     for (name, position) in names.iter().zip(0..) {
         text += &format!(
             "\n[[host]]\nname = {}\nid = {}\nnode = true\n",
-            quoted(name),
+            toml_string(name),
             position + 1
         );
         text += if position < replicas {
@@ -147,7 +147,7 @@ fn create(arguments: &NewArguments) -> Result<()> {
     create_master_key(&master_key)?;
     write_private_text(
         &key,
-        &format!("{}\n", hex::encode(random.random::<[u8; 32]>())),
+        &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
     config::write_private(
         &credentials,
@@ -229,7 +229,7 @@ fn check(file: &Path) -> Result<()> {
 
 fn show(arguments: &ShowArguments) -> Result<()> {
     let text = if arguments.defaults {
-        defaults(&arguments.process)?.to_string()
+        default_options(&arguments.process)?.to_string()
     } else {
         effective_options(
             &arguments.process,
@@ -257,20 +257,20 @@ fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Tabl
 }
 
 /// Returns the optional settings with their default values.
-fn defaults(role: &str) -> Result<Table> {
+fn default_options(role: &str) -> Result<Table> {
     let required = match role {
         "meta" => "id = 1\nlisten = '127.0.0.1:1'\nfolder = ''\npeers = {}",
         "node" => "id = 1\nlisten = []\ntarget = []",
         _ => "listen = '127.0.0.1:1'",
     };
-    let minimal: Table =
+    let minimal_config: Table =
         format!("{required}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
     let mut options = match role {
-        "meta" => Table::try_from(minimal.clone().try_into::<MetaFile>()?)?,
-        "node" => Table::try_from(minimal.clone().try_into::<NodeFile>()?)?,
-        _ => Table::try_from(minimal.clone().try_into::<GatewayFile>()?)?,
+        "meta" => Table::try_from(minimal_config.clone().try_into::<MetaFile>()?)?,
+        "node" => Table::try_from(minimal_config.clone().try_into::<NodeFile>()?)?,
+        _ => Table::try_from(minimal_config.clone().try_into::<GatewayFile>()?)?,
     };
-    options.retain(|name, _| !minimal.contains_key(name));
+    options.retain(|name, _| !minimal_config.contains_key(name));
     Ok(options)
 }
 
@@ -297,7 +297,7 @@ mod tests {
             shared
                 .hosts
                 .iter()
-                .filter(|host| host.roles().any(|known| known == role))
+                .filter(|host| host.roles().any(|host_role| host_role == role))
                 .count()
         };
         assert_eq!((count("meta"), count("node"), count("gateway")), (3, 5, 2));
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn defaults_are_shown() {
-        let text = |role| defaults(role).unwrap().to_string();
+        let text = |role| default_options(role).unwrap().to_string();
         assert!(
             text("gateway").contains("pool = \"256MiB\""),
             "{}",

@@ -69,7 +69,7 @@ pub async fn run(arguments: StatusArguments) -> Result<()> {
         used_ids
             .to_text()
             .iter()
-            .for_each(|free| println!("\n{free}"));
+            .for_each(|next_ids| println!("\n{next_ids}"));
     }
     Ok(())
 }
@@ -153,24 +153,26 @@ impl Report {
         } = health;
         let map = &status.map;
         let row = |(id, node): (&NodeId, &Node)| {
-            let reported = status
+            let reported_disks = status
                 .targets
                 .get(id)
                 .map(Vec::as_slice)
                 .unwrap_or_default();
             let is_replaced = |target: TargetId| {
-                map.is_lost(target) && !reported.iter().any(|disk| disk.target == target)
+                map.is_lost(target) && !reported_disks.iter().any(|disk| disk.target == target)
             };
             let targets = map
                 .targets
                 .iter()
                 .filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
-            let (usable, out): (Vec<_>, Vec<_>) =
+            let (usable, unusable): (Vec<_>, Vec<_>) =
                 targets.partition(|(target, _)| effective_map.is_usable(**target));
-            let silent = status
+            let last_heartbeat = status
                 .silent_ms
                 .get(id)
-                .map_or("-".to_owned(), |silent| format!("{silent} ms"));
+                .map_or("-".to_owned(), |last_heartbeat| {
+                    format!("{last_heartbeat} ms")
+                });
             vec![
                 id.to_string(),
                 if health.is_suspected(*id) {
@@ -179,11 +181,11 @@ impl Report {
                     state_of(map, *id)
                 }
                 .to_owned(),
-                format!("{} of {}", usable.len(), usable.len() + out.len()),
+                format!("{} of {}", usable.len(), usable.len() + unusable.len()),
                 SpaceUsage::for_node(status, *id)
                     .used_percent()
                     .map_or("-".to_owned(), |used| format!("{used:.1}")),
-                silent,
+                last_heartbeat,
                 node.rack.clone(),
                 node.endpoints.join(" "),
             ]
@@ -247,13 +249,13 @@ fn print_health(health: &Health) {
         details,
     } = Verdict::new(health);
     details.iter().for_each(|line| println!("{line}"));
-    let may_be_lost = |unit: &str, count: Option<usize>| match count {
+    let describe_tolerance = |unit: &str, count: Option<usize>| match count {
         _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
         None => "some objects cannot be read".to_owned(),
         Some(0) => format!("NO further {unit} may be lost"),
         Some(more) => format!("any {more} more may be lost"),
     };
-    let down = health
+    let nodes_down = health
         .effective_map
         .nodes
         .values()
@@ -263,11 +265,14 @@ fn print_health(health: &Health) {
         .tolerance
         .map(|tolerance| (tolerance.nodes, tolerance.disks))
         .unzip();
-    println!("nodes down: {down}; {}", may_be_lost("node", nodes));
+    println!(
+        "nodes down: {nodes_down}; {}",
+        describe_tolerance("node", nodes)
+    );
     println!(
         "disks out: {}; {}",
         offline_disks(&health.status).len(),
-        may_be_lost("disk", disks)
+        describe_tolerance("disk", disks)
     );
     println!("health: {}: {sentence}", state.name());
     findings.iter().for_each(|finding| println!("  {finding}"));
@@ -297,10 +302,10 @@ fn print_counters(counters: &Counters) {
     let stages = counters::stages(&Counters::new(), counters)
         .into_iter()
         .map(|stage| {
-            let mean_ms = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.times as f64);
+            let mean_ms = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.count as f64);
             vec![
                 stage.name.to_owned(),
-                stage.times.to_string(),
+                stage.count.to_string(),
                 mean_ms(stage.busy_seconds),
                 mean_ms(stage.wall_seconds),
             ]

@@ -52,7 +52,7 @@ pub struct UpArguments {
     pub region: Option<String>,
     /// Base domain for virtual-hosted-style buckets, as in photos.localhost, or "" for none.
     /// Path-style requests always work.
-    #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = domain_or_none)]
+    #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = parse_optional_domain)]
     pub domain: String,
     /// Transport for shards.
     #[command(flatten)]
@@ -204,7 +204,7 @@ impl UpArguments {
 }
 
 /// Validates a domain. An empty string means none.
-fn domain_or_none(text: &str) -> Result<String, tenfour_s3::DomainError> {
+fn parse_optional_domain(text: &str) -> Result<String, tenfour_s3::DomainError> {
     if text.trim().is_empty() {
         Ok(String::new())
     } else {
@@ -226,7 +226,7 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
     let mut cluster = LocalCluster::start(&arguments.data, arguments.options()?, true).await?;
     print_welcome(&cluster);
     tokio::select! {
-        requested = shutdown_signal(arguments.end_with_stdin) => requested?,
+        signal_result = shutdown_signal(arguments.end_with_stdin) => signal_result?,
         () = cluster.follow_plan() => {}
     }
     notice("\nstopping …");
@@ -236,10 +236,10 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
 }
 
 fn print_welcome(cluster: &LocalCluster) {
-    let keys = cluster.credentials();
+    let credentials = cluster.credentials();
     let region = &cluster.layout.plan.region;
     let endpoints = cluster.endpoints();
-    let first = endpoints.first().map_or("", String::as_str);
+    let first_endpoint = endpoints.first().map_or("", String::as_str);
     let rdma = cluster.rdma_endpoints().join("  ");
     let rdma = if rdma.is_empty() {
         rdma
@@ -252,7 +252,7 @@ fn print_welcome(cluster: &LocalCluster) {
         .map_or_else(String::new, |address| {
             format!(
                 "  console     {}\n",
-                console::url(address, first.starts_with("https:"))
+                console::url(address, first_endpoint.starts_with("https:"))
             )
         });
     // Ignore write errors: a closed stdout must not stop the cluster.
@@ -261,7 +261,7 @@ fn print_welcome(cluster: &LocalCluster) {
         "\ntenfour is up: {} metadata replicas, {} nodes, {} gateway{}\n\n  S3          \
          {}\n{rdma}{console}  region      {region}\n  access key  {}\n  secret key  {}\n  \
          data        {}\n\nTry it:\n\n  export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} \
-         AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first}\n  aws s3 mb s3://photos\n  aws s3 \
+         AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first_endpoint}\n  aws s3 mb s3://photos\n  aws s3 \
          cp README.md s3://photos/\n  aws s3 ls --recursive s3://photos\n\n`tenfour status --data \
          {}` shows how it fares; Ctrl-C stops it.",
         cluster.metas.len(),
@@ -269,11 +269,11 @@ fn print_welcome(cluster: &LocalCluster) {
         cluster.gateways.len(),
         if cluster.gateways.len() == 1 { "" } else { "s" },
         endpoints.join("  "),
-        keys.access_key,
-        keys.secret_key,
+        credentials.access_key,
+        credentials.secret_key,
         cluster.layout.root.display(),
-        keys.access_key,
-        keys.secret_key,
+        credentials.access_key,
+        credentials.secret_key,
         cluster.layout.root.display(),
     );
 }

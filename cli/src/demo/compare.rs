@@ -85,10 +85,10 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
             .context("invalid object list")?;
     let client = list.client()?;
-    let next = std::sync::atomic::AtomicUsize::new(0);
+    let next_index = std::sync::atomic::AtomicUsize::new(0);
     let worker = async || -> Result<()> {
         loop {
-            let position = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let position = next_index.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let Some(object) = list.objects.get(position) else {
                 return Ok(());
             };

@@ -42,25 +42,25 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     println!("tenfour demo   seed {seed}   {}", dir.path().display());
     let result = tokio::select! {
         result = steps::run(&arguments, seed, dir.path()) => Some(result),
-        requested = tenfour_daemon::process::shutdown_signal(false) => { requested?; None }
+        signal_result = tenfour_daemon::process::shutdown_signal(false) => { signal_result?; None }
     };
-    let Some(failed) = result else {
+    let Some(failed_checks) = result else {
         // The child processes exit with this one, and the temporary directory is removed.
         bail!("stopped");
     };
-    if arguments.keep || !matches!(failed, Ok(0)) {
-        let kept = dir.keep();
-        println!("kept: {}", kept.display());
+    if arguments.keep || !matches!(failed_checks, Ok(0)) {
+        let kept_path = dir.keep();
+        println!("kept: {}", kept_path.display());
     }
-    match failed? {
+    match failed_checks? {
         0 => Ok(()),
-        failed => bail!("{failed} of the demo's checks failed"),
+        failed_checks => bail!("{failed_checks} of the demo's checks failed"),
     }
 }
 
 /// Amount of data to generate.
 struct DataSize {
-    large: ByteSize,
+    large_object_size: ByteSize,
     small_objects: u64,
 }
 
@@ -68,12 +68,12 @@ impl DataSize {
     fn from_arguments(arguments: &DemoArguments) -> Self {
         if arguments.small {
             Self {
-                large: ByteSize::mib(8),
+                large_object_size: ByteSize::mib(8),
                 small_objects: 50,
             }
         } else {
             Self {
-                large: ByteSize::mib(256),
+                large_object_size: ByteSize::mib(256),
                 small_objects: 1000,
             }
         }

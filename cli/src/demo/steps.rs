@@ -27,7 +27,7 @@ use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
 
 /// Number of nodes to kill: the most that 10+4 tolerates.
-const VICTIMS: usize = 4;
+const NODES_TO_KILL: usize = 4;
 /// Timeout of each wait in the demo.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of objects written concurrently.
@@ -156,13 +156,17 @@ impl<'a> Demo<'a> {
         self.list.client()?.create_bucket().await?;
         let data_size = DataSize::from_arguments(arguments);
         let objects = if arguments.files.is_empty() {
-            self.generate_objects("before", data_size.large.0, data_size.small_objects)
+            self.generate_objects(
+                "before",
+                data_size.large_object_size.0,
+                data_size.small_objects,
+            )
         } else {
-            from_files(&arguments.files)?
+            objects_from_files(&arguments.files)?
         };
         self.store("objects stored", objects.clone()).await?;
         self.wait_for_placement().await?;
-        let before = self
+        let initial_stripes = self
             .check_widths("every stripe has 14 durable shards", &BTreeSet::new())
             .await?;
 
@@ -170,21 +174,25 @@ impl<'a> Demo<'a> {
         self.read_back("every byte read back with 4 nodes dead", &objects)
             .await?;
 
-        let during = self.generate_objects(
+        let degraded_objects = self.generate_objects(
             "during",
-            data_size.large.0 / 4,
+            data_size.large_object_size.0 / 4,
             data_size.small_objects / 10,
         );
-        self.store("new objects stored with 4 nodes dead", during.clone())
+        self.store(
+            "new objects stored with 4 nodes dead",
+            degraded_objects.clone(),
+        )
+        .await?;
+        self.check_widths("each new stripe has 14 durable shards", &initial_stripes)
             .await?;
-        self.check_widths("each new stripe has 14 durable shards", &before)
+        self.read_back("the new objects read back", &degraded_objects)
             .await?;
-        self.read_back("the new objects read back", &during).await?;
 
         for victim in victims {
             if let Some(node) = self.cluster.nodes.get(victim) {
                 node.start().await;
-                node.ready(STEP_TIMEOUT.scaled()).await?;
+                node.wait_ready(STEP_TIMEOUT.scaled()).await?;
             }
         }
         let started = Instant::now();
@@ -200,8 +208,11 @@ impl<'a> Demo<'a> {
         self.wait_for_nodes().await;
         self.check_widths("every stripe has 14 durable shards again", &BTreeSet::new())
             .await?;
-        self.read_back("everything read back again", &[objects, during].concat())
-            .await
+        self.read_back(
+            "everything read back again",
+            &[objects, degraded_objects].concat(),
+        )
+        .await
     }
 
     /// Generates one large object, and small ones of 1 byte to 64 KiB.
@@ -215,15 +226,17 @@ impl<'a> Demo<'a> {
             .map(|_| self.random.random_range(1..=SMALL_BYTES_MAX))
             .collect::<Vec<_>>();
         let names = (0..small_objects).map(|number| format!("{prefix}/small/{number:04}"));
-        let all = std::iter::once((format!("{prefix}/large"), large_bytes)).chain(names.zip(sizes));
-        all.map(|(key, len)| StoredObject {
-            key,
-            content: Content::Pattern {
-                seed: self.random.random(),
-                len,
-            },
-        })
-        .collect()
+        let keys_and_sizes =
+            std::iter::once((format!("{prefix}/large"), large_bytes)).chain(names.zip(sizes));
+        keys_and_sizes
+            .map(|(key, len)| StoredObject {
+                key,
+                content: Content::Pattern {
+                    seed: self.random.random(),
+                    len,
+                },
+            })
+            .collect()
     }
 
     async fn store(&mut self, label: &str, objects: Vec<StoredObject>) -> Result<()> {
@@ -232,7 +245,7 @@ impl<'a> Demo<'a> {
             .iter()
             .map(|object| object.content.bytes())
             .sum::<Result<u64>>()?;
-        let bar = progress("storing", objects.len() as u64);
+        let bar = progress_bar("storing", objects.len() as u64);
         let client = self.list.client()?;
         let mut in_flight = tokio::task::JoinSet::new();
         for object in objects.clone() {
@@ -247,8 +260,8 @@ impl<'a> Demo<'a> {
                     .with_context(|| format!("object {:?}", object.key))
             });
         }
-        while let Some(done) = in_flight.join_next().await {
-            done??;
+        while let Some(result) = in_flight.join_next().await {
+            result??;
             bar.inc(1);
         }
         bar.finish_and_clear();
@@ -276,13 +289,13 @@ impl<'a> Demo<'a> {
         let WidthSummary {
             stripes,
             full,
-            min_intact: narrowest,
+            min_intact: min_intact_shards,
         } = widths(&self.gateway, &rows).await?;
         let passed = stripes > 0 && full == stripes;
         self.record(
             label,
             passed,
-            format!("{full} of {stripes} stripes; the worst has {narrowest} shards"),
+            format!("{full} of {stripes} stripes; the worst has {min_intact_shards} shards"),
         );
         Ok(rows.iter().map(|row| row.id).collect())
     }
@@ -290,14 +303,14 @@ impl<'a> Demo<'a> {
     /// Waits until every shard is on its own node. A shard that a slow node missed stays on a
     /// substitute until repair moves it, and killing that substitute would lose two shards.
     async fn wait_for_placement(&self) -> Result<()> {
-        let end = Instant::now() + STEP_TIMEOUT.scaled();
+        let deadline = Instant::now() + STEP_TIMEOUT.scaled();
         loop {
             let rows = all_stripes(self.cluster.metadata()).await?;
             let misplaced = rows.iter().filter(|row| !row.overrides.is_empty()).count();
             if misplaced == 0 {
                 return Ok(());
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 bail!(
                     "{misplaced} of {} stripes still have two shards on one node",
                     rows.len()
@@ -309,8 +322,9 @@ impl<'a> Demo<'a> {
 
     /// Waits until this process's gateway has reconnected to the restarted nodes.
     async fn wait_for_nodes(&self) {
-        let end = Instant::now() + STEP_TIMEOUT.scaled();
-        while self.gateway.connected_nodes() < self.cluster.nodes.len() && Instant::now() < end {
+        let deadline = Instant::now() + STEP_TIMEOUT.scaled();
+        while self.gateway.connected_nodes() < self.cluster.nodes.len() && Instant::now() < deadline
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -318,7 +332,7 @@ impl<'a> Demo<'a> {
     async fn kill_nodes(&mut self) -> Result<Vec<usize>> {
         let mut victims: Vec<usize> = (0..self.cluster.nodes.len()).collect();
         victims.shuffle(&mut self.random);
-        victims.truncate(VICTIMS);
+        victims.truncate(NODES_TO_KILL);
         let mut dead = Vec::new();
         for victim in &victims {
             let Some(node) = self.cluster.nodes.get(*victim) else {
@@ -339,7 +353,7 @@ impl<'a> Demo<'a> {
         let detail = format!("dead: {}", dead.join(", "));
         self.record(
             "4 of 14 nodes killed by SIGKILL",
-            dead.len() == VICTIMS,
+            dead.len() == NODES_TO_KILL,
             detail,
         );
         Ok(victims)
@@ -353,7 +367,7 @@ impl<'a> Demo<'a> {
         };
         let path = self.dir.join("list.json");
         write_private_text(&path, &serde_json::to_string(&list)?)?;
-        let dropped = drop_caches();
+        let cache_status = drop_caches();
         let started = Instant::now();
         let bar = ProgressBar::new_spinner()
             .with_message("reading back and comparing in a separate process …");
@@ -378,7 +392,7 @@ impl<'a> Demo<'a> {
         };
         let output_text = String::from_utf8_lossy(output_text);
         let detail = format!(
-            "{}, {}, {:.0} MB/s, {dropped}",
+            "{}, {}, {:.0} MB/s, {cache_status}",
             output_text.trim(),
             ByteSize(total),
             total as f64 / 1e6 / seconds
@@ -397,8 +411,8 @@ impl<'a> Demo<'a> {
     }
 }
 
-fn from_files(files: &[std::path::PathBuf]) -> Result<Vec<StoredObject>> {
-    let stored = |(number, path): (usize, &std::path::PathBuf)| {
+fn objects_from_files(files: &[std::path::PathBuf]) -> Result<Vec<StoredObject>> {
+    let to_object = |(number, path): (usize, &std::path::PathBuf)| {
         let name = path
             .file_name()
             .map(|name| name.to_string_lossy().into_owned())
@@ -408,7 +422,7 @@ fn from_files(files: &[std::path::PathBuf]) -> Result<Vec<StoredObject>> {
             content: Content::File(path.canonicalize().with_path(path)?),
         })
     };
-    files.iter().enumerate().map(stored).collect()
+    files.iter().enumerate().map(to_object).collect()
 }
 
 async fn put(client: &S3, object: &StoredObject) -> Result<()> {
@@ -420,7 +434,7 @@ async fn put(client: &S3, object: &StoredObject) -> Result<()> {
     Ok(())
 }
 
-fn progress(label: &'static str, length: u64) -> ProgressBar {
+fn progress_bar(label: &'static str, length: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:40} {pos}/{len} {elapsed}");
     ProgressBar::new(length)
         .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))

@@ -101,14 +101,14 @@ fn rdma_bench_compares_with_http() {
                 });
                 let row = row.unwrap_or_else(|| panic!("{operation} {bytes} {transport}: {text}"));
                 assert_eq!(row["failures"], 0);
-                for positive in [
+                for field in [
                     "operations_per_second",
                     "p50_us",
                     "client_and_gateway_cpu_us_per_operation",
                 ] {
                     assert!(
-                        row[positive].as_f64().is_some_and(|value| value > 0.0),
-                        "{positive}: {row}"
+                        row[field].as_f64().is_some_and(|value| value > 0.0),
+                        "{field}: {row}"
                     );
                 }
                 let breakdown = &row["breakdown"];
@@ -159,10 +159,10 @@ fn rdma_bench_compares_with_http() {
         .concat(),
     );
     assert!(text.contains("native / http"), "{text}");
-    let wrong = bench(&["rdma", "--data", &dir, "--fabric", "verbs"]).1;
+    let output = bench(&["rdma", "--data", &dir, "--fabric", "verbs"]).1;
     assert!(
-        !wrong.status.success()
-            && String::from_utf8_lossy(&wrong.stderr).contains("--fabric verbs")
+        !output.status.success()
+            && String::from_utf8_lossy(&output.stderr).contains("--fabric verbs")
     );
     up.stop();
 }
@@ -198,10 +198,10 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
             row["operation"] == operation && row["over"] == "http",
             "{row}"
         );
-        for positive in ["plain_ms", "encrypted_ms", "encrypted_mb_per_s"] {
+        for field in ["plain_ms", "encrypted_ms", "encrypted_mb_per_s"] {
             assert!(
-                row[positive].as_f64().is_some_and(|value| value > 0.0),
-                "{positive}: {row}"
+                row[field].as_f64().is_some_and(|value| value > 0.0),
+                "{field}: {row}"
             );
         }
     }
@@ -384,7 +384,7 @@ fn missing_prerequisites_are_reported() {
     assert!(stderr(&["rdma"]).contains("--data DIR"));
     assert!(stderr(&["rdma", "--data", "/nowhere"]).contains("no cluster found"));
     assert!(stderr(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"]).contains("at most 64MiB"));
-    let short = stderr(&[
+    let short_rounds_error = stderr(&[
         "rdma",
         "--data",
         "/nowhere",
@@ -394,8 +394,9 @@ fn missing_prerequisites_are_reported() {
         "1000",
     ]);
     assert!(
-        short.contains("slices of 6 ms") && short.contains("at least 500 ms"),
-        "{short}"
+        short_rounds_error.contains("slices of 6 ms")
+            && short_rounds_error.contains("at least 500 ms"),
+        "{short_rounds_error}"
     );
     assert!(stderr(&["train"]).contains("--data DIR"));
     assert!(stderr(&["train", "--part", "1MiB"]).contains("parts of at least 5MiB"));

@@ -37,24 +37,24 @@ fn small_demo_passes() {
 }
 
 /// Lists the files under `dir` that have any group or other permissions.
-fn open_to_others(dir: &Path) -> String {
-    let found = Command::new("find")
+fn non_private_files(dir: &Path) -> String {
+    let output = Command::new("find")
         .arg(dir)
         .args(["-perm", "/077"])
         .output()
         .expect("find");
-    String::from_utf8_lossy(&found.stdout).into_owned()
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 #[test]
 fn exit_status_reports_error_when_log_is_unwritable() {
-    let full = std::fs::File::options()
+    let dev_full = std::fs::File::options()
         .write(true)
         .open("/dev/full")
         .expect("open /dev/full");
     let status = Command::new(program())
         .args(["meta", "--config", "/nowhere"])
-        .stderr(full)
+        .stderr(dev_full)
         .status();
     assert_eq!(status.expect("failed to run the command").code(), Some(1));
 }
@@ -97,7 +97,7 @@ fn data_survives_restart() {
     });
     let keys = up.credentials.clone();
     assert_eq!(
-        open_to_others(&up.dir),
+        non_private_files(&up.dir),
         "",
         "the metadata holds all users' secret keys"
     );
@@ -116,7 +116,7 @@ fn data_survives_restart() {
         output_text.contains("TENFOUR_SECRET_KEY is out of date"),
         "{output_text}"
     );
-    assert_eq!(open_to_others(&up.dir), "");
+    assert_eq!(non_private_files(&up.dir), "");
     assert_eq!(up.credentials.secret_key, keys.secret_key);
     block_on(async {
         let client = up.client(0, "kept");
@@ -342,14 +342,14 @@ fn client_trusting_the_certificate_is_served_over_tls() {
          options = {'root_certificate': Path('cert.pem').read_bytes()}; store = S3Store('work', \
          endpoint=sys.argv[1], region='us-east-1', client_options=options); assert \
          bytes(obstore.get(store, 'key').bytes()) == Path('sent').read_bytes()";
-    let mut reading = Command::new(python);
-    reading
+    let mut obstore_command = Command::new(python);
+    obstore_command
         .args(["-c", read, &endpoint])
         .current_dir(temp_dir.path());
-    reading.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key);
-    reading.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key);
-    assert_success(&reading.output().expect("obstore"));
-    let measured = Command::new(program())
+    obstore_command.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key);
+    obstore_command.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key);
+    assert_success(&obstore_command.output().expect("obstore"));
+    let bench_output = Command::new(program())
         .args([
             "bench",
             "s3",
@@ -363,22 +363,22 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
         .output()
         .expect("bench");
-    assert_success(&measured);
+    assert_success(&bench_output);
 }
 
 #[test]
 fn conflicting_cluster_start_is_rejected() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
+    let Err(error) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
         panic!("a second cluster started in the same directory")
     };
-    assert!(rejected.contains("is already running in"), "{rejected}");
+    assert!(error.contains("is already running in"), "{error}");
     let port = up.endpoints[0].trim_start_matches("http://");
-    let other = temp_dir.path().join("other");
+    let other_dir = temp_dir.path().join("other");
     let output = Command::new(program())
         .args(["up", "--s3", port, "--data"])
-        .arg(&other)
+        .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
     let output_text = String::from_utf8_lossy(&output.stderr);
@@ -389,7 +389,7 @@ fn conflicting_cluster_start_is_rejected() {
     let port = "127.0.0.1:1";
     let output = Command::new(program())
         .args(["up", "--s3", port, "--rdma", port, "--data"])
-        .arg(&other)
+        .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
     let output_text = String::from_utf8_lossy(&output.stderr);
@@ -408,14 +408,14 @@ fn conflicting_cluster_start_is_rejected() {
         !output.status.success() && output_text.contains("3 nodes"),
         "{output_text}"
     );
-    let others = [
+    let other_root_env = [
         ("TENFOUR_ACCESS_KEY", "another"),
         ("TENFOUR_SECRET_KEY", "another-secret"),
     ];
-    let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &others) else {
+    let Err(error) = TestCluster::try_start(&temp_dir, 1, &[], &other_root_env) else {
         panic!("the cluster started with another root user")
     };
-    assert!(rejected.contains("root access key differs"), "{rejected}");
+    assert!(error.contains("root access key differs"), "{error}");
 }
 
 #[test]
@@ -712,7 +712,7 @@ fn users_own_their_buckets() {
             tenfour_client::S3::new(&up.endpoints[gateway], "us-east-1", "alices", user, secret)
                 .expect("client")
         };
-        let denied = |result: Result<_, ClientError>| matches!(result, Err(ClientError::Status { status, .. }) if status == 403);
+        let is_denied = |result: Result<_, ClientError>| matches!(result, Err(ClientError::Status { status, .. }) if status == 403);
         let alice = client(0, "alice", "a-secret-of-sixteen");
         alice.create_bucket().await.expect("the user's bucket");
         alice
@@ -720,7 +720,7 @@ fn users_own_their_buckets() {
             .await
             .expect("the user's object");
         assert!(
-            denied(
+            is_denied(
                 client(1, "bobby", "a-secret-of-sixteen")
                     .get_bytes("key", None)
                     .await
@@ -728,7 +728,7 @@ fn users_own_their_buckets() {
             "another user"
         );
         assert!(
-            denied(
+            is_denied(
                 client(1, "alice", "a-secret-of-sixteeN")
                     .get_bytes("key", None)
                     .await
@@ -736,7 +736,7 @@ fn users_own_their_buckets() {
             "a wrong secret"
         );
         assert!(
-            denied(
+            is_denied(
                 client(1, "nobody", "a-secret-of-sixteen")
                     .get_bytes("key", None)
                     .await
@@ -750,7 +750,7 @@ fn users_own_their_buckets() {
         admin(&["user", "disable", "alice"]);
         for gateway in 0..2 {
             assert!(
-                denied(
+                is_denied(
                     client(gateway, "alice", "a-secret-of-sixteen")
                         .get_bytes("key", None)
                         .await
@@ -764,8 +764,8 @@ fn users_own_their_buckets() {
             .await
             .expect("failed to re-enable");
 
-        let old = up.client(0, "alices");
-        let rotated = |key: &str| {
+        let old_root_client = up.client(0, "alices");
+        let rotate_secret = |key: &str| {
             let output_text = admin(&["user", "rotate-secret", key]);
             output_text
                 .lines()
@@ -773,12 +773,12 @@ fn users_own_their_buckets() {
                 .expect("a secret")
                 .to_owned()
         };
-        let secret = rotated("alice");
+        let secret = rotate_secret("alice");
         for gateway in 0..2 {
             let rejected = client(gateway, "alice", "a-secret-of-sixteen")
                 .get_bytes("key", None)
                 .await;
-            assert!(denied(rejected), "the rotated secret must be rejected");
+            assert!(is_denied(rejected), "the rotated secret must be rejected");
             let alice = client(gateway, "alice", &secret);
             alice
                 .get_compare("key", &Pattern::new(1, 10))
@@ -802,7 +802,7 @@ fn users_own_their_buckets() {
             .status();
         assert_eq!(exit_status.expect("admin").code(), Some(141));
         assert!(
-            denied(old.get_bytes("key", None).await),
+            is_denied(old_root_client.get_bytes("key", None).await),
             "root's old secret must be rejected"
         );
         let saved: Credentials = config::read(&up.dir.join("credentials")).expect("root's keys");

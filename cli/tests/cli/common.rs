@@ -140,12 +140,12 @@ impl TestCluster {
     pub fn node_pids(&self, numbers: &[u32]) -> Vec<u32> {
         numbers
             .iter()
-            .flat_map(|number| self.pids_of(&format!("node-{number:02}")))
+            .flat_map(|number| self.pids_by_name(&format!("node-{number:02}")))
             .collect()
     }
 
     /// Returns the pid of the process with this directory name; empty if it is not running.
-    pub fn pids_of(&self, name: &str) -> Vec<u32> {
+    pub fn pids_by_name(&self, name: &str) -> Vec<u32> {
         let dir = self.dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
         let processes = self.processes(role).into_iter();
@@ -157,7 +157,7 @@ impl TestCluster {
 
     /// Returns the pid and configuration file of each process with this role.
     fn processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
-        let mut found = Vec::new();
+        let mut matching = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
             let Some(pid) = entry
                 .file_name()
@@ -171,10 +171,10 @@ impl TestCluster {
             let words: Vec<&str> = command.split('\0').collect();
             let config = words.get(3).map(PathBuf::from).unwrap_or_default();
             if words.get(1) == Some(&role) && config.starts_with(&self.dir) {
-                found.push((pid, config));
+                matching.push((pid, config));
             }
         }
-        found
+        matching
     }
 
     /// Returns a process's log.
@@ -256,7 +256,7 @@ pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) ->
     let started = Instant::now();
     loop {
         match attempt().await {
-            Ok(done) => return done,
+            Ok(value) => return value,
             Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
     }

@@ -4,7 +4,7 @@ use crate::common::{TestCluster, TestDirectory, block_on, program, python_tool};
 use std::process::Command;
 use tenfour_client::Pattern;
 
-fn transport_of(up: &TestCluster, key: &str) -> String {
+fn transport_header(up: &TestCluster, key: &str) -> String {
     let client = up.client(0, "moved");
     let response = block_on(async move { client.get(key, None).await.expect("get") });
     response.headers()["x-tenfour-transport"]
@@ -50,7 +50,7 @@ fn transport_used_is_reported() {
         );
         store(&up, "object");
         assert_eq!(
-            transport_of(&up, "object"),
+            transport_header(&up, "object"),
             format!("http; fabric={expected_transport}")
         );
         let counters = &status(&up)["gateways"];
@@ -114,6 +114,7 @@ fn plaintext_is_absent_from_network_disks_logs_and_memory() {
         .args([script, program()])
         .output()
         .expect("unshare (util-linux)");
-    let stderr = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{stderr}");
+    let output_text =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{output_text}");
 }

@@ -17,7 +17,7 @@ const OBJECT_BYTES: u64 = 11 << 20;
 struct CrashingGateway {
     child: Child,
     endpoint: String,
-    file: PathBuf,
+    config_file: PathBuf,
 }
 
 impl CrashingGateway {
@@ -52,12 +52,12 @@ impl CrashingGateway {
         Self {
             child,
             endpoint: format!("http://{}", config.listen),
-            file,
+            config_file: file,
         }
     }
 
     /// Waits for the gateway to exit. Returns `false` if it had to be killed.
-    fn died(mut self) -> bool {
+    fn wait_for_exit(mut self) -> bool {
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(10) {
             if self.child.try_wait().expect("a child").is_some() {
@@ -75,7 +75,7 @@ impl Drop for CrashingGateway {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = std::fs::remove_file(&self.file);
+        let _ = std::fs::remove_file(&self.config_file);
     }
 }
 
@@ -117,15 +117,15 @@ fn duplicate_gateway_name_is_reported() {
 
 /// Returns each failpoint, with the object version expected after a crash there.
 fn crash_points() -> Vec<(String, ExpectedVersion)> {
-    let before = failpoints::NAMES
+    let pre_commit_points = failpoints::NAMES
         .iter()
         .take_while(|name| **name != failpoints::COMMITTING);
-    let mut crashes: Vec<(String, ExpectedVersion)> = before
+    let mut crashes: Vec<(String, ExpectedVersion)> = pre_commit_points
         .map(|name| ((*name).to_owned(), ExpectedVersion::Old))
         .collect();
-    crashes.extend((1..=15).map(|time| {
+    crashes.extend((1..=15).map(|occurrence| {
         (
-            format!("{}:{time}", failpoints::SENDING),
+            format!("{}:{occurrence}", failpoints::SENDING),
             ExpectedVersion::Old,
         )
     }));
@@ -149,15 +149,15 @@ fn put_is_atomic_at_every_gateway_crash_point() {
     block_on(async {
         let client = up.client(0, "crash");
         client.create_bucket().await.expect("bucket");
-        for (number, (stop_at, found)) in crash_points().into_iter().enumerate() {
+        for (number, (failpoint, expected_version)) in crash_points().into_iter().enumerate() {
             let (replaced, created) = (format!("replaced-{number}"), format!("created-{number}"));
             let old = Pattern::new(number as u64, 70_000);
             let new = Pattern::new(1000 + number as u64, OBJECT_BYTES);
             client.put(&replaced, old).await.expect("the first version");
             for (key, old) in [(&replaced, Some(&old)), (&created, None)] {
-                let gateway = CrashingGateway::start(&up, &test_dir, &stop_at);
+                let gateway = CrashingGateway::start(&up, &test_dir, &failpoint);
                 let keys = &up.credentials;
-                let crashing = S3::new(
+                let crashing_client = S3::new(
                     &gateway.endpoint,
                     "us-east-1",
                     "crash",
@@ -165,22 +165,23 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     &keys.secret_key,
                 )
                 .expect("client");
-                let response = crashing.put(key, new).await;
+                let response = crashing_client.put(key, new).await;
                 assert!(
                     response.is_err(),
-                    "{stop_at}: the PUT was acknowledged although the gateway should have crashed \
+                    "{failpoint}: the PUT was acknowledged although the gateway should have crashed \
                      first"
                 );
                 assert!(
-                    gateway.died(),
-                    "{stop_at}: the gateway did not reach the failpoint"
+                    gateway.wait_for_exit(),
+                    "{failpoint}: the gateway did not reach the failpoint"
                 );
-                let is_new = read(&client, key, old, &new)
+                let is_new = read_is_new_version(&client, key, old, &new)
                     .await
-                    .unwrap_or_else(|what| panic!("{stop_at}: {key}: {what}"));
+                    .unwrap_or_else(|error| panic!("{failpoint}: {key}: {error}"));
                 assert!(
-                    found == ExpectedVersion::Either || (found == ExpectedVersion::New) == is_new,
-                    "{stop_at}: {key}: is_new is {is_new}, but the expected version is {found:?}"
+                    expected_version == ExpectedVersion::Either
+                        || (expected_version == ExpectedVersion::New) == is_new,
+                    "{failpoint}: {key}: is_new is {is_new}, but the expected version is {expected_version:?}"
                 );
                 let listed = client.list(key, None, None).await.expect("list").objects;
                 let entries = |size: Option<u64>| -> Vec<(String, u64)> {
@@ -189,11 +190,11 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 let (replaced, kept) = (entries(Some(new.len())), entries(old.map(Pattern::len)));
                 // The crashed gateway's commit may still take effect between the read and the
                 // listing.
-                let may_still_commit = found == ExpectedVersion::Either && !is_new;
+                let may_still_commit = expected_version == ExpectedVersion::Either && !is_new;
                 assert!(
                     listed == if is_new { replaced.clone() } else { kept }
                         || may_still_commit && listed == replaced,
-                    "{stop_at}: is_new is {is_new}, but the listing is {listed:?}"
+                    "{failpoint}: is_new is {is_new}, but the listing is {listed:?}"
                 );
             }
         }
@@ -211,7 +212,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
 }
 
 /// Reads the key once, and returns whether it has the new version. Fails if it has neither version.
-async fn read(
+async fn read_is_new_version(
     client: &S3,
     key: &str,
     old: Option<&Pattern>,
@@ -264,17 +265,17 @@ fn fourteen_flushes_precede_the_response() {
         wait_until_traced(&nodes);
         let started = now();
         block_on(client.put("traced", Pattern::new(2, bytes))).expect("put");
-        let responded = now();
+        let responded_at = now();
         Command::new("kill")
             .args(["-INT", &strace.id().to_string()])
             .status()
             .expect("kill");
         strace.wait().expect("strace");
         let trace = std::fs::read_to_string(&log).expect("its log");
-        let flushed = flushed_nodes(&trace, &nodes, started, responded);
+        let flushed = flushed_nodes(&trace, &nodes, started, responded_at);
         assert_eq!(
             flushed, 14,
-            "{bytes} bytes: nodes that flushed between {started} and {responded}:\n{trace}"
+            "{bytes} bytes: nodes that flushed between {started} and {responded_at}:\n{trace}"
         );
     }
 }
@@ -306,21 +307,25 @@ fn wait_until_traced(pids: &[u32]) {
 
 /// Counts the processes with a successful fdatasync in the interval. Each log line is
 /// `thread time fdatasync(fd) = 0`.
-fn flushed_nodes(log: &str, pids: &[u32], started: f64, responded: f64) -> usize {
-    let flushing: Vec<u32> = log
+fn flushed_nodes(log: &str, pids: &[u32], started: f64, responded_at: f64) -> usize {
+    let flushing_threads: Vec<u32> = log
         .lines()
         .filter(|line| line.contains("fdatasync") && line.trim_end().ends_with("= 0"))
         .filter_map(|line| {
             let mut words = line.split_whitespace();
             let thread: u32 = words.next()?.parse().ok()?;
             let time: f64 = words.next()?.parse().ok()?;
-            (started..=responded).contains(&time).then_some(thread)
+            (started..=responded_at).contains(&time).then_some(thread)
         })
         .collect();
-    let belongs = |thread: u32, pid: u32| {
+    let is_thread_of = |thread: u32, pid: u32| {
         std::path::Path::new(&format!("/proc/{pid}/task/{thread}")).exists()
     };
     pids.iter()
-        .filter(|pid| flushing.iter().any(|thread| belongs(*thread, **pid)))
+        .filter(|pid| {
+            flushing_threads
+                .iter()
+                .any(|thread| is_thread_of(*thread, **pid))
+        })
         .count()
 }

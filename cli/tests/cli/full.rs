@@ -44,7 +44,7 @@ fn object(number: u64) -> (String, Pattern) {
 
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
 async fn fill(client: S3, first: u64) -> Vec<u64> {
-    let (mut stored, mut rejected) = (Vec::new(), 0);
+    let (mut stored, mut rejections) = (Vec::new(), 0);
     for number in (0..OBJECTS_MAX).map(|round| first + round * CLIENTS) {
         let (key, body) = object(number);
         match client.put(&key, body).await {
@@ -54,8 +54,8 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
                     text.contains("InsufficientStorage") && text.contains("these disks are full"),
                     "{text}"
                 );
-                rejected += 1;
-                if rejected == REJECTIONS {
+                rejections += 1;
+                if rejections == REJECTIONS {
                     return stored;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -98,12 +98,12 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let started = Instant::now();
     let stored: Vec<u64> = block_on(async {
         client.create_bucket().await.expect("bucket");
-        let filling: Vec<_> = (0..CLIENTS)
+        let fill_task: Vec<_> = (0..CLIENTS)
             .map(|first| tokio::spawn(fill(up.client(0, "brim"), first)))
             .collect();
         let mut stored = Vec::new();
-        for filling in filling {
-            stored.extend(filling.await.expect("it should terminate"));
+        for fill_task in fill_task {
+            stored.extend(fill_task.await.expect("it should terminate"));
         }
         stored
     });
@@ -139,25 +139,25 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let free = free
         .map(|(capacity, used)| capacity - used)
         .expect("numbers");
-    let left = status["space"]["object_bytes_left"]
+    let usable_bytes = status["space"]["object_bytes_left"]
         .as_u64()
         .expect("a number");
     assert!(
-        free > 100 << 20 && left < free / 3,
+        free > 100 << 20 && usable_bytes < free / 3,
         "free space on only three large disks is not usable capacity: {status:#}"
     );
 
     // The large nodes hold the most shards.
-    for lost in [&[13][..], &[2], &[12, 14], &[6, 13]] {
-        let pids = up.node_pids(lost);
-        assert_eq!(pids.len(), lost.len());
+    for lost_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
+        let pids = up.node_pids(lost_nodes);
+        assert_eq!(pids.len(), lost_nodes.len());
         signal(&pids, "-STOP");
         block_on(async {
             for (key, body) in stored.iter().map(|number| object(*number)) {
                 client
                     .get_compare(&key, &body)
                     .await
-                    .unwrap_or_else(|error| panic!("{key} without {lost:?}: {error}"));
+                    .unwrap_or_else(|error| panic!("{key} without {lost_nodes:?}: {error}"));
             }
         });
         signal(&pids, "-CONT");

@@ -53,8 +53,8 @@ fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
     let started = Instant::now();
     loop {
         let status = status(up);
-        let left = &status["rebalancing"];
-        let is_settled = left["slots_moving"] == 0 && left["slots_waiting"] == 0;
+        let rebalancing = &status["rebalancing"];
+        let is_settled = rebalancing["slots_moving"] == 0 && rebalancing["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
             // Counters are sampled before a heartbeat is sent, so only each node's second heartbeat
             // from now is guaranteed to be up to date.
@@ -70,13 +70,13 @@ fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
 fn fresh_status(up: &TestCluster) -> serde_json::Value {
     let started = Instant::now();
     loop {
-        let before = started.elapsed().as_millis() as u64;
+        let elapsed_ms = started.elapsed().as_millis() as u64;
         let status = status(up);
         let nodes = status["nodes"].as_array().expect("nodes");
         if nodes.iter().all(|node| {
             node["silent_ms"]
                 .as_u64()
-                .is_some_and(|silent| silent < before)
+                .is_some_and(|heartbeat_age_ms| heartbeat_age_ms < elapsed_ms)
         }) {
             return status;
         }
@@ -93,7 +93,7 @@ fn moved_bytes(status: &serde_json::Value) -> f64 {
 }
 
 /// Overwrites and reads a few keys until `stop` is set, counting the rounds in `done`.
-async fn load(client: &S3, stop: &AtomicBool, done: &AtomicU64) {
+async fn run_load(client: &S3, stop: &AtomicBool, completed_rounds: &AtomicU64) {
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
         let key = format!("load-{}", round % 8);
@@ -106,7 +106,7 @@ async fn load(client: &S3, stop: &AtomicBool, done: &AtomicU64) {
             .get_compare(&key, &pattern)
             .await
             .expect("a GET during rebalancing");
-        (round, _) = (round + 1, done.fetch_add(1, Ordering::Relaxed));
+        (round, _) = (round + 1, completed_rounds.fetch_add(1, Ordering::Relaxed));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -133,12 +133,12 @@ fn grow_drain_and_replace_nodes_under_load() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let stored: f64 = objects()
+    let stored_bytes: f64 = objects()
         .map(|(_, pattern)| shards_bytes(pattern.len()))
         .sum();
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, completed_rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        scope.spawn(|| block_on(load(&client, &stop, &done)));
+        scope.spawn(|| block_on(run_load(&client, &stop, &completed_rounds)));
         let stop_guard = StopOnDrop(&stop);
 
         let started = Instant::now();
@@ -147,12 +147,12 @@ fn grow_drain_and_replace_nodes_under_load() {
             text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 let in"),
             "{text}"
         );
-        let grown = wait_until_settled(&up);
+        let grown_status = wait_until_settled(&up);
         assert_eq!(
-            grown["nodes_that_may_be_lost"], 4,
-            "fourteen shards on fourteen nodes: {grown:#}"
+            grown_status["nodes_that_may_be_lost"], 4,
+            "fourteen shards on fourteen nodes: {grown_status:#}"
         );
-        let ratio = moved_bytes(&grown) / (stored * 12.0 / 15.0);
+        let ratio = moved_bytes(&grown_status) / (stored_bytes * 12.0 / 15.0);
         eprintln!(
             "3 to 15 nodes in {:.1?}: moved {ratio:.2} of the minimum",
             started.elapsed()
@@ -164,33 +164,35 @@ fn grow_drain_and_replace_nodes_under_load() {
                 .into_iter()
                 .chain(wait)
                 .collect::<Vec<_>>();
-            let rejected =
+            let error_text =
                 tenfour(&up, &remove).expect_err("the node holds shards and is not draining");
             assert!(
-                rejected.contains("tenfour admin node drain 2"),
-                "{rejected}"
+                error_text.contains("tenfour admin node drain 2"),
+                "{error_text}"
             );
         }
         let started = Instant::now();
         admin(&up, &["drain", "2", "--wait"]);
-        let drained = wait_until_settled(&up);
-        let ratio = (moved_bytes(&drained) - moved_bytes(&grown)) / (stored / 15.0);
+        let drained_status = wait_until_settled(&up);
+        let ratio =
+            (moved_bytes(&drained_status) - moved_bytes(&grown_status)) / (stored_bytes / 15.0);
         eprintln!(
             "one drained in {:.1?}: moved {ratio:.2} of the minimum",
             started.elapsed()
         );
         assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
-        assert_eq!(drained["nodes_that_may_be_lost"], 4);
+        assert_eq!(drained_status["nodes_that_may_be_lost"], 4);
         admin(&up, &["remove", "2"]);
-        let rejected = tenfour(&up, &["admin", "node", "drain", "3"]).expect_err("thirteen nodes");
-        assert!(rejected.contains("survive the loss of"), "{rejected}");
+        let error_text =
+            tenfour(&up, &["admin", "node", "drain", "3"]).expect_err("thirteen nodes");
+        assert!(error_text.contains("survive the loss of"), "{error_text}");
 
         // Take a new baseline, without the removed node's counters.
         let before = moved_bytes(&status(&up));
         let started = Instant::now();
         admin(&up, &["replace", "3", "--wait"]);
-        let replaced = wait_until_settled(&up);
-        let ratio = (moved_bytes(&replaced) - before) / (stored / 14.0);
+        let replaced_status = wait_until_settled(&up);
+        let ratio = (moved_bytes(&replaced_status) - before) / (stored_bytes / 14.0);
         eprintln!(
             "one replaced in {:.1?}: moved {ratio:.2} of the minimum",
             started.elapsed()
@@ -203,9 +205,9 @@ fn grow_drain_and_replace_nodes_under_load() {
     });
     eprintln!(
         "{} PUTs and GETs meanwhile, none failed",
-        done.load(Ordering::Relaxed)
+        completed_rounds.load(Ordering::Relaxed)
     );
-    assert!(done.load(Ordering::Relaxed) > 20);
+    assert!(completed_rounds.load(Ordering::Relaxed) > 20);
     block_on(compare(&client));
     let verified = tenfour(&up, &["admin", "verify"]).expect("every shard is intact");
     eprint!("{verified}");
@@ -241,7 +243,7 @@ fn remotely_removed_node_is_not_restarted() {
     up.stop();
     let up = TestCluster::start(&temp_dir, 1, &[]);
     let plan: Plan = config::read(&up.dir.join("cluster.toml")).expect("its plan");
-    assert_eq!(plan.node_numbers(), [1, 2, 3]);
+    assert_eq!(plan.node_ids(), [1, 2, 3]);
     assert_eq!(up.pids("node").len(), 3);
 }
 
@@ -259,8 +261,8 @@ fn metadata_replica_moves_to_another_machine() {
 
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
     let address = format!("localhost:{}", listen.port());
-    let rejected = replica(&["replace", "1", &address]).expect_err("no replica is running there");
-    assert!(rejected.contains("start it there first"), "{rejected}");
+    let error_text = replica(&["replace", "1", &address]).expect_err("no replica is running there");
+    assert!(error_text.contains("start it there first"), "{error_text}");
 
     let mut file: MetaFile =
         config::read(&up.dir.join("meta-2/config.toml")).expect("a replica configuration file");
@@ -268,15 +270,16 @@ fn metadata_replica_moves_to_another_machine() {
     file.peers.insert("9".to_owned(), listen.into());
     let config_file = temp_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &file).expect("the new replica's configuration file");
-    let mut new = Command::new(program());
+    let mut new_replica_command = Command::new(program());
     // Its log goes to a full disk.
     let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("open /dev/full"));
-    new.arg("meta")
+    new_replica_command
+        .arg("meta")
         .arg("--config")
         .arg(&config_file)
         .stdout(stdout)
         .stderr(stderr);
-    let _new = Process(new.spawn().expect("failed to start"));
+    let _new_replica = Process(new_replica_command.spawn().expect("failed to start"));
     let started = Instant::now();
     let output = loop {
         match replica(&["replace", "1", &address]) {
@@ -287,27 +290,27 @@ fn metadata_replica_moves_to_another_machine() {
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
 
     // The old replica has left, so the cluster survives losing it and one more.
-    signal(&up.pids_of("meta-1"), "-STOP");
+    signal(&up.pids_by_name("meta-1"), "-STOP");
     let started = Instant::now();
     loop {
-        let rejected = replica(&["remove", "2"]).expect_err("two replicas tolerate no failure");
-        if rejected.contains("--force") {
+        let error_text = replica(&["remove", "2"]).expect_err("two replicas tolerate no failure");
+        if error_text.contains("--force") {
             break;
         }
-        assert!(started.elapsed() < TIMEOUT, "{rejected}");
+        assert!(started.elapsed() < TIMEOUT, "{error_text}");
     }
-    let rejected = replica(&["replace", "2", &address]).expect_err("it is already a voter");
+    let error_text = replica(&["replace", "2", &address]).expect_err("it is already a voter");
     assert!(
-        rejected.contains("give the address of a new replica"),
-        "{rejected}"
+        error_text.contains("give the address of a new replica"),
+        "{error_text}"
     );
-    signal(&up.pids_of("meta-2"), "-STOP");
+    signal(&up.pids_by_name("meta-2"), "-STOP");
     block_on(async {
         eventually(async || client.get_compare(&key, &pattern).await).await;
         eventually(async || client.put("after", pattern).await).await;
     });
     signal(
-        &[up.pids_of("meta-1"), up.pids_of("meta-2")].concat(),
+        &[up.pids_by_name("meta-1"), up.pids_by_name("meta-2")].concat(),
         "-CONT",
     );
 }
@@ -324,8 +327,8 @@ impl Drop for StopOnDrop<'_> {
 /// Returns the total size of the shards of an object of `object` bytes.
 fn shards_bytes(object: u64) -> f64 {
     let stripe = |bytes: u64| tenfour_types::shard_bytes(bytes as usize) * 14;
-    let full: u64 = 10 << 20;
-    (0..object.div_ceil(full))
-        .map(|index| stripe((object - index * full).min(full)) as f64)
+    let full_stripe_bytes: u64 = 10 << 20;
+    (0..object.div_ceil(full_stripe_bytes))
+        .map(|index| stripe((object - index * full_stripe_bytes).min(full_stripe_bytes)) as f64)
         .sum()
 }

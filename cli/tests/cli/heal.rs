@@ -56,7 +56,7 @@ fn is_full_width(status: &serde_json::Value) -> bool {
 
 fn wait_until(
     up: &TestCluster,
-    what: &str,
+    description: &str,
     condition: impl Fn(&serde_json::Value) -> bool,
 ) -> serde_json::Value {
     let started = Instant::now();
@@ -67,7 +67,7 @@ fn wait_until(
         }
         assert!(
             started.elapsed() < REPAIR_TIMEOUT,
-            "{what}: not after {REPAIR_TIMEOUT:?}: {status:#}"
+            "{description}: not after {REPAIR_TIMEOUT:?}: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(300));
     }
@@ -120,7 +120,7 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
 }
 
 #[test]
-fn cluster_starts_despite_damaged_target_and_failing_node() {
+fn cluster_starts_despite_damaged_disk_and_failing_node() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &[]);
     let (body, node) = (Pattern::new(5, 3 << 20), up.dir.join("node-05"));
@@ -216,7 +216,7 @@ fn out_node_idles_until_returned_to_service() {
 fn node_handles_missing_unmounted_and_renumbered_disks() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
-    let [config_file, log, mounted, elsewhere, unmounted] =
+    let [config_file, log, mounted, moved_dir, unmounted] =
         ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
             .map(|name| temp_dir.path().join(name));
     let mut file: NodeFile =
@@ -249,22 +249,29 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     );
     stop(node);
 
-    std::fs::rename(&mounted, &elsewhere).expect("not mounted");
+    std::fs::rename(&mounted, &moved_dir).expect("not mounted");
     stop(start(&file, "none of the node's disks was found").0);
     let (node, _) = start(&file, "none of the node's disks was found");
-    std::fs::rename(&elsewhere, &mounted).expect("mounted");
+    std::fs::rename(&moved_dir, &mounted).expect("mounted");
     wait_for_log_text(&log, READY_LINE);
     stop(node);
 
-    let moved = vec![file.listen[0].replace("127.0.0.1", "127.0.0.2")];
-    let before = std::mem::replace(&mut file.listen, moved.clone());
+    let new_listen = vec![file.listen[0].replace("127.0.0.1", "127.0.0.2")];
+    let original_listen = std::mem::replace(&mut file.listen, new_listen.clone());
     stop(start(&file, READY_LINE).0);
 
-    let new = temp_dir.path().join("disk-31");
-    (file.targets, file.listen) = (vec![target(31, &new, 128 << 20)], before);
-    let (mut copied, _) = start(&file, "id = 2 is already in use");
-    assert!(!copied.0.wait().expect("it should terminate").success() && !new.exists());
-    file.listen = moved;
+    let new_disk_dir = temp_dir.path().join("disk-31");
+    (file.targets, file.listen) = (vec![target(31, &new_disk_dir, 128 << 20)], original_listen);
+    let (mut duplicate_node, _) = start(&file, "id = 2 is already in use");
+    assert!(
+        !duplicate_node
+            .0
+            .wait()
+            .expect("it should terminate")
+            .success()
+            && !new_disk_dir.exists()
+    );
+    file.listen = new_listen;
     let (node, _) = start(&file, READY_LINE);
     let log_text = wait_for_log_text(&log, "configuration does not list it");
     assert!(log_text.contains("target_id=t21"), "{log_text}");
@@ -358,14 +365,17 @@ fn node_is_up_while_slow_disk_is_still_opening() {
 }
 
 /// Waits until the log contains `what`, and returns the log.
-fn wait_for_log_text(log: &Path, what: &str) -> String {
+fn wait_for_log_text(log: &Path, expected_text: &str) -> String {
     let started = Instant::now();
     loop {
         let log_text = std::fs::read_to_string(log).expect("a log");
-        if log_text.contains(what) {
+        if log_text.contains(expected_text) {
             return log_text;
         }
-        assert!(started.elapsed() < REPAIR_TIMEOUT, "{what}: {log_text}");
+        assert!(
+            started.elapsed() < REPAIR_TIMEOUT,
+            "{expected_text}: {log_text}"
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -396,14 +406,14 @@ fn wiped_replica_rejoins_and_another_can_fail() {
     };
     wait_until(&up, "three voters", all_vote);
     // Stop an intact replica, so that a majority requires the new one.
-    let hung = up.pids_of("meta-3");
-    signal(&hung, "-STOP");
+    let stopped_pids = up.pids_by_name("meta-3");
+    signal(&stopped_pids, "-STOP");
     block_on(async {
         eventually(async || client.get_compare("before", &body).await).await;
         eventually(async || client.put("after", body).await).await;
         client.get_compare("after", &body).await.expect("get");
     });
-    signal(&hung, "-CONT");
+    signal(&stopped_pids, "-CONT");
 }
 
 /// Simulates bit rot by flipping a bit in every third block of a target's records. Returns the
@@ -421,9 +431,12 @@ fn corrupt(dir: &Path) -> usize {
             .expect("a segment");
         let blocks = segment.chunks(4096).enumerate().skip(2).step_by(3);
         for (number, block) in blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0)) {
-            let (at, bit) = (number % 4096, number % 8);
-            file.write_all_at(&[block[at] ^ (1 << bit)], (number * 4096 + at) as u64)
-                .expect("changed");
+            let (offset, bit) = (number % 4096, number % 8);
+            file.write_all_at(
+                &[block[offset] ^ (1 << bit)],
+                (number * 4096 + offset) as u64,
+            )
+            .expect("changed");
             flipped += 1;
         }
     }
@@ -446,11 +459,11 @@ fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
         wait_until(&up, "mended", |status| {
-            let is_noticed = (2..=5).any(|node| {
+            let is_detected = (2..=5).any(|node| {
                 up.log(&format!("node-{node:02}"))
                     .contains("found a bad shard")
             });
-            is_noticed
+            is_detected
                 && status["level"] == level
                 && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
         });
@@ -505,8 +518,8 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         "{status:#}"
     );
     assert!(scrub["ended_seconds_ago"].is_u64(), "{status:#}");
-    let verified = admin("verify");
-    let stripes: u64 = verified
+    let verify_output = admin("verify");
+    let stripes: u64 = verify_output
         .split_whitespace()
         .next()
         .and_then(|word| word.parse().ok())
@@ -516,6 +529,6 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
     let repaired = rebuilt(&status) - before;
     assert!(
         (21..=4 * stripes).contains(&repaired),
-        "only damaged shards are rebuilt: {repaired}, {verified}"
+        "only damaged shards are rebuilt: {repaired}, {verify_output}"
     );
 }

@@ -76,12 +76,12 @@ impl HostFiles {
         self.wait_for(role, || self.log(role).contains("tenfour: ready"));
     }
 
-    fn wait_for(&self, what: &str, condition: impl Fn() -> bool) {
+    fn wait_for(&self, description: &str, condition: impl Fn() -> bool) {
         let started = Instant::now();
         while !condition() {
             let logs = ["meta.log", "node.log", "gateway.log"]
                 .map(|log| std::fs::read_to_string(self.path(log)));
-            assert!(started.elapsed() < TIMEOUT, "{what}: {logs:?}");
+            assert!(started.elapsed() < TIMEOUT, "{description}: {logs:?}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
@@ -104,7 +104,7 @@ fn stop(mut process: Process) {
     assert!(process.0.wait().expect("it should terminate").success());
 }
 
-fn cluster() -> HostFiles {
+fn write_cluster_files() -> HostFiles {
     let files = HostFiles {
         dir: TestDirectory::new(),
         first_port: free_ports(3),
@@ -153,14 +153,14 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
         eprintln!("SKIPPED: only root can mount a file");
         return;
     }
-    let files = cluster();
+    let files = write_cluster_files();
     files.write_hosts("");
     let config = files.path("meta").display().to_string();
-    let early = files
+    let early_start_output = files
         .command(&["meta", "--config", &config])
         .output()
         .expect("failed to run the command");
-    let stderr = String::from_utf8_lossy(&early.stderr);
+    let stderr = String::from_utf8_lossy(&early_start_output.stderr);
     assert!(
         stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""),
         "{stderr}"

@@ -17,7 +17,7 @@ use tenfour_types::MetaGroupId;
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// `ETC` stands for each host's configuration directory.
-const FILE: &str = r#"
+const CONFIG_TEMPLATE: &str = r#"
 [cluster]
 id = "000000000000000000000000000000a7"
 key_file = "ETC/cluster.key"
@@ -56,7 +56,7 @@ impl Hosts {
             let write = |name: &str, text: &str| fs::write(etc.join(name), text).expect("a file");
             write(
                 "cluster.toml",
-                &FILE.replace("ETC", &etc.display().to_string()),
+                &CONFIG_TEMPLATE.replace("ETC", &etc.display().to_string()),
             );
             write("cluster.key", &"5e".repeat(32));
             write(
@@ -71,7 +71,7 @@ impl Hosts {
         self.0.path().join(host)
     }
 
-    fn file(&self, host: &str) -> String {
+    fn config_file(&self, host: &str) -> String {
         self.etc(host).join("cluster.toml").display().to_string()
     }
 
@@ -79,7 +79,7 @@ impl Hosts {
         let log = File::create(self.etc(host).join(format!("{role}.log"))).expect("its log");
         let mut command = Command::new(program());
         command
-            .args([role, "--host", host, "--config", &self.file(host)])
+            .args([role, "--host", host, "--config", &self.config_file(host)])
             .stdin(Stdio::null());
         command
             .stdout(log.try_clone().expect("its log"))
@@ -96,8 +96,15 @@ impl Hosts {
     }
 
     /// Runs `tenfour join` for a new host at address `127.78.0.{number}`.
-    fn join(&self, host: &str, number: u32, via: &str, token: &str, extra_args: &[&str]) -> Output {
-        let (into, address) = (
+    fn join(
+        &self,
+        host: &str,
+        number: u32,
+        seed_address: &str,
+        token: &str,
+        extra_args: &[&str],
+    ) -> Output {
+        let (config_dir, address) = (
             self.etc(host).display().to_string(),
             format!("127.78.0.{number}"),
         );
@@ -105,11 +112,11 @@ impl Hosts {
         command
             .args([
                 "join",
-                via,
+                seed_address,
                 "--host",
                 host,
                 "--into",
-                &into,
+                &config_dir,
                 "--address",
                 &address,
             ])
@@ -129,12 +136,16 @@ impl Hosts {
                 let mut section = read_cluster_section(&file).expect("its file");
                 section.add_known_replicas(&file);
                 let status = connect(&section).await.ok()?.status().await.ok()?;
-                let votes = |group| {
+                let has_expected_voters = |group| {
                     status
                         .group(MetaGroupId(group))
                         .is_some_and(|view| view.voters == voters)
                 };
-                Some(votes(0) && votes(1) && status.tolerated_failures() == Some(1))
+                Some(
+                    has_expected_voters(0)
+                        && has_expected_voters(1)
+                        && status.tolerated_failures() == Some(1),
+                )
             })
         };
         wait_until(
@@ -205,7 +216,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         .for_each(|host| hosts.wait_until_ready(host, "meta"));
     let mut node = hosts.start("store", "node");
     hosts.wait_until_ready("store", "node");
-    admin(&["lay-groups"], &hosts.file("store"));
+    admin(&["lay-groups"], &hosts.config_file("store"));
     let mut gateway = hosts.start("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
     let client = S3::new(
@@ -222,31 +233,34 @@ fn all_replicas_are_replaced_without_editing_files() {
     });
 
     // A host without a valid token receives nothing.
-    let revoked = admin(&["token", "create"], &hosts.file("meta-1"));
-    admin(&["token", "revoke", &revoked], &hosts.file("meta-2"));
-    let rejected = hosts.join("new-node", 5, "127.78.0.3", &revoked, &[]);
+    let revoked_token = admin(&["token", "create"], &hosts.config_file("meta-1"));
+    admin(
+        &["token", "revoke", &revoked_token],
+        &hosts.config_file("meta-2"),
+    );
+    let rejected = hosts.join("new-node", 5, "127.78.0.3", &revoked_token, &[]);
     assert!(
         !rejected.status.success() && output_text(&rejected).contains("revoked"),
         "{rejected:?}"
     );
-    let foreign = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
+    let unknown_token_output = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
     assert!(
-        !foreign.status.success()
-            && output_text(&foreign).contains("does not recognise this token"),
-        "{foreign:?}"
+        !unknown_token_output.status.success()
+            && output_text(&unknown_token_output).contains("does not recognise this token"),
+        "{unknown_token_output:?}"
     );
     assert!(!hosts.etc("new-node").exists());
 
     let token = admin(
         &["token", "create", "--for", "30min", "--roles", "meta,node"],
-        &hosts.file("meta-1"),
+        &hosts.config_file("meta-1"),
     );
-    let listed = admin(&["token", "list"], &hosts.file("meta-1"));
+    let listed = admin(&["token", "list"], &hosts.config_file("meta-1"));
     assert!(
         listed.contains(&token[..16]) && !listed.contains(&token[16..]),
         "{listed}"
     );
-    let gateway_too = hosts.join(
+    let gateway_role_output = hosts.join(
         "new-node",
         5,
         "127.78.0.1",
@@ -254,11 +268,11 @@ fn all_replicas_are_replaced_without_editing_files() {
         &["--roles", "node,gateway"],
     );
     assert!(
-        output_text(&gateway_too).contains("not for gateway"),
-        "{gateway_too:?}"
+        output_text(&gateway_role_output).contains("not for gateway"),
+        "{gateway_role_output:?}"
     );
     let disk = hosts.etc("new-node").join("disk-7").display().to_string();
-    let joined = hosts.join(
+    let join_output = hosts.join(
         "new-node",
         5,
         "127.78.0.1",
@@ -266,12 +280,12 @@ fn all_replicas_are_replaced_without_editing_files() {
         &["--disks", &disk, "--capacity", "256MiB"],
     );
     assert!(
-        joined.status.success() && output_text(&joined).contains("host 5"),
-        "{joined:?}"
+        join_output.status.success() && output_text(&join_output).contains("host 5"),
+        "{join_output:?}"
     );
     let new_node = hosts.start("new-node", "node");
     hosts.wait_until_ready("new-node", "node");
-    admin(&["node", "add", "5"], &hosts.file("new-node"));
+    admin(&["node", "add", "5"], &hosts.config_file("new-node"));
 
     // Each new replica gets a new id, and needs no further command.
     let mut replicas = Vec::new();
@@ -280,16 +294,16 @@ fn all_replicas_are_replaced_without_editing_files() {
         (second, "meta-2", "127.78.0.3", [3, 6, 7]),
         (third, "3", "127.78.0.6", [6, 7, 8]),
     ];
-    for ((old, lost, via, voters), number) in losses.into_iter().zip(6..) {
+    for ((old, lost, seed_address, voters), number) in losses.into_iter().zip(6..) {
         drop(old);
         let host = format!("new-meta-{number}");
-        let joined = hosts.join(&host, number, via, &token, &["--replace", lost]);
-        assert!(joined.status.success(), "{joined:?}");
+        let join_output = hosts.join(&host, number, seed_address, &token, &["--replace", lost]);
+        assert!(join_output.status.success(), "{join_output:?}");
         replicas.push(hosts.start(&host, "meta"));
         hosts.wait_for_voters(&voters);
         hosts.wait_for_cached_replicas(&voters.map(|id| id as u32));
     }
-    let table = read_table(Path::new(&hosts.file("store"))).expect("its file");
+    let table = read_table(Path::new(&hosts.config_file("store"))).expect("its file");
     assert_eq!(
         table["host"].as_array().map(Vec::len),
         Some(2),

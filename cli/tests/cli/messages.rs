@@ -29,7 +29,7 @@ fn io_errors_name_the_path() {
     std::fs::write(&key, "5e".repeat(32)).expect("the key");
     std::fs::write(&file, "").expect("a file");
     // A path below a regular file fails even for root, who bypasses permissions.
-    let below = format!("{file}/below");
+    let invalid_path = format!("{file}/below");
     let write_config = |name: &str, options: &str, key: &str| {
         let config = path(name);
         std::fs::write(&config, format!("{options}\n{CLUSTER}key_file = '{key}'\n"))
@@ -40,31 +40,31 @@ fn io_errors_name_the_path() {
     let node = write_config(
         "node",
         &format!("id = 1\nlisten = ['127.0.0.1:0']\n{target}"),
-        &below,
+        &invalid_path,
     );
     let meta = |dir: &str| {
         format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{dir}'\npeers = {{ 1 = '127.0.0.1:1' }}")
     };
-    let replica = write_config("meta", &meta(&below), &key);
+    let replica = write_config("meta", &meta(&invalid_path), &key);
     let bootstrap = format!(
-        "bootstrap = true\ncredentials_file = '{below}'\n{}",
+        "bootstrap = true\ncredentials_file = '{invalid_path}'\n{}",
         meta(&path("replica"))
     );
     let bootstrap = write_config("founder", &bootstrap, &key);
     let gateway = "listen = '127.0.0.1:0'";
-    let tls = format!("{gateway}\ntls = {{ certificate = '{below}', key = '{key}' }}");
+    let tls = format!("{gateway}\ntls = {{ certificate = '{invalid_path}', key = '{key}' }}");
     let tls = write_config("tls", &tls, &key);
     let counters = write_config(
         "counters",
-        &format!("{gateway}\ncounters = '{below}'"),
+        &format!("{gateway}\ncounters = '{invalid_path}'"),
         &key,
     );
     for arguments in [
-        &["status", "--data", &below][..],
-        &["status", "--config", &below],
-        &["up", "--data", &below],
-        &["exporter", "--data", &below],
-        &["admin", "restore-metadata", "--data", &below],
+        &["status", "--data", &invalid_path][..],
+        &["status", "--config", &invalid_path],
+        &["up", "--data", &invalid_path],
+        &["exporter", "--data", &invalid_path],
+        &["admin", "restore-metadata", "--data", &invalid_path],
         &["admin", "user", "list", "--config", &node],
         &["meta", "--config", &replica],
         &["meta", "--config", &bootstrap],
@@ -72,7 +72,7 @@ fn io_errors_name_the_path() {
         &["gateway", "--config", &counters],
     ] {
         let stderr = run_expecting_failure(arguments);
-        assert!(stderr.contains(&below), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(&invalid_path), "{arguments:?}: {stderr}");
     }
 }
 
@@ -136,13 +136,13 @@ fn broken_pipe_gives_conventional_exit_status() {
         "--milliseconds",
         "1",
     ];
-    let (mut stderr, errors) = std::io::pipe().expect("a pipe");
+    let (mut stderr, stderr_writer) = std::io::pipe().expect("a pipe");
     let mut command = Command::new(program());
     command
         .args(arguments)
         .stdin(Stdio::null())
         .stdout(writer)
-        .stderr(errors);
+        .stderr(stderr_writer);
     drop(reader);
     let status = command.status().expect("failed to run the command");
     drop(command);

@@ -19,10 +19,10 @@ use tenfour_daemon::log::LogFormat;
 /// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{what}");
+        assert!(started.elapsed() < TIMEOUT, "{description}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -83,19 +83,20 @@ fn slow_disk_is_reported_within_a_minute() {
         let slowest = &rates["disks"][0];
         if slowest["disk"] == 7 && slowest["is_slow"] == true {
             assert!(slowest["flush_seconds"].as_f64() > Some(0.1), "{slowest}");
-            assert!(
-                rates["operations"]
-                    .as_array()
-                    .is_some_and(|all| all.iter().any(|one| one["operation"] == "PutObject"))
-            );
+            assert!(rates["operations"].as_array().is_some_and(|operations| {
+                operations
+                    .iter()
+                    .any(|operation| operation["operation"] == "PutObject")
+            }));
             break;
         }
         assert!(started.elapsed() < TIMEOUT, "{rates}");
     }
-    let shown = String::from_utf8(tenfour(&up, &["top", "--once"]).stdout).expect("text");
+    let top_output = String::from_utf8(tenfour(&up, &["top", "--once"]).stdout).expect("text");
     assert!(
-        shown.contains("SLOW compared with the others: t7 of n7") && shown.contains("/slow/object"),
-        "{shown}"
+        top_output.contains("SLOW compared with the others: t7 of n7")
+            && top_output.contains("/slow/object"),
+        "{top_output}"
     );
     stop.send(()).expect("failed to run the command");
     load.join().expect("the load");
@@ -103,7 +104,7 @@ fn slow_disk_is_reported_within_a_minute() {
 }
 
 /// Starts a mock trace collector. Returns its URL, and a channel with the body of each POST.
-fn collector() -> (String, mpsc::Receiver<String>) {
+fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("its address"));
     let (sender, bodies) = mpsc::channel();
@@ -146,7 +147,10 @@ fn referenced_metrics() -> BTreeSet<String> {
     let mut metrics = BTreeSet::new();
     for path in dashboards.chain([deploy.join("prometheus/tenfour.rules.yml")]) {
         let text = std::fs::read_to_string(&path).expect("a file");
-        let expressions: String = match path.extension().is_some_and(|end| end == "json") {
+        let expressions: String = match path
+            .extension()
+            .is_some_and(|extension| extension == "json")
+        {
             true => {
                 let dashboard: Value = serde_json::from_str(&text).expect("a dashboard");
                 let panels = dashboard["panels"].as_array().expect("panels").iter();
@@ -174,11 +178,14 @@ fn referenced_metrics() -> BTreeSet<String> {
 fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &[]);
-    let (endpoint, traces) = collector();
+    let (endpoint, traces) = start_mock_collector();
     let mut file: GatewayFile =
         config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway configuration file");
-    let ports = free_ports(2);
-    let (listen, metrics) = (([127, 0, 0, 1], ports), ([127, 0, 0, 1], ports + 1));
+    let first_port = free_ports(2);
+    let (listen, metrics) = (
+        ([127, 0, 0, 1], first_port),
+        ([127, 0, 0, 1], first_port + 1),
+    );
     (file.name, file.counters, file.listen) = (Some("another".to_owned()), None, listen.into());
     (file.metrics, file.metrics_buckets, file.log_format) =
         (Some(metrics.into()), 10, Some(LogFormat::Json));
@@ -197,13 +204,13 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         .stdout(Stdio::null());
     command.stderr(std::fs::File::create(&log).expect("its log"));
     let extra_gateway = Process(command.spawn().expect("failed to start"));
-    let metrics_address = format!("127.0.0.1:{}", ports + 1);
+    let metrics_address = format!("127.0.0.1:{}", first_port + 1);
     wait_until("it shows metrics", || {
         std::net::TcpStream::connect(&metrics_address).is_ok()
     });
 
     let keys = &up.credentials;
-    let address = format!("http://127.0.0.1:{ports}");
+    let address = format!("http://127.0.0.1:{first_port}");
     let client = tenfour_client::S3::new(
         &address,
         "us-east-1",
@@ -324,11 +331,14 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     ] {
         assert!(contents.contains(member), "{contents}");
     }
-    let all = Command::new("tar")
+    let archive_contents = Command::new("tar")
         .arg("-xzOf")
         .arg(&archive)
         .output()
         .expect("tar");
-    let all = String::from_utf8_lossy(&all.stdout);
-    assert!(all.contains("nodes_that_may_be_lost") && !all.contains(&keys.secret_key));
+    let archive_contents = String::from_utf8_lossy(&archive_contents.stdout);
+    assert!(
+        archive_contents.contains("nodes_that_may_be_lost")
+            && !archive_contents.contains(&keys.secret_key)
+    );
 }

@@ -69,8 +69,8 @@ fn three_hosts_run_from_one_config_file() {
         "--gateways",
         "1",
     ];
-    let created = run(&[&["config", "new", &dir_text][..], &hosts].concat());
-    assert!(created.status.success(), "{created:?}");
+    let new_output = run(&[&["config", "new", &dir_text][..], &hosts].concat());
+    assert!(new_output.status.success(), "{new_output:?}");
 
     // The three hosts share this machine, so give each its own address and directories.
     let file = dir.join("cluster.toml");
@@ -99,13 +99,13 @@ fn three_hosts_run_from_one_config_file() {
     }
     std::fs::write(&file, text).expect("the file");
     let config = file.display().to_string();
-    let checked = run(&["config", "check", &config]);
-    let stdout = String::from_utf8_lossy(&checked.stdout);
+    let check_output = run(&["config", "check", &config]);
+    let stdout = String::from_utf8_lossy(&check_output.stdout);
     assert!(
-        checked.status.success()
+        check_output.status.success()
             && stdout.contains("storage-3")
             && stdout.contains("127.77.0.3:9000"),
-        "{checked:?}"
+        "{check_output:?}"
     );
 
     let names = ["storage-1", "storage-2", "storage-3"];
@@ -118,15 +118,19 @@ fn three_hosts_run_from_one_config_file() {
     }
     let groups_created = run(&["admin", "lay-groups", "--config", &config]);
     assert!(groups_created.status.success(), "{groups_created:?}");
-    for output in [&created, &checked, &groups_created] {
+    for output in [&new_output, &check_output, &groups_created] {
         let warning = String::from_utf8_lossy(&output.stderr);
         assert!(
             warning.contains(HOST_LOSS_WARNING) && warning.contains("any 1 disk"),
             "{output:?}"
         );
     }
-    let elsewhere = run(&["gateway", "--config", &config, "--host", "storage-1"]);
-    assert_eq!(elsewhere.status.code(), Some(77), "{elsewhere:?}");
+    let wrong_host_output = run(&["gateway", "--config", &config, "--host", "storage-1"]);
+    assert_eq!(
+        wrong_host_output.status.code(),
+        Some(77),
+        "{wrong_host_output:?}"
+    );
     processes.insert(0, start(&dir, "storage-3", "gateway"));
     wait_until_ready(&dir, "storage-3", "gateway");
 
@@ -153,7 +157,7 @@ fn three_hosts_run_from_one_config_file() {
 }
 
 #[test]
-fn config_new_warns_only_of_losses_that_are_not_survived() {
+fn config_new_warns_about_insufficient_fault_tolerance() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     for (hosts, replicas, expected) in [
         (4, "3", [false, false]),

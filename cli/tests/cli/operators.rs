@@ -25,12 +25,12 @@ const SSE: &str = "x-amz-server-side-encryption";
 const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
 /// Runs a command with `--data`, and returns its output.
-fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
+fn tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let mut command = Command::new(program());
     command
         .args(arguments)
         .arg("--data")
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .stdin(Stdio::null());
     command.output().expect("failed to run the command")
 }
@@ -42,9 +42,9 @@ fn output_text(output: &Output) -> String {
 }
 
 /// Returns the leases that hold back garbage collection, with their gateways' names.
-fn leases(up: &TestCluster) -> BTreeMap<LeaseId, String> {
+fn leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
         match metadata
@@ -70,23 +70,23 @@ fn http_get(port: u16, path: &str) -> std::io::Result<String> {
     stream.read_to_string(&mut response).map(|_| response)
 }
 
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{what}");
+        assert!(started.elapsed() < TIMEOUT, "{description}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-/// Starts an extra gateway next to those of `up`, with its own configuration file.
+/// Starts an extra gateway next to those of `cluster`, with its own configuration file.
 struct ExtraGateway<'a> {
-    up: &'a TestCluster,
+    cluster: &'a TestCluster,
     test_dir: &'a TestDirectory,
 }
 
 impl ExtraGateway<'_> {
     fn start(&self, change: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
-        let mut file: GatewayFile = config::read(&self.up.dir.join("gateway-1/config.toml"))
+        let mut file: GatewayFile = config::read(&self.cluster.dir.join("gateway-1/config.toml"))
             .expect("a gateway configuration file");
         (file.name, file.counters) = (Some("another".to_owned()), None);
         change(&mut file);
@@ -108,7 +108,7 @@ impl ExtraGateway<'_> {
     }
 
     /// Starts a gateway that must fail, and returns its log.
-    fn fail(&self, change: impl FnOnce(&mut GatewayFile)) -> String {
+    fn start_expecting_failure(&self, change: impl FnOnce(&mut GatewayFile)) -> String {
         let (mut child, log) = self.start(change);
         assert!(!child.wait().expect("it should terminate").success());
         std::fs::read_to_string(log).expect("its log")
@@ -118,22 +118,22 @@ impl ExtraGateway<'_> {
 #[test]
 fn console_listens_as_configured_and_s3_is_independent() {
     let test_dir = TestDirectory::new();
-    let ports = free_ports(2);
-    let up = TestCluster::start(
+    let base_port = free_ports(2);
+    let cluster = TestCluster::start(
         &test_dir,
         1,
         &[
             "--nodes",
             "1",
             "--console-listen",
-            &format!("127.0.0.1:{ports}"),
+            &format!("127.0.0.1:{base_port}"),
         ],
     );
     let serves = |port, path: &str| {
         http_get(port, path).is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
     };
-    wait_until("the console is served", || serves(ports, "/-/console/"));
-    let status = tenfour(&up, &["status", "--json"]).stdout;
+    wait_until("the console is served", || serves(base_port, "/-/console/"));
+    let status = tenfour(&cluster, &["status", "--json"]).stdout;
     let status: serde_json::Value = serde_json::from_slice(&status).expect("JSON");
     assert!(
         status["health"]["sentence"]
@@ -144,43 +144,45 @@ fn console_listens_as_configured_and_s3_is_independent() {
 
     // The extra gateway is configured with the same console port, which is in use.
     let extra_gateway = ExtraGateway {
-        up: &up,
+        cluster: &cluster,
         test_dir: &test_dir,
     };
-    let (child, log) = extra_gateway.start(|file| file.listen = ([127, 0, 0, 1], ports + 1).into());
+    let (child, log) =
+        extra_gateway.start(|file| file.listen = ([127, 0, 0, 1], base_port + 1).into());
     let child = Process(child);
     wait_until("it serves without a console", || {
-        serves(ports + 1, "/-/ready")
+        serves(base_port + 1, "/-/ready")
     });
     let log = || std::fs::read_to_string(&log).expect("its log");
     wait_until("it says so", || {
         log().contains("failed to serve the console")
     });
     drop(child);
-    up.stop();
+    cluster.stop();
 }
 
 #[test]
 fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let names = || leases(&up).into_values().collect::<Vec<_>>();
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
+    let names = || leases(&cluster).into_values().collect::<Vec<_>>();
     let (before, extra_gateway) = (
-        leases(&up),
+        leases(&cluster),
         ExtraGateway {
-            up: &up,
+            cluster: &cluster,
             test_dir: &test_dir,
         },
     );
 
     // A gateway with the same name and port fails to bind, without disturbing the running one.
-    let log = extra_gateway.fail(|file| file.name = Some("gateway-1".to_owned()));
+    let log =
+        extra_gateway.start_expecting_failure(|file| file.name = Some("gateway-1".to_owned()));
     assert!(log.contains("Another process is using the port"), "{log}");
-    assert_eq!(leases(&up), before);
+    assert_eq!(leases(&cluster), before);
     // This gateway fails only after it has taken its lease.
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = free_ports(1);
-    let log = extra_gateway.fail(|file| {
+    let log = extra_gateway.start_expecting_failure(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
         file.rdma_listen = vec![format!(
             "tcp:{}",
@@ -219,17 +221,17 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
     assert!(
         rejected.is_some_and(|text| text.contains("lifecycle_day = 0: must be between 1s and 24h"))
     );
-    let up = TestCluster::start(&test_dir, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
+    let cluster = TestCluster::start(&test_dir, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
     block_on(async {
         let (client, keys) = (
-            up.client(0, "logs"),
+            cluster.client(0, "logs"),
             ["1", "2", "3", "4", "5", "6", "7", "8"],
         );
         client.create_bucket().await.expect("a bucket");
         for key in keys {
             client.put(key, Pattern::new(1, 1)).await.expect("put");
         }
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
         let command = async |command| {
@@ -280,7 +282,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
-    let status = output_text(&tenfour(&up, &["status"]));
+    let status = output_text(&tenfour(&cluster, &["status"]));
     assert!(
         status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "),
         "{status}"
@@ -290,13 +292,16 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
 #[test]
 fn command_errors_suggest_a_fix() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let add = |arguments: &[&str]| tenfour(&up, &[&["admin", "user", "add"], arguments].concat());
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
+    let add =
+        |arguments: &[&str]| tenfour(&cluster, &[&["admin", "user", "add"], arguments].concat());
     assert!(add(&["alice"]).status.success());
-    let again = add(&["alice"]);
-    let text = output_text(&again);
+    let duplicate = add(&["alice"]);
+    let text = output_text(&duplicate);
     assert!(
-        !again.status.success() && text.contains("rotate-secret") && text.contains("--access-key"),
+        !duplicate.status.success()
+            && text.contains("rotate-secret")
+            && text.contains("--access-key"),
         "{text}"
     );
     assert!(
@@ -305,7 +310,7 @@ fn command_errors_suggest_a_fix() {
     );
 
     let bucket = |arguments: &[&str]| {
-        let output = tenfour(&up, &[&["admin", "bucket"], arguments].concat());
+        let output = tenfour(&cluster, &[&["admin", "bucket"], arguments].concat());
         (output.status.success(), output_text(&output))
     };
     assert!(bucket(&["create", "photos"]).0 && bucket(&["create", "hers", "--owner", "ALICE-2"]).0);
@@ -316,17 +321,17 @@ fn command_errors_suggest_a_fix() {
     );
     let (created, text) = bucket(&["create", "other", "--owner", "nobody"]);
     assert!(!created && text.contains("admin user list"), "{text}");
-    block_on(up.client(0, "photos").put("k", Pattern::new(1, 1)))
+    block_on(cluster.client(0, "photos").put("k", Pattern::new(1, 1)))
         .expect("the client should connect");
     let (removed, text) = bucket(&["remove", "photos"]);
     assert!(!removed && text.contains("BucketNotEmpty"), "{text}");
-    block_on(up.client(0, "photos").delete("k")).expect("deleted");
-    let (_, listed) = bucket(&["list"]);
-    let owners: Vec<_> = listed
+    block_on(cluster.client(0, "photos").delete("k")).expect("deleted");
+    let (_, list_output) = bucket(&["list"]);
+    let owners: Vec<_> = list_output
         .lines()
         .filter_map(|line| line.split_whitespace().nth(1))
         .collect();
-    assert_eq!(owners, ["owner", "alice", "root"], "{listed}");
+    assert_eq!(owners, ["owner", "alice", "root"], "{list_output}");
     assert!(bucket(&["remove", "photos"]).0 && !bucket(&["list"]).1.contains("photos"));
 
     let (reader, writer) = std::io::pipe().expect("a pipe");
@@ -335,7 +340,7 @@ fn command_errors_suggest_a_fix() {
     status
         .arg("status")
         .arg("--data")
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .stdin(Stdio::null())
         .stdout(writer);
     let status = status.output().expect("failed to run the command");
@@ -344,25 +349,26 @@ fn command_errors_suggest_a_fix() {
         (Some(128 + libc::SIGPIPE), "")
     );
 
-    let [config, target] = ["meta-1/config.toml", "node-01/target"].map(|path| up.dir.join(path));
-    up.stop();
-    let restore = |more: &[&str]| {
+    let [config, disk] =
+        ["meta-1/config.toml", "node-01/target"].map(|path| cluster.dir.join(path));
+    cluster.stop();
+    let restore = |extra_args: &[&str]| {
         let mut restore = Command::new(program());
         restore
             .args(["admin", "restore-metadata", "--config"])
             .arg(&config)
             .arg("--targets")
-            .arg(&target);
+            .arg(&disk);
         restore
-            .args(more)
+            .args(extra_args)
             .output()
             .expect("failed to run the command")
     };
-    let listed = restore(&["--list"]);
+    let list_output = restore(&["--list"]);
     assert!(
-        listed.status.success() && output_text(&listed).contains("backup"),
+        list_output.status.success() && output_text(&list_output).contains("backup"),
         "{}",
-        output_text(&listed)
+        output_text(&list_output)
     );
     let rejected = restore(&[]);
     assert!(
@@ -375,20 +381,25 @@ fn command_errors_suggest_a_fix() {
 #[test]
 fn kms_commands_work_and_wrong_master_key_is_reported() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let master = up.dir.join("master.key");
-    let secret = std::fs::read_to_string(&master).expect("the master key");
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
+    let master_key_path = cluster.dir.join("master.key");
+    let secret = std::fs::read_to_string(&master_key_path).expect("the master key");
     assert_eq!(
-        master.metadata().expect("a file").permissions().mode() & 0o777,
+        master_key_path
+            .metadata()
+            .expect("a file")
+            .permissions()
+            .mode()
+            & 0o777,
         0o600
     );
-    let gateway = up.pids("gateway")[0];
+    let gateway = cluster.pids("gateway")[0];
     let coredump_filter =
         std::fs::read_to_string(format!("/proc/{gateway}/coredump_filter")).expect("its filter");
     assert_eq!(coredump_filter.trim(), "00000010", "no memory is dumped");
 
     let kms = |words: &[&str]| {
-        let output = tenfour(&up, &[&["admin", "kms"], words].concat());
+        let output = tenfour(&cluster, &[&["admin", "kms"], words].concat());
         (output.status.success(), output_text(&output))
     };
     let run_ok = |words: &[&str]| {
@@ -405,7 +416,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     assert_rejected(&["create", "orders"], "the key orders already exists");
     assert_rejected(&["create", "a/b"], "invalid key id");
     assert_rejected(&["rotate", "none"], "the key none does not exist");
-    let shop = up.client(0, "shop");
+    let shop = cluster.client(0, "shop");
     let kms_headers = [
         (SSE, "aws:kms"),
         (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders"),
@@ -436,7 +447,10 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         Err(error) => error.to_string(),
     };
     let usage = |words: &[&str]| {
-        let counted = tenfour(&up, &[&["admin", "kms", "usage", "--json"], words].concat());
+        let counted = tenfour(
+            &cluster,
+            &[&["admin", "kms", "usage", "--json"], words].concat(),
+        );
         serde_json::from_slice::<serde_json::Value>(&counted.stdout).expect("JSON")
     };
     let row = |encryption: &str, key: Option<&str>, noncurrent: u64, bytes: u64| {
@@ -462,8 +476,11 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         }
         shop.delete("july").await.expect("a marker");
     });
-    let by_orders = serde_json::json!([row("SSE-KMS", Some("orders"), 1020, 1026)]);
-    assert_eq!(usage(&[kms_headers[1].1, "--bucket", "shop"]), by_orders);
+    let orders_key_usage = serde_json::json!([row("SSE-KMS", Some("orders"), 1020, 1026)]);
+    assert_eq!(
+        usage(&[kms_headers[1].1, "--bucket", "shop"]),
+        orders_key_usage
+    );
     let words = |line: &str| {
         line.split_whitespace()
             .take(5)
@@ -498,12 +515,12 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
     assert_eq!(read(&shop), "secret", "root may do everything");
     run_ok(&["unrestrict", "orders"]);
-    let listed = run_ok(&["list"]);
+    let list_output = run_ok(&["list"]);
     assert!(
-        listed
+        list_output
             .lines()
             .any(|line| line.contains("orders") && line.contains("shop  ")),
-        "{listed}"
+        "{list_output}"
     );
     assert_rejected(
         &["delete", "orders", "--confirm", "order"],
@@ -527,29 +544,29 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     run_ok(&["enable", "orders"]);
     assert!(run_ok(&["status"]).contains("key orders: can be unsealed"));
 
-    let status = || output_text(&tenfour(&up, &["status"]));
+    let status = || output_text(&tenfour(&cluster, &["status"]));
     assert!(
         status().contains("encryption keys: 1, wrapped by the master key"),
         "{}",
         status()
     );
     assert!(!status().contains("wrong master key"), "{}", status());
-    let other = test_dir.path().join("other.key");
-    std::fs::write(&other, "5e".repeat(32)).expect("written");
-    let first: GatewayFile =
-        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway configuration file");
-    let counters = first
+    let other_key_path = test_dir.path().join("other.key");
+    std::fs::write(&other_key_path, "5e".repeat(32)).expect("written");
+    let first_gateway_file: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
+        .expect("a gateway configuration file");
+    let counters = first_gateway_file
         .counters
         .expect("its socket")
         .with_file_name("another.counters");
     let port = free_ports(1);
     let (child, log) = ExtraGateway {
-        up: &up,
+        cluster: &cluster,
         test_dir: &test_dir,
     }
     .start(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
-        (file.master_key_file, file.counters) = (Some(other.clone()), Some(counters));
+        (file.master_key_file, file.counters) = (Some(other_key_path.clone()), Some(counters));
     });
     let _child = Process(child);
     wait_until("it is told of", || {
@@ -560,7 +577,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let Credentials {
         access_key,
         secret_key,
-    } = &up.credentials;
+    } = &cluster.credentials;
     let endpoint = format!("http://127.0.0.1:{port}");
     let other_client =
         S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
@@ -577,14 +594,14 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
 
     // Change the master key: first both keys are available, then only the new one.
-    let both = format!("{secret}\n{}\n", "5e".repeat(32));
-    std::fs::write(&other, both).expect("written");
-    let other = other.to_str().expect("a path");
+    let both_keys = format!("{secret}\n{}\n", "5e".repeat(32));
+    std::fs::write(&other_key_path, both_keys).expect("written");
+    let other_key_path = other_key_path.to_str().expect("a path");
     assert_rejected(
         &["status", "--master-key-file", "/nowhere/key"],
         "/nowhere/key",
     );
-    run_ok(&["reseal", "--master-key-file", other]);
+    run_ok(&["reseal", "--master-key-file", other_key_path]);
     assert_rejected(&["status"], "does not have the master key");
     assert_eq!(read(&other_client), "secret");
     assert!(
@@ -592,8 +609,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         "{}",
         read(&shop)
     );
-    assert!(!status().contains(secret.trim()) && !up.log("gateway-1").contains(secret.trim()));
-    up.stop();
+    assert!(!status().contains(secret.trim()) && !cluster.log("gateway-1").contains(secret.trim()));
+    cluster.stop();
 }
 
 #[test]
@@ -602,16 +619,16 @@ fn retentions_and_lifecycle_days_end_on_time() {
         return;
     };
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
     let mut script = Command::new(python);
     script.arg(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/cluster_time.py"
     ));
     script.args([
-        &up.endpoints[0],
-        &up.credentials.access_key,
-        &up.credentials.secret_key,
+        &cluster.endpoints[0],
+        &cluster.credentials.access_key,
+        &cluster.credentials.secret_key,
     ]);
     let output = script.output().expect("failed to run python");
     assert!(
@@ -619,5 +636,5 @@ fn retentions_and_lifecycle_days_end_on_time() {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    up.stop();
+    cluster.stop();
 }

@@ -15,12 +15,12 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 
 /// Runs an admin command with `--data`. Returns whether it succeeded, and its output.
-fn admin(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
+fn admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(program())
         .arg("admin")
         .args(arguments)
         .arg("--data")
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output();
     let output = output.expect("failed to run the command");
     let text = [output.stdout, output.stderr].concat();
@@ -30,14 +30,14 @@ fn admin(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
     )
 }
 
-fn admin_ok(up: &TestCluster, arguments: &[&str]) -> String {
-    let (succeeded, text) = admin(up, arguments);
+fn admin_ok(cluster: &TestCluster, arguments: &[&str]) -> String {
+    let (succeeded, text) = admin(cluster, arguments);
     assert!(succeeded, "{arguments:?}: {text}");
     text
 }
 
-fn bucket_usage(up: &TestCluster, bucket: &str) -> Usage {
-    let text = admin_ok(up, &["usage", "--exact", "--bucket", bucket]);
+fn bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
+    let text = admin_ok(cluster, &["usage", "--exact", "--bucket", bucket]);
     let line = text
         .lines()
         .find(|line| line.trim_start().starts_with(bucket))
@@ -75,9 +75,12 @@ async fn put(client: &S3, key: &str, bytes: u64) -> bool {
 #[test]
 fn concurrent_writes_fill_quota_without_exceeding_it() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
-    let clients = [0, 1].map(|gateway| up.client(gateway, "full"));
-    let user = admin_ok(&up, &["user", "add", "ann", "--access-key", "ann-key-1234"]);
+    let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
+    let clients = [0, 1].map(|gateway| cluster.client(gateway, "full"));
+    let user = admin_ok(
+        &cluster,
+        &["user", "add", "ann", "--access-key", "ann-key-1234"],
+    );
     let secret = user
         .lines()
         .find_map(|line| line.trim().strip_prefix("secret key"))
@@ -85,7 +88,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         .trim();
     let user_client = |bucket: &str| {
         S3::new(
-            &up.endpoints[0],
+            &cluster.endpoints[0],
             "us-east-1",
             bucket,
             "ann-key-1234",
@@ -96,18 +99,18 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
     block_on(async {
         clients[0].create_bucket().await.expect("bucket");
         let (succeeded, reason) = admin(
-            &up,
+            &cluster,
             &["quota", "set", "--bucket", "none", "--bytes", "1MiB"],
         );
         assert!(
             !succeeded && reason.contains("no such bucket: none"),
             "{reason}"
         );
-        let set = admin_ok(
-            &up,
+        let set_output = admin_ok(
+            &cluster,
             &["quota", "set", "--bucket", "full", "--bytes", "4MiB"],
         );
-        assert!(set.contains("0B of 4MiB"), "{set}");
+        assert!(set_output.contains("0B of 4MiB"), "{set_output}");
 
         // Twice as many objects as fit.
         let bytes = 100_000;
@@ -126,21 +129,21 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "every object that fits is accepted, whatever its metadata group"
         );
         assert_eq!(
-            bucket_usage(&up, "full"),
+            bucket_usage(&cluster, "full"),
             Usage {
                 objects: capacity,
                 bytes: capacity * bytes
             }
         );
-        let rest = 4 * MIB - capacity * bytes;
-        assert!(!put(&clients[1], "more", rest + 1).await);
+        let remaining_bytes = 4 * MIB - capacity * bytes;
+        assert!(!put(&clients[1], "more", remaining_bytes + 1).await);
         assert!(
-            put(&clients[1], "rest", rest).await,
+            put(&clients[1], "rest", remaining_bytes).await,
             "the quota can be used up to the last byte"
         );
         assert!(!put(&clients[0], "more", 1).await);
         assert!(
-            put(&clients[0], "rest", rest).await,
+            put(&clients[0], "rest", remaining_bytes).await,
             "an overwrite frees the old version's quota"
         );
 
@@ -154,10 +157,10 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         {
             eventually(async || clients[0].delete(name).await).await;
         }
-        assert!(put(&clients[1], "large", 4 * MIB - rest).await);
+        assert!(put(&clients[1], "large", 4 * MIB - remaining_bytes).await);
         assert!(!put(&clients[0], "more", 1).await);
-        let set = admin_ok(
-            &up,
+        let set_output = admin_ok(
+            &cluster,
             &[
                 "quota",
                 "set",
@@ -170,12 +173,12 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             ],
         );
         assert!(
-            set.contains("4MiB of any") && set.contains("2 of 3"),
-            "{set}"
+            set_output.contains("4MiB of any") && set_output.contains("2 of 3"),
+            "{set_output}"
         );
         assert!(put(&clients[0], "more", 1).await);
         assert!(!put(&clients[0], "too many", 0).await);
-        admin_ok(&up, &["quota", "remove", "--bucket", "full"]);
+        admin_ok(&cluster, &["quota", "remove", "--bucket", "full"]);
         assert!(put(&clients[0], "too many", 0).await);
 
         // A user's quota covers all of its buckets.
@@ -189,26 +192,26 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "--bytes",
             "1MiB",
         ];
-        admin_ok(&up, &limits);
+        admin_ok(&cluster, &limits);
         let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(user_client);
         first.create_bucket().await.expect("a bucket");
         second.create_bucket().await.expect("a second bucket");
-        let rejected = third
+        let error = third
             .create_bucket()
             .await
             .expect_err("too many")
             .to_string();
-        assert!(rejected.contains("TooManyBuckets"), "{rejected}");
+        assert!(error.contains("TooManyBuckets"), "{error}");
         assert!(put(&first, "half", MIB / 2).await);
         assert!(!put(&second, "more", MIB / 2 + 1).await);
         assert!(put(&second, "half", MIB / 2).await);
         assert!(!put(&first, "more", 1).await);
         eventually(async || second.delete("half").await).await;
         assert!(put(&first, "more", 1).await);
-        let shown = admin_ok(&up, &["quota", "show"]);
+        let show_output = admin_ok(&cluster, &["quota", "show"]);
         assert!(
-            shown.contains("user ann-key-1234") && shown.contains("2 of 2"),
-            "{shown}"
+            show_output.contains("user ann-key-1234") && show_output.contains("2 of 2"),
+            "{show_output}"
         );
     });
 }
@@ -230,10 +233,10 @@ fn released_store_usage() -> Usage {
         3,
         10 * MIB + 777,
     ];
-    let many = (0..150).map(|number| 97 * number % 5000);
+    let small_sizes = (0..150).map(|number| 97 * number % 5000);
     let objects = sizes
         .into_iter()
-        .chain(many)
+        .chain(small_sizes)
         .fold(Usage::default(), |sum, size| sum.plus(Usage::object(size)));
     objects.plus(Usage::parts(6 * MIB))
 }
@@ -251,21 +254,25 @@ fn usage_counts_data_from_first_release() {
         .arg(store)
         .arg(temp_dir.path().join("data"));
     assert!(unpack.status().expect("python").success());
-    let up = TestCluster::start(&temp_dir, 1, &[]);
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
     // After a slow start, the level may have been raised already.
-    let (succeeded, reason) = admin(&up, &["usage"]);
+    let (succeeded, reason) = admin(&cluster, &["usage"]);
     assert!(
         succeeded || reason.contains("this requires level 3"),
         "{reason}"
     );
     let started = Instant::now();
-    while !admin(&up, &["level", "--raise"]).0 {
-        assert!(started.elapsed() < TIMEOUT, "{}", admin(&up, &["level"]).1);
+    while !admin(&cluster, &["level", "--raise"]).0 {
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{}",
+            admin(&cluster, &["level"]).1
+        );
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert_eq!(bucket_usage(&up, "released"), released_store_usage());
+    assert_eq!(bucket_usage(&cluster, "released"), released_store_usage());
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
         let bucket = metadata
@@ -275,7 +282,8 @@ fn usage_counts_data_from_first_release() {
             .next()
             .expect("its bucket")
             .id;
-        up.client(0, "released")
+        cluster
+            .client(0, "released")
             .delete("11M")
             .await
             .expect("deleted");
@@ -289,14 +297,14 @@ fn usage_counts_data_from_first_release() {
 }
 
 #[test]
-fn any_access_key_identifies_its_user_and_unprintable_names_are_rejected() {
+fn user_commands_accept_any_key_and_reject_unprintable_names() {
     let Some(aws) = python_tool("aws") else {
         return;
     };
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     for name in ["ann\x1b[31m", "ann\nbob", " "] {
-        let (succeeded, reason) = admin(&up, &["user", "add", name]);
+        let (succeeded, reason) = admin(&cluster, &["user", "add", name]);
         assert!(!succeeded && !reason.contains('\x1b'), "{reason}");
     }
     let iam = |arguments: &[&str]| {
@@ -305,12 +313,17 @@ fn any_access_key_identifies_its_user_and_unprintable_names_are_rejected() {
             .arg("iam")
             .args(arguments)
             .args(["--user-name", "ann", "--output", "text"]);
-        command.args(["--region", "us-east-1", "--endpoint-url", &up.endpoints[0]]);
+        command.args([
+            "--region",
+            "us-east-1",
+            "--endpoint-url",
+            &cluster.endpoints[0],
+        ]);
         command
-            .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
+            .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
             .env("AWS_EC2_METADATA_DISABLED", "true");
         let output = command
-            .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
+            .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
             .output()
             .expect("failed to run aws");
         assert!(
@@ -321,27 +334,30 @@ fn any_access_key_identifies_its_user_and_unprintable_names_are_rejected() {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
     admin_ok(
-        &up,
+        &cluster,
         &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"],
     );
     let second = iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
     iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
     assert!(
-        admin_ok(&up, &["quota", "set", "--user", &second, "--buckets", "1"])
-            .contains("user FIRSTKEYOFUSERANN")
+        admin_ok(
+            &cluster,
+            &["quota", "set", "--user", &second, "--buckets", "1"]
+        )
+        .contains("user FIRSTKEYOFUSERANN")
     );
-    admin_ok(&up, &["bucket", "create", "one", "--owner", &second]);
+    admin_ok(&cluster, &["bucket", "create", "one", "--owner", &second]);
     assert!(
-        !admin(&up, &["bucket", "create", "two", "--owner", "ann"]).0,
+        !admin(&cluster, &["bucket", "create", "two", "--owner", "ann"]).0,
         "the quota applies"
     );
     for command in ["enable", "rotate-secret"] {
         assert!(
-            !admin(&up, &["user", command, "FIRSTKEYOFUSERANN"]).0,
+            !admin(&cluster, &["user", command, "FIRSTKEYOFUSERANN"]).0,
             "a deleted key stays deleted"
         );
     }
-    admin_ok(&up, &["user", "remove", "FIRSTKEYOFUSERANN"]);
-    assert!(!admin_ok(&up, &["user", "list"]).contains("ann"));
-    up.stop();
+    admin_ok(&cluster, &["user", "remove", "FIRSTKEYOFUSERANN"]);
+    assert!(!admin_ok(&cluster, &["user", "list"]).contains("ann"));
+    cluster.stop();
 }

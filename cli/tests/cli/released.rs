@@ -18,9 +18,9 @@ fn run_released_script(mut command: Command) {
 /// Returns what the command printed.
 fn assert_succeeds(command: &mut Command) -> String {
     let output = command.output().expect("failed to run the program");
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{command:?}: {printed}");
-    printed
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{command:?}: {text}");
+    text
 }
 
 fn released(name: &str) -> String {
@@ -72,16 +72,16 @@ fn store_of_be64bb09_opens_intact() {
             .arg("-C")
             .arg(&data),
     );
-    let up = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
     assert_succeeds(
         Command::new(python)
             .args([&released("be64bb09/data.py"), "check"])
             .arg(&data)
             .env("TENFOUR", program())
             .env("AWS_EC2_METADATA_DISABLED", "true")
-            .env("AWS_ENDPOINT_URL", &up.endpoints[0])
-            .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
-            .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key),
+            .env("AWS_ENDPOINT_URL", &cluster.endpoints[0])
+            .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
+            .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key),
     );
 }
 
@@ -119,13 +119,13 @@ fn cluster_files_of_be64bb09_configure_the_same_processes() {
             ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
         let file = released(&format!("be64bb09/{file}"));
         assert_succeeds(Command::new(program()).args(["config", "check", &file]));
-        let shown = assert_succeeds(
+        let actual = assert_succeeds(
             Command::new(program())
                 .args(["config", "show", role, "--config", &file, "--host", host]),
         );
         let expected = process["options"].as_str().expect("a string");
-        let [expected, shown] =
-            [expected, &shown].map(|text| toml::Value::Table(text.parse().expect("TOML")));
-        assert_options_kept(&format!("{file}: {host}: {role}"), &expected, Some(&shown));
+        let [expected, actual] =
+            [expected, &actual].map(|text| toml::Value::Table(text.parse().expect("TOML")));
+        assert_options_kept(&format!("{file}: {host}: {role}"), &expected, Some(&actual));
     }
 }

@@ -17,7 +17,7 @@ use tenfour_client::S3;
 /// Returns a body derived from `key`.
 fn body(key: usize) -> Bytes {
     (0..key * 50_021 + 1)
-        .map(|at| (at * 31 + key * 7) as u8)
+        .map(|index| (index * 31 + key * 7) as u8)
         .collect()
 }
 
@@ -65,10 +65,10 @@ async fn create_versions_and_delete_marker(bucket: &S3) -> Vec<String> {
 #[test]
 fn metadata_is_restored_from_disks_after_total_loss() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &[]);
-    let dir = up.dir.clone();
+    let cluster = TestCluster::start(&test_dir, 1, &[]);
+    let dir = cluster.dir.clone();
     block_on(async {
-        let client = up.client(0, "kept");
+        let client = cluster.client(0, "kept");
         client.create_bucket().await.expect("a bucket");
         for key in 0..12 {
             client
@@ -77,7 +77,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 .expect("stored");
         }
     });
-    let versions = block_on(create_versions_and_delete_marker(&up.client(0, "history")));
+    let versions = block_on(create_versions_and_delete_marker(
+        &cluster.client(0, "history"),
+    ));
     let key_created = admin(&dir, &["kms", "create", "orders"]);
     assert!(
         key_created.status.success(),
@@ -88,16 +90,18 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         ("x-amz-server-side-encryption", "aws:kms"),
         ("x-amz-server-side-encryption-aws-kms-key-id", "orders"),
     ];
-    let stored = async {
-        up.client(0, "kept")
+    let put_future = async {
+        cluster
+            .client(0, "kept")
             .ask("PUT", Some("secret"), &[], &kms_headers, body(2))
             .await
     };
-    block_on(stored).expect("stored");
+    block_on(put_future).expect("stored");
     let backup = admin(&dir, &["backup-metadata"]);
     assert!(backup.status.success(), "{}", output_text(&backup));
     block_on(async {
-        up.client(0, "kept")
+        cluster
+            .client(0, "kept")
             .put("new", body(3))
             .await
             .expect("stored")
@@ -116,7 +120,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         assert!(
             started.elapsed() < Duration::from_secs(60),
             "{}",
-            up.log("node-15")
+            cluster.log("node-15")
         );
         sleep(Duration::from_millis(100));
     }
@@ -128,20 +132,20 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         output_text(&rejected)
     );
     // Destroy all replicas at once while the supervisor is running; it restarts them.
-    let replicas = up.pids("meta");
+    let replicas = cluster.pids("meta");
     signal(&replicas, "-STOP");
     for replica in 1..=3 {
         fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
     }
     signal(&replicas, "-KILL");
     // A newly bootstrapped, empty cluster would soon respond with NoSuchBucket.
-    let read = async { up.client(0, "kept").get_bytes("old/1", None).await };
+    let read = async { cluster.client(0, "kept").get_bytes("old/1", None).await };
     let response = block_on(async { tokio::time::timeout(Duration::from_secs(15), read).await });
     assert!(
         !matches!(response, Ok(Ok(_))) && !format!("{response:?}").contains("NoSuch"),
         "{response:?}"
     );
-    up.stop();
+    cluster.stop();
     // A restart must not bootstrap either: the new service would reuse the lost one's backup
     // numbers.
     let Err(rejected) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
@@ -155,8 +159,12 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         rejected.contains("restore-metadata --replace"),
         "{rejected}"
     );
-    let first = fs::read_to_string(dir.join("meta-1/config.toml")).expect("its configuration");
-    assert!(first.contains("bootstrap = false"), "{first}");
+    let first_replica_config =
+        fs::read_to_string(dir.join("meta-1/config.toml")).expect("its configuration");
+    assert!(
+        first_replica_config.contains("bootstrap = false"),
+        "{first_replica_config}"
+    );
     let rejected = admin(&dir, &["restore-metadata"]);
     assert!(
         !rejected.status.success() && output_text(&rejected).contains("--replace"),
@@ -169,23 +177,23 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     }
     // Files restored by root would be inaccessible to the user who owns the cluster.
     if geteuid().is_root() {
-        let plan = dir.join("cluster.toml");
-        chown(&plan, Some(65_534), None).expect("failed to change the owner");
+        let cluster_file = dir.join("cluster.toml");
+        chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
         let rejected = admin(&dir, &["restore-metadata", "--replace"]);
         assert!(
             !rejected.status.success() && output_text(&rejected).contains("as user 65534"),
             "{}",
             output_text(&rejected)
         );
-        chown(&plan, Some(0), None).expect("failed to restore the owner");
+        chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
     // Any ten of the fourteen disks are enough.
     for node in ["node-03", "node-14"] {
         fs::rename(dir.join(node).join("target"), dir.join(node).join("away")).expect("moved");
     }
     // The master key is lost too, but a copy exists.
-    let (master, copy) = (dir.join("master.key"), dir.join("copy-of-master.key"));
-    fs::rename(&master, &copy).expect("moved");
+    let (master_key_path, copy) = (dir.join("master.key"), dir.join("copy-of-master.key"));
+    fs::rename(&master_key_path, &copy).expect("moved");
     let restored = admin(&dir, &["restore-metadata", "--replace"]);
     assert!(restored.status.success(), "{}", output_text(&restored));
     let keys = output_text(&restored);
@@ -193,7 +201,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         keys.contains("restored 1 encryption keys, but THE MASTER KEY") && keys.contains("MISSING"),
         "{keys}"
     );
-    fs::rename(&copy, &master).expect("failed to move it back");
+    fs::rename(&copy, &master_key_path).expect("failed to move it back");
     assert!(
         output_text(&restored).contains("1 stripes (")
             && output_text(&restored).contains("written after the backup"),
@@ -213,8 +221,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     for node in ["node-03", "node-14"] {
         fs::rename(dir.join(node).join("away"), dir.join(node).join("target")).expect("moved");
     }
-    let metas = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
-    for meta in &metas {
+    let meta_replicas = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
+    for meta in &meta_replicas {
         let copied = Command::new("cp")
             .arg("-a")
             .args([meta.join("data"), meta.join("built")])
@@ -222,9 +230,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         assert!(copied.expect("failed to run the command").success());
     }
 
-    let up = TestCluster::start(&test_dir, 1, &[]);
+    let cluster = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
-        let client = up.client(0, "kept");
+        let client = cluster.client(0, "kept");
         for key in 0..12 {
             assert_eq!(
                 client
@@ -246,7 +254,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 .expect("its key was restored"),
             body(2)
         );
-        let history = up.client(0, "history");
+        let history = cluster.client(0, "history");
         assert!(
             history.get_bytes("k", None).await.is_err(),
             "a delete marker hides it"
@@ -299,12 +307,16 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         Some(15),
         "{status:#}"
     );
-    let again = admin(&dir, &["backup-metadata"]);
-    assert!(again.status.success(), "{}", output_text(&again));
-    up.stop();
+    let second_backup = admin(&dir, &["backup-metadata"]);
+    assert!(
+        second_backup.status.success(),
+        "{}",
+        output_text(&second_backup)
+    );
+    cluster.stop();
     // Simulate an earlier restore that left its staged replicas behind while the cluster kept
     // running.
-    for meta in &metas {
+    for meta in &meta_replicas {
         fs::remove_dir_all(meta.join("data")).expect("removed");
         fs::rename(meta.join("built"), meta.join("data.restoring")).expect("moved");
     }
@@ -318,17 +330,17 @@ fn metadata_is_restored_from_disks_after_total_loss() {
 }
 
 #[test]
-fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
+fn bootstrap_requires_empty_nodes() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &[]);
-    let dir = up.dir.clone();
+    let cluster = TestCluster::start(&test_dir, 1, &[]);
+    let dir = cluster.dir.clone();
     let wait_until = |what: &str, condition: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !condition() {
             assert!(
                 started.elapsed() < Duration::from_secs(60),
                 "{what}: {}",
-                up.log("node-01")
+                cluster.log("node-01")
             );
             sleep(Duration::from_millis(100));
         }
@@ -346,7 +358,7 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     };
 
     // Force a new bootstrap while the nodes are running.
-    let replicas = up.pids("meta");
+    let replicas = cluster.pids("meta");
     signal(&replicas, "-STOP");
     remove_metadata();
     markers
@@ -361,24 +373,27 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     .expect("written");
     signal(&replicas, "-KILL");
     wait_until("the node leaves", &|| {
-        up.log("node-01").contains("the metadata was reinitialised")
+        cluster
+            .log("node-01")
+            .contains("the metadata was reinitialised")
     });
     wait_until("it is noted again", &has_markers);
-    up.stop();
+    cluster.stop();
 
     // Empty all directories, to start from scratch.
     remove_metadata();
     for node in 1..=14 {
         fs::remove_dir_all(dir.join(format!("node-{node:02}"))).expect("removed");
     }
-    let up = TestCluster::start(&test_dir, 1, &[]);
+    let cluster = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
-        up.client(0, "first")
+        cluster
+            .client(0, "first")
             .create_bucket()
             .await
             .expect("a bucket");
     });
-    up.stop();
+    cluster.stop();
 }
 
 /// Three hosts with their own addresses, each with a replica and a node, and a gateway on the
@@ -449,9 +464,9 @@ impl Hosts {
         Process(command.spawn().expect("failed to start"))
     }
 
-    fn wait_for(&self, role: &str, host: u32, what: &str) {
+    fn wait_for(&self, role: &str, host: u32, expected_text: &str) {
         let started = Instant::now();
-        while !self.log(role, host).contains(what) {
+        while !self.log(role, host).contains(expected_text) {
             assert!(
                 started.elapsed() < Duration::from_secs(120),
                 "{}",
@@ -480,7 +495,7 @@ impl Hosts {
 #[test]
 fn hosts_restore_from_last_replica_or_from_node_backup() {
     let hosts = Hosts::new();
-    let mut metas = hosts.start_all("meta");
+    let mut replicas = hosts.start_all("meta");
     let mut nodes = hosts.start_all("node");
     let (groups_created, text) = hosts.admin(&["lay-groups"]);
     assert!(groups_created, "{text}");
@@ -511,25 +526,25 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     let (backed_up, text) = hosts.admin(&["backup-metadata"]);
     assert!(backed_up, "{text}");
     // Lose two of three replicas. The last one has what was stored after the first was lost.
-    drop(metas.remove(0));
+    drop(replicas.remove(0));
     block_on(store("newer", 4));
-    let last = hosts.test_dir.path().join("meta-3").display().to_string();
+    let survivor_dir = hosts.test_dir.path().join("meta-3").display().to_string();
     let restore_args = [
         "restore-metadata",
         "--host",
         "host-3",
         "--from-replica",
-        last.as_str(),
+        survivor_dir.as_str(),
     ];
     let (succeeded, text) = hosts.admin(&restore_args);
     assert!(
         !succeeded && text.contains("is running; stop it first"),
         "{text}"
     );
-    drop(metas.pop());
+    drop(replicas.pop());
     let (succeeded, text) = hosts.admin(&restore_args);
     assert!(!succeeded && text.contains("a majority"), "{text}");
-    metas.clear();
+    replicas.clear();
     let (succeeded, text) = hosts.admin(&restore_args);
     assert!(!succeeded && text.contains("add --yes"), "{text}");
     let (succeeded, text) = hosts.admin(&[&restore_args[..], &["--yes"]].concat());
@@ -537,7 +552,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         succeeded && text.contains("0 of them cannot be read"),
         "{text}"
     );
-    metas.push(hosts.start("meta", 3, "1.0"));
+    replicas.push(hosts.start("meta", 3, "1.0"));
     block_on(async {
         assert_readable("newer", 4).await;
         store("newest", 5).await;
@@ -545,7 +560,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     });
 
     // Lose all replicas. Restart the third node, whose shards are needed to read any stripe.
-    metas.clear();
+    replicas.clear();
     for host in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}"))).expect("removed");
     }
@@ -562,7 +577,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         succeeded && text.contains("restored the metadata from backup 1,"),
         "{text}"
     );
-    metas.push(hosts.start("meta", 1, "1.0"));
+    replicas.push(hosts.start("meta", 1, "1.0"));
     hosts.wait_for("node", 3, "tenfour: ready");
     block_on(async {
         assert_readable("old", 3).await;

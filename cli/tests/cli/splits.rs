@@ -14,11 +14,11 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the load retries a request, as a client would.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn tenfour(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
+fn tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(program())
         .args(arguments)
         .arg("--data")
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output();
     let output = output.expect("the command");
     let text = [output.stdout, output.stderr].concat();
@@ -28,11 +28,11 @@ fn tenfour(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
     )
 }
 
-fn status(up: &TestCluster) -> serde_json::Value {
+fn status(cluster: &TestCluster) -> serde_json::Value {
     let started = Instant::now();
     loop {
         // The status may be unavailable briefly while there is no leader.
-        match tenfour(up, &["status", "--json"]) {
+        match tenfour(cluster, &["status", "--json"]) {
             (true, text) => return serde_json::from_str(&text).expect("JSON"),
             (false, reason) => assert!(started.elapsed() < TIMEOUT, "{reason}"),
         }
@@ -58,16 +58,18 @@ async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
         let (key, started) = (format!("object-{number:05}"), Instant::now());
-        for round in 0.. {
-            let client = &clients[round % clients.len()];
-            let done = async {
+        for attempt in 0.. {
+            let client = &clients[attempt % clients.len()];
+            let put_and_verify = async {
                 client.put(&key, pattern(number)).await?;
                 client.get_compare(&key, &pattern(number)).await
             };
-            let Err(error) = done.await else { break };
+            let Err(error) = put_and_verify.await else {
+                break;
+            };
             assert!(
                 started.elapsed() < RETRY_TIMEOUT,
-                "{key}, after {round} retries: {error}"
+                "{key}, after {attempt} retries: {error}"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -77,17 +79,17 @@ async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
 }
 
 /// Kills the group's leader, if it has one. The supervisor restarts it.
-fn kill_leader(up: &TestCluster, group: u64) -> bool {
-    let status = status(up);
+fn kill_leader(cluster: &TestCluster, group: u64) -> bool {
+    let status = status(cluster);
     let groups = status["metadata_groups"].as_array().expect("groups");
     let leader = groups
         .iter()
-        .find(|known| known["group_id"] == group)
-        .map(|known| &known["leader_id"]);
+        .find(|entry| entry["group_id"] == group)
+        .map(|entry| &entry["leader_id"]);
     let Some(leader) = leader.and_then(serde_json::Value::as_u64) else {
         return false;
     };
-    let pids = up.pids_of(&format!("meta-{leader}"));
+    let pids = cluster.pids_by_name(&format!("meta-{leader}"));
     if !pids.is_empty() {
         signal(&pids, "-KILL");
     }
@@ -123,10 +125,10 @@ fn assert_objects_intact(client: &S3, objects: u64) {
 }
 
 /// Starts a non-voting replica that hosts only the groups moved to it.
-fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
+fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Process {
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
-    let mut file: MetaFile =
-        config::read(&up.dir.join("meta-2/config.toml")).expect("a replica configuration file");
+    let mut file: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
+        .expect("a replica configuration file");
     (file.id, file.listen, file.folder) = (9, listen.into(), test_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
     // The empty directory belongs to a new replica, not to a lost one.
@@ -144,7 +146,7 @@ fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     let replica = Process(replica.spawn().expect("failed to start"));
     let started = Instant::now();
     while let (false, reason) = tenfour(
-        up,
+        cluster,
         &["admin", "replica", "add", "--learner", &listen.to_string()],
     ) {
         assert!(started.elapsed() < TIMEOUT, "{reason}");
@@ -153,29 +155,29 @@ fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
 }
 
 #[test]
-fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
+fn group_move_survives_leader_kills() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 2, &[]);
-    let _host = start_host(&test_dir, &up);
+    let cluster = TestCluster::start(&test_dir, 2, &[]);
+    let _host = start_learner_replica(&test_dir, &cluster);
     let move_group =
-        |arguments: &[&str]| tenfour(&up, &[&["admin", "move-group"], arguments].concat());
-    let (_, shown) = move_group(&["--spread", "off"]);
+        |arguments: &[&str]| tenfour(&cluster, &[&["admin", "move-group"], arguments].concat());
+    let (_, output) = move_group(&["--spread", "off"]);
     assert!(
-        shown.contains("1, 2, 3") && shown.contains("groups do not move automatically"),
-        "{shown}"
+        output.contains("1, 2, 3") && output.contains("groups do not move automatically"),
+        "{output}"
     );
-    let (is_started, rejected) = move_group(&["1", "--from", "1", "--to", "7"]);
+    let (is_started, error) = move_group(&["1", "--from", "1", "--to", "7"]);
     assert!(
-        !is_started && rejected.contains("there is no replica 7"),
-        "{rejected}"
+        !is_started && error.contains("there is no replica 7"),
+        "{error}"
     );
 
     let stop = Arc::new(AtomicBool::new(false));
-    let clients = vec![up.client(0, "moved"), up.client(1, "moved")];
+    let clients = vec![cluster.client(0, "moved"), cluster.client(1, "moved")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let objects = std::thread::scope(|scope| {
         let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
-        let writing = scope.spawn(move || block_on(load(clients, load_stop)));
+        let load_thread = scope.spawn(move || block_on(load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
         // Move the group away, and back again.
         for (from, to) in [("1", "9"), ("9", "1")] {
@@ -183,78 +185,80 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
             assert!(is_started, "{text}");
             let (started, mut killed) = (Instant::now(), 0);
             loop {
-                let current = status(&up)["metadata_move"].clone();
+                let current = status(&cluster)["metadata_move"].clone();
                 if current.is_null() {
                     break;
                 }
                 assert!(started.elapsed() < TIMEOUT, "{current:#}");
-                killed += u64::from(killed < 3 && kill_leader(&up, 1));
+                killed += u64::from(killed < 3 && kill_leader(&cluster, 1));
                 std::thread::sleep(Duration::from_millis(300));
             }
-            let (_, shown) = move_group(&[]);
+            let (_, output) = move_group(&[]);
             let expected = if to == "9" { "2, 3, 9" } else { "1, 2, 3" };
-            let row = shown
+            let row = output
                 .lines()
                 .find(|line| line.trim_start().starts_with("1 "));
-            assert!(row.is_some_and(|row| row.contains(expected)), "{shown}");
+            assert!(row.is_some_and(|row| row.contains(expected)), "{output}");
         }
         std::thread::sleep(Duration::from_secs(1));
         drop(stop_guard);
-        writing.join().expect("no failure after retries")
+        load_thread.join().expect("no failure after retries")
     });
     assert!(objects > 20, "{objects}");
-    assert_objects_intact(&up.client(1, "moved"), objects);
-    let (is_intact, verified) = tenfour(&up, &["admin", "verify"]);
-    assert!(is_intact, "{verified}");
-    up.stop();
+    assert_objects_intact(&cluster.client(1, "moved"), objects);
+    let (is_intact, verify_output) = tenfour(&cluster, &["admin", "verify"]);
+    assert!(is_intact, "{verify_output}");
+    cluster.stop();
 }
 
 #[test]
-fn a_metadata_group_splits_while_its_leaders_are_killed() {
+fn group_split_survives_leader_kills() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 2, &[]);
-    let (_, shown) = tenfour(&up, &["admin", "split-group"]);
+    let cluster = TestCluster::start(&test_dir, 2, &[]);
+    let (_, output) = tenfour(&cluster, &["admin", "split-group"]);
     assert!(
-        shown.contains("key slots")
-            && shown.contains("more than 20000000 objects are split automatically"),
-        "{shown}"
+        output.contains("key slots")
+            && output.contains("more than 20000000 objects are split automatically"),
+        "{output}"
     );
-    let (_, plan) = tenfour(&up, &["admin", "split-group", "1"]);
+    let (_, plan) = tenfour(&cluster, &["admin", "split-group", "1"]);
     assert!(plan.contains("To start, add --yes"), "{plan}");
-    let (is_done, rejected) = tenfour(&up, &["admin", "split-group", "9", "--yes"]);
+    let (is_done, error) = tenfour(&cluster, &["admin", "split-group", "9", "--yes"]);
     assert!(
-        !is_done && rejected.contains("there is no metadata group 9"),
-        "{rejected}"
+        !is_done && error.contains("there is no metadata group 9"),
+        "{error}"
     );
 
     let stop = Arc::new(AtomicBool::new(false));
-    let clients = vec![up.client(0, "split"), up.client(1, "split")];
+    let clients = vec![cluster.client(0, "split"), cluster.client(1, "split")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let objects = std::thread::scope(|scope| {
         let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
-        let writing = scope.spawn(move || block_on(load(clients, load_stop)));
+        let load_thread = scope.spawn(move || block_on(load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
         for (group, kills) in [(1, 3), (2, 0)] {
-            let (is_started, text) =
-                tenfour(&up, &["admin", "split-group", &group.to_string(), "--yes"]);
+            let (is_started, text) = tenfour(
+                &cluster,
+                &["admin", "split-group", &group.to_string(), "--yes"],
+            );
             assert!(is_started, "{text}");
             let (started, mut killed) = (Instant::now(), 0);
             loop {
-                let split = status(&up)["metadata_split"]["current"].clone();
+                let split = status(&cluster)["metadata_split"]["current"].clone();
                 if split.is_null() {
                     break;
                 }
                 assert!(started.elapsed() < TIMEOUT, "{split:#}");
-                killed += u64::from(killed < kills && kill_leader(&up, group));
+                killed += u64::from(killed < kills && kill_leader(&cluster, group));
                 std::thread::sleep(Duration::from_millis(300));
             }
         }
         std::thread::sleep(Duration::from_secs(1));
         drop(stop_guard);
-        writing.join().expect("no failure after retries")
+        load_thread.join().expect("no failure after retries")
     });
     assert_eq!(
-        status(&up)["metadata_groups"]
+        status(&cluster)["metadata_groups"]
             .as_array()
             .expect("groups")
             .len(),
@@ -262,8 +266,8 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
     );
     assert!(objects > 20, "{objects}");
 
-    assert_objects_intact(&up.client(1, "split"), objects);
-    let (is_intact, verified) = tenfour(&up, &["admin", "verify"]);
-    assert!(is_intact, "{verified}");
-    up.stop();
+    assert_objects_intact(&cluster.client(1, "split"), objects);
+    let (is_intact, verify_output) = tenfour(&cluster, &["admin", "verify"]);
+    assert!(is_intact, "{verify_output}");
+    cluster.stop();
 }

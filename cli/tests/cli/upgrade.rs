@@ -51,9 +51,9 @@ impl Load {
                     Pattern::new(number, 1 + number * 7_001 % 400_000),
                 );
                 let started = Instant::now();
-                for round in 0.. {
-                    let client = &clients[(number as usize + round) % clients.len()];
-                    let done = async {
+                for attempt in 0.. {
+                    let client = &clients[(number as usize + attempt) % clients.len()];
+                    let put_and_verify = async {
                         client
                             .put(&key, body)
                             .await
@@ -64,10 +64,12 @@ impl Load {
                             .map(drop)
                             .map_err(|error| format!("{error:#}"))
                     };
-                    let Err(error) = done.await else { break };
+                    let Err(error) = put_and_verify.await else {
+                        break;
+                    };
                     assert!(
                         started.elapsed() < RETRY_TIMEOUT,
-                        "{key}, after {round} retries: {error}"
+                        "{key}, after {attempt} retries: {error}"
                     );
                     retry_count.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -93,9 +95,14 @@ impl Load {
 }
 
 /// Restarts processes pinned to `level`, or unpinned if it is `None`.
-async fn restart(up: &TestCluster, metadata: &Metadata, names: &[String], level: Option<Level>) {
+async fn restart(
+    cluster: &TestCluster,
+    metadata: &Metadata,
+    names: &[String],
+    level: Option<Level>,
+) {
     for name in names {
-        let file = up.dir.join(name).join("config.toml");
+        let file = cluster.dir.join(name).join("config.toml");
         let text = std::fs::read_to_string(&file).expect("its configuration");
         let other_lines: Vec<&str> = text
             .lines()
@@ -109,26 +116,29 @@ async fn restart(up: &TestCluster, metadata: &Metadata, names: &[String], level:
         };
         std::fs::write(&file, text).expect("its configuration");
     }
-    restart_unchanged(up, metadata, names).await;
+    restart_unchanged(cluster, metadata, names).await;
 }
 
 /// Terminates processes, and waits until the supervisor has restarted them and they serve again.
-async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[String]) {
-    let before: Vec<u32> = names.iter().flat_map(|name| up.pids_of(name)).collect();
-    assert_eq!(before.len(), names.len(), "{names:?}");
-    signal(&before, "-TERM");
+async fn restart_unchanged(cluster: &TestCluster, metadata: &Metadata, names: &[String]) {
+    let old_pids: Vec<u32> = names
+        .iter()
+        .flat_map(|name| cluster.pids_by_name(name))
+        .collect();
+    assert_eq!(old_pids.len(), names.len(), "{names:?}");
+    signal(&old_pids, "-TERM");
     let started = Instant::now();
     for name in names {
-        while up
-            .pids_of(name)
+        while cluster
+            .pids_by_name(name)
             .first()
-            .is_none_or(|pid| before.contains(pid))
+            .is_none_or(|pid| old_pids.contains(pid))
             || !is_serving(metadata, name, started).await
         {
             assert!(
                 started.elapsed() < RESTART_TIMEOUT,
                 "{name} did not restart: {}",
-                up.log(name)
+                cluster.log(name)
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -137,15 +147,14 @@ async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[Strin
 
 /// Returns whether a restarted process serves again. Gateways are not awaited, since clients fail
 /// over to another one.
-async fn is_serving(metadata: &Metadata, name: &str, since: Instant) -> bool {
+async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
             Ok(ClusterResponse::Status(status)) => {
                 let node = NodeId(number.parse().expect("a number"));
-                status
-                    .silent_ms
-                    .get(&node)
-                    .is_some_and(|silent| u128::from(*silent) + 600 < since.elapsed().as_millis())
+                status.silent_ms.get(&node).is_some_and(|silent| {
+                    u128::from(*silent) + 600 < restarted_at.elapsed().as_millis()
+                })
             }
             _ => false,
         },
@@ -157,10 +166,10 @@ async fn is_serving(metadata: &Metadata, name: &str, since: Instant) -> bool {
     }
 }
 
-fn admin_level(up: &TestCluster, extra_args: &[&str]) -> (bool, String) {
+fn admin_level(cluster: &TestCluster, extra_args: &[&str]) -> (bool, String) {
     let output = Command::new(program())
         .args(["admin", "level", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .args(extra_args)
         .output();
     let output = output.expect("the command");
@@ -172,10 +181,10 @@ fn admin_level(up: &TestCluster, extra_args: &[&str]) -> (bool, String) {
 }
 
 /// Raises the cluster to the newest level as soon as all processes report that they support it.
-async fn raise(up: &TestCluster, metadata: &Metadata) {
+async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
     let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {
-        match admin_level(up, &["--raise"]) {
+        match admin_level(cluster, &["--raise"]) {
             (true, _) => break,
             (false, reason) => assert!(Instant::now() < deadline, "{reason}"),
         }
@@ -239,29 +248,29 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
 #[test]
 fn status_works_at_first_level_while_shards_move() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
     // Stop the nodes, so that the moves do not complete.
-    signal(&up.pids("node"), "-STOP");
+    signal(&cluster.pids("node"), "-STOP");
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
-        let out = ClusterCommand::SetNodeState {
+        let mark_out = ClusterCommand::SetNodeState {
             node: NodeId(5),
             state: NodeState::Out,
         };
         metadata
-            .cluster(out)
+            .cluster(mark_out)
             .await
             .expect("a response")
             .expect("the node is marked out");
     });
     let output = Command::new(program())
         .args(["status", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output()
         .expect("status");
-    signal(&up.pids("node"), "-CONT");
+    signal(&cluster.pids("node"), "-CONT");
     let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.contains("time left unknown"), "{output}");
 }
@@ -270,9 +279,9 @@ fn status_works_at_first_level_while_shards_move() {
 #[test]
 fn cluster_is_raised_from_first_to_newest_level() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--level", "1"]);
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--level", "1"]);
     block_on(async {
-        let client = up.client(0, "old");
+        let client = cluster.client(0, "old");
         client.create_bucket().await.expect("bucket");
         for number in 1..=5 {
             client
@@ -280,13 +289,13 @@ fn cluster_is_raised_from_first_to_newest_level() {
                 .await
                 .expect("a PUT");
         }
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
         for name in ["meta-1", "meta-2", "meta-3", "node-01", "gateway-1"] {
-            restart(&up, &metadata, &[name.to_owned()], None).await;
+            restart(&cluster, &metadata, &[name.to_owned()], None).await;
         }
-        raise(&up, &metadata).await;
+        raise_level(&cluster, &metadata).await;
         assert_stripe_index_is_built(&metadata).await;
     });
 }
@@ -294,30 +303,33 @@ fn cluster_is_raised_from_first_to_newest_level() {
 #[test]
 fn rolling_upgrade_and_rollback_fail_no_requests() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 2, &["--level", &RELEASE_LEVEL.to_string()]);
+    let cluster = TestCluster::start(&test_dir, 2, &["--level", &RELEASE_LEVEL.to_string()]);
     let nodes = |numbers: std::ops::RangeInclusive<u32>| {
         numbers.map(|number| format!("node-{number:02}")).collect()
     };
     block_on(async {
-        let client = up.client(0, "upgraded");
+        let client = cluster.client(0, "upgraded");
         client.create_bucket().await.expect("bucket");
         client
             .put("before", Pattern::new(1, 100_000))
             .await
             .expect("a PUT");
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
         assert_eq!(metadata.level(), RELEASE_LEVEL);
-        let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
+        let load = Load::start(vec![
+            cluster.client(0, "upgraded"),
+            cluster.client(1, "upgraded"),
+        ]);
         let started = Instant::now();
         let restart_at = |names: Vec<String>, level| {
-            let (up, metadata) = (&up, &metadata);
-            async move { restart(up, metadata, &names, level).await }
+            let (cluster, metadata) = (&cluster, &metadata);
+            async move { restart(cluster, metadata, &names, level).await }
         };
         restart_at(vec!["meta-1".to_owned()], None).await;
         restart_at(nodes(1..=3), None).await;
-        let (raised, reason) = admin_level(&up, &["--raise"]);
+        let (raised, reason) = admin_level(&cluster, &["--raise"]);
         assert!(
             !raised && reason.contains("the cluster stays at level 2"),
             "{reason}"
@@ -341,15 +353,15 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             restart_at(vec![format!("gateway-{gateway}")], None).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        let early = client
+        let error = client
             .enable_versioning()
             .await
             .expect_err("versioning requires level 3");
         assert!(
-            early.to_string().contains("this requires level 3"),
-            "{early}"
+            error.to_string().contains("this requires level 3"),
+            "{error}"
         );
-        raise(&up, &metadata).await;
+        raise_level(&cluster, &metadata).await;
         let (objects, retries) = load.finish().await;
         println!(
             "{objects} objects written and read meanwhile, {retries} retries, {:?}",
@@ -375,7 +387,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             let split = ["admin", "split-group", group, "--yes", "--wait", "--data"];
             let split = Command::new(program())
                 .args(split)
-                .arg(&up.dir)
+                .arg(&cluster.dir)
                 .output()
                 .expect("the command");
             assert!(
@@ -397,18 +409,25 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         }
     });
     // A process that restarts with an old version is rejected, with an explanation.
-    let old = up.dir.join("node-05/config.toml");
-    let text = std::fs::read_to_string(&old).expect("its configuration");
-    std::fs::write(&old, text.replace("[cluster]", "[cluster]\nlevel = 2"))
-        .expect("its configuration");
-    signal(&up.pids_of("node-05"), "-TERM");
+    let config_path = cluster.dir.join("node-05/config.toml");
+    let text = std::fs::read_to_string(&config_path).expect("its configuration");
+    std::fs::write(
+        &config_path,
+        text.replace("[cluster]", "[cluster]\nlevel = 2"),
+    )
+    .expect("its configuration");
+    signal(&cluster.pids_by_name("node-05"), "-TERM");
     let started = Instant::now();
     let rejection = format!(
         "the cluster is at level {}: run a newer version of tenfour",
         Level::NEWEST
     );
-    while !up.log("node-05").contains(&rejection) {
-        assert!(started.elapsed() < RESTART_TIMEOUT, "{}", up.log("node-05"));
+    while !cluster.log("node-05").contains(&rejection) {
+        assert!(
+            started.elapsed() < RESTART_TIMEOUT,
+            "{}",
+            cluster.log("node-05")
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -438,7 +457,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
         .expect("the launcher");
     let variables = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
-    let up = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &variables)
+    let cluster = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &variables)
         .expect("a cluster running the released version");
     let names = |role: &str, count: u32, width: usize| -> Vec<String> {
         (1..=count)
@@ -454,13 +473,16 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     // One process stays on the release, which keeps the level down and rollback possible.
     let all_but_last = &processes[..processes.len() - 1];
     block_on(async {
-        let client = up.client(0, "upgraded");
+        let client = cluster.client(0, "upgraded");
         client.create_bucket().await.expect("bucket");
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
         assert_eq!(metadata.level(), Level(3));
-        let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
+        let load = Load::start(vec![
+            cluster.client(0, "upgraded"),
+            cluster.client(1, "upgraded"),
+        ]);
         let switch = async |name: &String, upgrade: bool| {
             let marker = markers.join(name);
             if upgrade {
@@ -469,14 +491,15 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
                 std::fs::remove_file(marker)
             }
             .expect("the marker");
-            restart_unchanged(&up, &metadata, std::slice::from_ref(name)).await;
-            let running = std::fs::read_link(format!("/proc/{}/exe", up.pids_of(name)[0]))
-                .expect("its binary");
+            restart_unchanged(&cluster, &metadata, std::slice::from_ref(name)).await;
+            let running =
+                std::fs::read_link(format!("/proc/{}/exe", cluster.pids_by_name(name)[0]))
+                    .expect("its binary");
             assert_eq!(running.ends_with("be64bb09/tenfour"), !upgrade, "{name}");
         };
         // Settings are written through the first gateway, and read through both.
         let tag_bucket = async |phase: &str| {
-            let client = up.client(0, phase);
+            let client = cluster.client(0, phase);
             let tags = format!(
                 "<Tagging><TagSet><Tag><Key>phase</Key><Value>{phase}</Value></Tag></TagSet></Tagging>"
             );
@@ -493,7 +516,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
             for (gateway, phase) in
                 (0..2).flat_map(|gateway| phases.iter().map(move |phase| (gateway, phase)))
             {
-                let client = up.client(gateway, phase);
+                let client = cluster.client(gateway, phase);
                 let tags = eventually(async || {
                     client
                         .ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new())
@@ -513,7 +536,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         }
         tag_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
-        let (raised, reason) = admin_level(&up, &["--raise"]);
+        let (raised, reason) = admin_level(&cluster, &["--raise"]);
         assert!(
             !raised && reason.contains("the cluster stays at level 3"),
             "{reason}"
@@ -528,7 +551,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         for name in &processes {
             switch(name, true).await;
         }
-        raise(&up, &metadata).await;
+        raise_level(&cluster, &metadata).await;
         tag_bucket("after").await;
         assert_tagged(&["before", "mixed", "back", "after"]).await;
         let (objects, _) = load.finish().await;

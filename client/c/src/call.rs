@@ -7,7 +7,7 @@
 
 use crate::client::{Client, tell};
 use crate::error::CallError;
-use crate::memory::Borrowed;
+use crate::memory::BorrowedMemory;
 use crate::raw::{Handle, OutPtr, UserData, ViewPtr};
 use crate::views::{ErrorView, catch_or, error, returned};
 use std::collections::VecDeque;
@@ -39,7 +39,7 @@ enum Completion {
 #[derive(Default)]
 pub struct Queue {
     completed: Mutex<VecDeque<(UserData, Outcome)>>,
-    arrived: Condvar,
+    not_empty: Condvar,
 }
 
 /// A call's future, and the caller's memory that it uses.
@@ -47,7 +47,7 @@ pub struct Work<C> {
     /// The future. It writes its output parameters as its last step.
     pub call: C,
     /// The caller's memory, if the call uses any.
-    pub borrowed: Option<Borrowed>,
+    pub borrowed: Option<BorrowedMemory>,
     /// Whether the call modifies data, so that cancelling it leaves the outcome unknown.
     pub changes: bool,
 }
@@ -72,7 +72,7 @@ pub fn make<C: Future<Output = Outcome> + Send + 'static>(
 ) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client?;
-        let running = client.enter()?;
+        let call_guard = client.enter()?;
         let work = prepare(&client)?;
         let call_handle = call_handle.share();
         let threads = client.threads.clone();
@@ -85,7 +85,7 @@ pub fn make<C: Future<Output = Outcome> + Send + 'static>(
         threads.spawn(async move {
             let outcome = run_to_completion(&client, call_handle.as_deref(), work).await;
             completion.notify(client, outcome).await;
-            drop(running);
+            drop(call_guard);
         });
         Ok(())
     })
@@ -136,9 +136,9 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
 impl Completion {
     async fn notify(self, client: Arc<Client>, outcome: Outcome) {
         match self {
-            Self::Callback(done, context) => {
+            Self::Callback(done_callback, context) => {
                 let callback = move || {
-                    done(
+                    done_callback(
                         context,
                         outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL),
                     );
@@ -152,7 +152,7 @@ impl Completion {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .push_back((context, outcome));
-                queue.arrived.notify_one();
+                queue.not_empty.notify_one();
             }
         }
     }
@@ -168,13 +168,13 @@ impl Queue {
         let is_empty = |completed: &mut VecDeque<_>| completed.is_empty();
         let mut completed = match timeout {
             Some(timeout) => {
-                let waited = self
-                    .arrived
+                let wait_result = self
+                    .not_empty
                     .wait_timeout_while(completed, timeout, is_empty);
-                waited.unwrap_or_else(PoisonError::into_inner).0
+                wait_result.unwrap_or_else(PoisonError::into_inner).0
             }
             None => self
-                .arrived
+                .not_empty
                 .wait_while(completed, is_empty)
                 .unwrap_or_else(PoisonError::into_inner),
         };

@@ -38,7 +38,7 @@ pub struct Client {
     pub threads: Threads,
     runtime: Mutex<Option<Runtime>>,
     /// Number of calls in flight.
-    running: watch::Sender<usize>,
+    calls_in_flight: watch::Sender<usize>,
     is_closed: watch::Sender<bool>,
 }
 
@@ -47,7 +47,7 @@ pub struct CallGuard(Arc<Client>);
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        self.0.running.send_modify(|count| *count -= 1);
+        self.0.calls_in_flight.send_modify(|count| *count -= 1);
     }
 }
 
@@ -69,7 +69,7 @@ impl Client {
             sdk,
             threads: runtime.handle().clone(),
             runtime: Mutex::new(Some(runtime)),
-            running: watch::Sender::new(0),
+            calls_in_flight: watch::Sender::new(0),
             is_closed: watch::Sender::new(false),
         })
     }
@@ -81,12 +81,12 @@ impl Client {
                 "this client was created before a fork: create a new one in the child process";
             return Err(CallError::argument(text.to_owned()));
         }
-        self.running.send_modify(|count| *count += 1);
-        let running = CallGuard(self.clone());
+        self.calls_in_flight.send_modify(|count| *count += 1);
+        let guard = CallGuard(self.clone());
         if *self.is_closed.borrow() {
             Err(CallError::cancelled(false))
         } else {
-            Ok(running)
+            Ok(guard)
         }
     }
 
@@ -106,7 +106,7 @@ impl Client {
         self.is_closed.send_replace(true);
         drop(
             self.threads.block_on(
-                self.running
+                self.calls_in_flight
                     .subscribe()
                     .wait_for(|count| *count <= remaining),
             ),
@@ -185,7 +185,7 @@ extern "C" fn tenfour_buffer_new(
 ) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
-        let _running = client.enter()?;
+        let _guard = client.enter()?;
         let buffer = buffer.required("buffer")?;
         let registered = client.memory.allocate(size)?;
         buffer.set(|| Handle::new(registered));
@@ -202,7 +202,7 @@ extern "C" fn tenfour_buffer_of(
 ) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
-        let _running = client.enter()?;
+        let _guard = client.enter()?;
         let buffer = buffer.required("buffer")?;
         let registered = client.memory.adopt(data.place(size)?)?;
         buffer.set(|| Handle::new(registered));
@@ -219,7 +219,7 @@ extern "C" fn tenfour_buffer_of_device(
 ) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
-        let _running = client.enter()?;
+        let _guard = client.enter()?;
         let buffer = buffer.required("buffer")?;
         let registered = client.memory.adopt_device(data.place(size)?)?;
         buffer.set(|| Handle::new(registered));

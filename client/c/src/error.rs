@@ -58,7 +58,7 @@ impl CallError {
     }
 
     /// The buffer is too small for the requested range.
-    pub fn too_small(needed: u64, capacity: usize) -> Self {
+    pub fn buffer_too_small(needed: u64, capacity: usize) -> Self {
         let text = format!(
             "the read needs {needed} bytes, but the buffer has {capacity}: pass a larger buffer, \
              or request a range"
@@ -99,14 +99,14 @@ impl From<Error> for CallError {
             code: error.code().map(str::to_owned),
             is_retryable: error.is_retryable(),
             outcome_unknown: matches!(error, Error::OutcomeUnknown),
-            ..Self::new(kind_of(&error), error.to_string())
+            ..Self::new(error_kind(&error), error.to_string())
         }
     }
 }
 
-fn kind_of(error: &Error) -> ErrorKind {
+fn error_kind(error: &Error) -> ErrorKind {
     match error {
-        Error::Refused(rejection) => kind_of_code(&rejection.code),
+        Error::Refused(rejection) => error_kind_for_code(&rejection.code),
         Error::Connect(_)
         | Error::Broken
         | Error::Http(
@@ -125,7 +125,7 @@ fn kind_of(error: &Error) -> ErrorKind {
 }
 
 /// Maps an S3 error code to a kind.
-fn kind_of_code(code: &str) -> ErrorKind {
+fn error_kind_for_code(code: &str) -> ErrorKind {
     match code {
         "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => {
             ErrorKind::NotFound

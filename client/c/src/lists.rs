@@ -17,15 +17,15 @@ extern "C" fn tenfour_list_objects(
 ) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let (bucket, listing) = (bucket.required("bucket")?, listing.required("listing")?);
-        let (options, versions) = options.read()?.options()?;
+        let (options, list_versions) = options.read()?.options()?;
         let sdk = client.sdk.clone();
         let call = async move {
-            if versions {
-                let found = sdk.list_versions(&bucket, &options).await?;
-                listing.set(|| shown(&found.entries, found.next.as_deref()));
+            if list_versions {
+                let page = sdk.list_versions(&bucket, &options).await?;
+                listing.set(|| shown(&page.entries, page.next.as_deref()));
             } else {
-                let found = sdk.list(&bucket, &options).await?;
-                listing.set(|| shown(&found.entries, found.next.as_deref()));
+                let page = sdk.list(&bucket, &options).await?;
+                listing.set(|| shown(&page.entries, page.next.as_deref()));
             }
             Ok(())
         };
@@ -43,8 +43,8 @@ extern "C" fn tenfour_list_buckets(
         let listing = listing.required("listing")?;
         let sdk = client.sdk.clone();
         let call = async move {
-            let found = sdk.list_buckets().await?;
-            listing.set(|| shown(&found, None));
+            let buckets = sdk.list_buckets().await?;
+            listing.set(|| shown(&buckets, None));
             Ok(())
         };
         Ok(Work::without_memory(call, false))

@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Closed when nothing accesses the memory any more.
-type Freed = watch::Receiver<()>;
+type FreedSignal = watch::Receiver<()>;
 /// A buffer's start address and exclusive end address.
 type AddressRange = (usize, usize);
 
@@ -116,7 +116,7 @@ enum Region {
 /// An entry in the table of reusable buffers.
 struct RegisteredRegion {
     region: Region,
-    freed: Freed,
+    freed: FreedSignal,
 }
 
 /// The destination of a read.
@@ -143,8 +143,8 @@ pub struct Memory {
 }
 
 /// Memory on loan to a call.
-pub struct Borrowed {
-    freed: Freed,
+pub struct BorrowedMemory {
+    freed: FreedSignal,
     /// Whether the memory is part of a reusable buffer.
     is_registered: bool,
     released: ReleaseFlag,
@@ -162,7 +162,7 @@ impl ReleaseFlag {
     }
 }
 
-impl Borrowed {
+impl BorrowedMemory {
     /// Returns the flag with which the call marks the memory as released.
     pub fn back(&self) -> ReleaseFlag {
         self.released.clone()
@@ -217,7 +217,7 @@ impl Memory {
         slice: RawSlice,
         is_writable: bool,
         pages: Option<Pages>,
-    ) -> (Region, Freed) {
+    ) -> (Region, FreedSignal) {
         let (freed_sender, freed) = watch::channel(());
         let caller_memory = CallerMemory {
             slice,
@@ -228,7 +228,7 @@ impl Memory {
         (Region::Host(self.sdk.adopt(caller_memory)), freed)
     }
 
-    fn lend(&self, slice: RawSlice, is_writable: bool) -> (Region, Range<usize>, Borrowed) {
+    fn lend(&self, slice: RawSlice, is_writable: bool) -> (Region, Range<usize>, BorrowedMemory) {
         let (first, end) = address_range(slice);
         let registered = self.registered();
         let buffer = registered
@@ -237,7 +237,7 @@ impl Memory {
             .filter(|(bounds, _)| end <= bounds.1);
         if let Some((bounds, RegisteredRegion { region, .. })) = buffer {
             let (offset, (end, freed)) = (first - bounds.0, watch::channel(()));
-            let borrowed = Borrowed {
+            let borrowed = BorrowedMemory {
                 freed,
                 is_registered: true,
                 released: ReleaseFlag::default(),
@@ -253,7 +253,7 @@ impl Memory {
         (
             region,
             0..slice.bytes,
-            Borrowed {
+            BorrowedMemory {
                 freed,
                 is_registered: false,
                 released: ReleaseFlag::default(),
@@ -262,7 +262,10 @@ impl Memory {
     }
 
     /// Lends memory as the destination of a read.
-    pub fn borrow_for_read(&self, slice: RawSlice) -> Result<(ReadTarget, Borrowed), CallError> {
+    pub fn borrow_for_read(
+        &self,
+        slice: RawSlice,
+    ) -> Result<(ReadTarget, BorrowedMemory), CallError> {
         let (region, range, borrowed) = self.lend(slice, true);
         let memory = match region {
             // SAFETY: the header forbids accessing the memory during the call. A caller that does
@@ -274,7 +277,10 @@ impl Memory {
     }
 
     /// Lends memory as the source of a write.
-    pub fn borrow_for_write(&self, slice: RawSlice) -> Result<(WriteSource, Borrowed), CallError> {
+    pub fn borrow_for_write(
+        &self,
+        slice: RawSlice,
+    ) -> Result<(WriteSource, BorrowedMemory), CallError> {
         let (region, range, borrowed) = self.lend(slice, false);
         let memory = match region {
             // SAFETY: as above.
@@ -286,8 +292,8 @@ impl Memory {
 
     /// Waits until nothing accesses the memory any more. Disconnects if the gateway does not
     /// release it in time.
-    pub async fn wait_for_release(&self, borrowed: Borrowed) {
-        let Borrowed {
+    pub async fn wait_for_release(&self, borrowed: BorrowedMemory) {
+        let BorrowedMemory {
             mut freed,
             is_registered,
             released,
@@ -337,7 +343,7 @@ impl Memory {
         self: &Arc<Self>,
         slice: RawSlice,
         is_owned: bool,
-        (region, freed): (Region, Freed),
+        (region, freed): (Region, FreedSignal),
     ) -> Result<RegisteredBuffer, CallError> {
         let mut registered = self.registered();
         if registered.contains_key(&address_range(slice)) {
@@ -355,7 +361,7 @@ impl Memory {
 }
 
 /// Waits until the last holder of the memory is dropped.
-async fn wait_until_freed(freed: &mut Freed) {
+async fn wait_until_freed(freed: &mut FreedSignal) {
     while freed.changed().await.is_ok() {}
 }
 

@@ -20,65 +20,71 @@ const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 async fn read(
     client: &Client,
     object_name: &ObjectName,
-    into: ReadTarget,
+    destination: ReadTarget,
     options: &GetOptions,
     is_registered: bool,
     released: &ReleaseFlag,
 ) -> Result<Got, CallError> {
     let ObjectName { bucket, key } = object_name;
-    let (capacity, got) = match into {
-        ReadTarget::Host(into) => (
-            into.len(),
+    let (capacity, result) = match destination {
+        ReadTarget::Host(destination) => (
+            destination.len(),
             read_to_host(
                 client,
                 object_name,
-                into,
+                destination,
                 options,
                 (is_registered, released),
             )
             .await,
         ),
-        ReadTarget::Device(into) => (
-            into.len(),
-            client.sdk.get_to_device(bucket, key, &into, options).await,
+        ReadTarget::Device(destination) => (
+            destination.len(),
+            client
+                .sdk
+                .get_to_device(bucket, key, &destination, options)
+                .await,
         ),
     };
-    match got {
+    match result {
         // One cause of `InvalidRequest` is a range that does not fit in the buffer.
         Err(error) if error.code() == Some("InvalidRequest") => {
-            let (first, end) = client.sdk.head_object(bucket, key, options).await?.range;
-            let needed = end.saturating_sub(first);
+            let (start, end) = client.sdk.head_object(bucket, key, options).await?.range;
+            let needed = end.saturating_sub(start);
             Err(if needed > capacity as u64 {
-                CallError::too_small(needed, capacity)
+                CallError::buffer_too_small(needed, capacity)
             } else {
                 error.into()
             })
         }
-        got => Ok(got?),
+        result => Ok(result?),
     }
 }
 
 async fn read_to_host(
     client: &Client,
     object_name: &ObjectName,
-    mut into: Buffer,
+    mut host_buffer: Buffer,
     options: &GetOptions,
     (is_registered, released): (bool, &ReleaseFlag),
 ) -> Result<Got, Error> {
-    let (capacity, ObjectName { bucket, key }) = (into.len(), object_name);
+    let (capacity, ObjectName { bucket, key }) = (host_buffer.len(), object_name);
     let is_small = (1..ZERO_COPY_BYTES_MIN).contains(&capacity) && !is_registered;
     if is_small && client.sdk.transport().await? == "verbs" {
         let buffer = client.sdk.buffer(capacity).await?;
         let (buffer, got) = client.sdk.get_object(bucket, key, buffer, options).await;
         if let (Ok(got), Some(buffer)) = (&got, buffer)
             && let (Some(destination), Some(bytes)) =
-                (into.get_mut(..got.bytes), buffer.get(..got.bytes))
+                (host_buffer.get_mut(..got.bytes), buffer.get(..got.bytes))
         {
             destination.copy_from_slice(bytes);
         }
         got
     } else {
-        let (buffer, got) = client.sdk.get_object(bucket, key, into, options).await;
+        let (buffer, got) = client
+            .sdk
+            .get_object(bucket, key, host_buffer, options)
+            .await;
         if buffer.is_some() {
             drop(buffer);
             released.set();
@@ -97,11 +103,11 @@ extern "C" fn tenfour_client_transport(
         let (name, sdk) = (name.required("name")?, client.sdk.clone());
         let call = async move {
             let transport = sdk.transport().await?;
-            let all = [c"verbs", c"shm", c"tcp"];
-            let known = all
+            let transport_names = [c"verbs", c"shm", c"tcp"];
+            let c_name = transport_names
                 .into_iter()
                 .find(|name| name.to_bytes() == transport.as_bytes());
-            name.set(|| known.unwrap_or(c"http").as_ptr());
+            name.set(|| c_name.unwrap_or(c"http").as_ptr());
             Ok(())
         };
         Ok(Work::without_memory(call, false))
@@ -122,23 +128,23 @@ extern "C" fn tenfour_get_object(
     make(client.required("client"), &call, |client| {
         let options = options.read()?;
         let (object_name, options) = (options.named(bucket, key)?, options.options()?);
-        let (into, borrowed) = client.memory.borrow_for_read(data.place(size)?)?;
+        let (destination, borrowed) = client.memory.borrow_for_read(data.place(size)?)?;
         let (client, is_registered, released) = (
             Arc::clone(client),
             borrowed.is_registered(),
             borrowed.back(),
         );
         let call = async move {
-            let got = read(
+            let response = read(
                 &client,
                 &object_name,
-                into,
+                destination,
                 &options,
                 is_registered,
                 &released,
             )
             .await?;
-            object.set(|| shown(&got.object, got.range, &got.served.carrier));
+            object.set(|| shown(&response.object, response.range, &response.served.carrier));
             Ok(())
         };
         Ok(Work {

@@ -110,7 +110,11 @@ fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn key(explicit: Option<String>, name: &str, env_name: &str) -> Result<String, CallError> {
+fn credential_or_env(
+    explicit: Option<String>,
+    name: &str,
+    env_name: &str,
+) -> Result<String, CallError> {
     explicit.or_else(|| env_var(env_name)).ok_or_else(|| {
         CallError::argument(format!("{name} is required: pass it, or set {env_name}"))
     })
@@ -120,11 +124,12 @@ impl CClientOptions {
     /// Builds the SDK's configuration. Credentials and region default to the AWS environment
     /// variables.
     pub fn config(self) -> Result<ClientConfig, CallError> {
-        let explicit = self.access_key.optional("access_key")?;
+        let explicit_access_key = self.access_key.optional("access_key")?;
         let token = self.session_token.optional("session_token")?;
-        let token = token.or_else(|| env_var("AWS_SESSION_TOKEN").filter(|_| explicit.is_none()));
-        let access_key = key(explicit, "access_key", "AWS_ACCESS_KEY_ID")?;
-        let secret_key = key(
+        let token = token
+            .or_else(|| env_var("AWS_SESSION_TOKEN").filter(|_| explicit_access_key.is_none()));
+        let access_key = credential_or_env(explicit_access_key, "access_key", "AWS_ACCESS_KEY_ID")?;
+        let secret_key = credential_or_env(
             self.secret_key.optional("secret_key")?,
             "secret_key",
             "AWS_SECRET_ACCESS_KEY",
@@ -195,8 +200,8 @@ fn precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precondition,
     }
 }
 
-fn tag(text: CStrPtr, what: &str) -> Result<Option<Tag>, CallError> {
-    match text.optional(what)?.as_deref() {
+fn parse_etag_condition(text: CStrPtr, name: &str) -> Result<Option<Tag>, CallError> {
+    match text.optional(name)?.as_deref() {
         None => Ok(None),
         Some("*") => Ok(Some(Tag::Any)),
         Some(text) => Ok(Some(Tag::OneOf(vec![etag(text)?]))),
@@ -230,22 +235,30 @@ pub struct ObjectName {
 
 impl ObjectName {
     /// Copies the C strings.
-    pub fn new(bucket: CStrPtr, key: CStrPtr, version: CStrPtr) -> Result<Self, CallError> {
+    pub fn new(
+        bucket: CStrPtr,
+        credential_or_env: CStrPtr,
+        version: CStrPtr,
+    ) -> Result<Self, CallError> {
         let (bucket, version) = (bucket.required("bucket")?, version.optional("version_id")?);
         let versions = version
             .as_deref()
             .map_or(VersionSelector::None, VersionSelector::Id);
         Ok(Self {
             bucket: versions.append_to(&bucket),
-            key: key.required("key")?,
+            key: credential_or_env.required("key")?,
         })
     }
 }
 
 impl CGetOptions {
     /// Returns the requested object and version.
-    pub fn named(self, bucket: CStrPtr, key: CStrPtr) -> Result<ObjectName, CallError> {
-        ObjectName::new(bucket, key, self.version_id)
+    pub fn named(
+        self,
+        bucket: CStrPtr,
+        credential_or_env: CStrPtr,
+    ) -> Result<ObjectName, CallError> {
+        ObjectName::new(bucket, credential_or_env, self.version_id)
     }
 
     /// Converts to the SDK's options.
@@ -271,8 +284,8 @@ impl CGetOptions {
                 ));
             }
         };
-        let matches = tag(self.if_match, "if_match")?;
-        let none_matches = tag(self.if_none_match, "if_none_match")?;
+        let matches = parse_etag_condition(self.if_match, "if_match")?;
+        let none_matches = parse_etag_condition(self.if_none_match, "if_none_match")?;
         let conditions = Conditions {
             matches,
             none_matches,
@@ -305,7 +318,7 @@ impl CListOptions {
         );
         let from = match (token, after) {
             (Some(token), _) => From::Token(token),
-            (None, Some(key)) => From::After(key),
+            (None, Some(credential_or_env)) => From::After(credential_or_env),
             (None, None) => From::Start,
         };
         let prefix = self.prefix.optional("prefix")?.unwrap_or_default();

@@ -65,16 +65,16 @@ impl<T: Copy> Array<T> {
 impl Array<CStrPtr> {
     /// Copies the strings before the first NULL.
     pub fn to_strings(self, name: &str) -> Result<Vec<String>, CallError> {
-        let mut found = Vec::new();
+        let mut strings = Vec::new();
         if self.0.is_null() {
-            return Ok(found);
+            return Ok(strings);
         }
         loop {
             // SAFETY: the header requires a terminating NULL, which has not been reached yet.
-            let next = unsafe { *self.0.add(found.len()) };
+            let next = unsafe { *self.0.add(strings.len()) };
             match next.optional(name)? {
-                Some(text) => found.push(text),
-                None => return Ok(found),
+                Some(text) => strings.push(text),
+                None => return Ok(strings),
             }
         }
     }
@@ -106,12 +106,12 @@ impl<T: Options> In<T> {
                 )));
             }
             let copied_bytes = bytes.min(size_of::<T>());
-            let from = self.0.cast::<u8>();
+            let source = self.0.cast::<u8>();
             // SAFETY: the caller's structure has `bytes` bytes, ours has at least as many as are
             // copied.
-            unsafe { from.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
+            unsafe { source.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
             // SAFETY: as above.
-            if (copied_bytes..bytes).any(|index| unsafe { *from.add(index) } != 0) {
+            if (copied_bytes..bytes).any(|index| unsafe { *source.add(index) } != 0) {
                 return Err(CallError::argument(
                     "an unknown option is set: this library is older than the header".to_owned(),
                 ));
@@ -316,8 +316,13 @@ mod tests {
             (1, 0),
             "`second` is beyond the caller's struct_size"
         );
-        for wrong in [0, 7, 5000] {
-            assert!(read(wrong, 2).unwrap_err().text.contains("struct_size"));
+        for invalid_size in [0, 7, 5000] {
+            assert!(
+                read(invalid_size, 2)
+                    .unwrap_err()
+                    .text
+                    .contains("struct_size")
+            );
         }
         let newer = [24 + 8, 1, 2, 3_usize];
         assert!(
@@ -345,8 +350,8 @@ mod tests {
         assert_eq!(data(&raw const byte, 1).unwrap(), 1);
         assert_eq!(data(std::ptr::null(), 0).unwrap(), 0);
         assert!(data(std::ptr::null(), 1).unwrap_err().text.contains("NULL"));
-        for wrong in [usize::MAX, isize::MAX as usize + 1] {
-            assert!(data(&raw const byte, wrong).is_err());
+        for invalid_size in [usize::MAX, isize::MAX as usize + 1] {
+            assert!(data(&raw const byte, invalid_size).is_err());
         }
     }
 

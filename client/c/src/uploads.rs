@@ -102,7 +102,7 @@ extern "C" fn tenfour_upload_part(
                     ..
                 } = &*upload;
                 let (sdk, options) = (&client.sdk, PutOptions::default());
-                let sent = match &body {
+                let uploaded_part = match &body {
                     WriteSource::Host(bytes) => {
                         sdk.upload_part(bucket, key, id, number, bytes, &options)
                             .await?
@@ -114,7 +114,7 @@ extern "C" fn tenfour_upload_part(
                 };
                 let part = NamedPart {
                     number,
-                    etag: sent.etag,
+                    etag: uploaded_part.etag,
                     checksum: None,
                 };
                 upload.parts().insert(number, (part, size as u64));

@@ -178,7 +178,7 @@ impl View for ListingView {
 /// Conversion to a listing entry.
 pub trait ToEntry {
     /// Builds the entry, storing its strings in `strings`.
-    fn entry(&self, strings: &mut Texts) -> EntryView;
+    fn to_entry(&self, strings: &mut Texts) -> EntryView;
 }
 
 fn entry_for_key(key: &str, strings: &mut Texts) -> EntryView {
@@ -196,7 +196,7 @@ fn entry_for_key(key: &str, strings: &mut Texts) -> EntryView {
 }
 
 impl ToEntry for Entry {
-    fn entry(&self, strings: &mut Texts) -> EntryView {
+    fn to_entry(&self, strings: &mut Texts) -> EntryView {
         match self {
             Self::Object {
                 key,
@@ -220,7 +220,7 @@ impl ToEntry for Entry {
 }
 
 impl ToEntry for VersionEntry {
-    fn entry(&self, strings: &mut Texts) -> EntryView {
+    fn to_entry(&self, strings: &mut Texts) -> EntryView {
         match self {
             Self::Version {
                 key,
@@ -248,7 +248,7 @@ impl ToEntry for VersionEntry {
 }
 
 impl ToEntry for Bucket {
-    fn entry(&self, strings: &mut Texts) -> EntryView {
+    fn to_entry(&self, strings: &mut Texts) -> EntryView {
         EntryView {
             modified_ms: milliseconds(self.created_ms),
             ..entry_for_key(&self.name, strings)
@@ -258,11 +258,11 @@ impl ToEntry for Bucket {
 
 /// Returns NULL for an empty slice, since some languages assume that every non-NULL pointer is
 /// valid.
-fn first_or_null<T>(all: &[T]) -> *const T {
-    if all.is_empty() {
+fn first_or_null<T>(items: &[T]) -> *const T {
+    if items.is_empty() {
         std::ptr::null()
     } else {
-        all.as_ptr()
+        items.as_ptr()
     }
 }
 
@@ -271,7 +271,7 @@ pub fn listing(items: &[impl ToEntry], next: Option<&str>) -> ViewPtr<ListingVie
     let mut strings = Texts::default();
     let entries: Vec<EntryView> = items
         .iter()
-        .map(|entry| entry.entry(&mut strings))
+        .map(|entry| entry.to_entry(&mut strings))
         .collect();
     let pointers: Vec<*const EntryView> = entries.iter().map(std::ptr::from_ref).collect();
     let view = ListingView {

@@ -4,7 +4,7 @@
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
 use crate::parts::{Body, Upload};
-use crate::registrations::{IDLE_MAX, RegionSlice, RegistrationCache};
+use crate::registrations::{IDLE_TIMEOUT, RegionSlice, RegistrationCache};
 use crate::waiting::{Shutdown, disconnect, wait_on};
 use pyo3::exceptions::PyBufferError;
 use pyo3::prelude::{PyResult, Python};
@@ -106,9 +106,9 @@ impl ClientCore {
         let weak = Arc::downgrade(&registrations);
         runtime.spawn(async move {
             while let Some(registrations) = weak.upgrade() {
-                registrations.sweep();
+                registrations.evict_idle();
                 drop(registrations);
-                tokio::time::sleep(IDLE_MAX / 4).await;
+                tokio::time::sleep(IDLE_TIMEOUT / 4).await;
             }
         });
         let (runtime_handle, copied_bytes) = (runtime.handle().clone(), AtomicU64::new(0));
@@ -183,7 +183,7 @@ impl ClientCore {
         let destination = self.resolve_memory(py, memory)?;
         let stored = self.wait(py, || async {
             let body = match destination {
-                Destination::Host(memory) => Body::Host(self.body(memory).await?),
+                Destination::Host(memory) => Body::Host(self.prepare_body(memory).await?),
                 Destination::Device(region) => Body::Device(region),
             };
             if body.len() > self.part_bytes {
@@ -199,7 +199,7 @@ impl ClientCore {
         stored
     }
 
-    async fn body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
+    async fn prepare_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
         let bytes = memory.bytes();
         if !self.uses_rdma_device().await? {
             return readable_slice(&self.client.adopt(memory), 0..bytes);
@@ -216,7 +216,7 @@ impl ClientCore {
 
     /// Reads up to `INITIAL_READ_BYTES` of the requested range into a new buffer, and returns it
     /// with the object's metadata.
-    pub async fn read_first(
+    pub async fn read_first_chunk(
         &self,
         request: &ReadRequest<'_>,
     ) -> Result<(Buffer, ObjectRead), Error> {
@@ -230,7 +230,7 @@ impl ClientCore {
         let end = start.saturating_add(INITIAL_READ_BYTES as u64);
         let stop = Some(stop.map_or(end, |stop| stop.min(end)));
         let buffer = self.client.buffer(INITIAL_READ_BYTES).await?;
-        let first = ReadRequest {
+        let first_request = ReadRequest {
             bucket,
             key,
             start,
@@ -239,7 +239,7 @@ impl ClientCore {
         };
         let (buffer, got) = self
             .client
-            .get_object(bucket, key, buffer, &first.options())
+            .get_object(bucket, key, buffer, &first_request.options())
             .await;
         match (got, buffer) {
             (Ok(got), Some(buffer)) => {
@@ -252,7 +252,7 @@ impl ClientCore {
             {
                 let head = ReadRequest {
                     stop: None,
-                    ..first
+                    ..first_request
                 };
                 let head = self
                     .client
@@ -276,7 +276,7 @@ impl ClientCore {
     }
 
     /// Fills the whole of `part` of `region` with the object's bytes from `request.start`.
-    pub async fn fill(
+    pub async fn read_exact_into(
         &self,
         request: &ReadRequest<'_>,
         region: &HostRegion,
@@ -286,9 +286,9 @@ impl ClientCore {
             bucket, key, etag, ..
         } = *request;
         let (mut start, mut last) = (request.start, None);
-        for begin in part.clone().step_by(GET_BYTES_MAX) {
-            let end = part.end.min(begin + GET_BYTES_MAX);
-            let stop = start + (end - begin) as u64;
+        for chunk_offset in part.clone().step_by(GET_BYTES_MAX) {
+            let end = part.end.min(chunk_offset + GET_BYTES_MAX);
+            let stop = start + (end - chunk_offset) as u64;
             let chunk = ReadRequest {
                 bucket,
                 key,
@@ -296,13 +296,13 @@ impl ClientCore {
                 stop: Some(stop),
                 etag,
             };
-            let into = writable_slice(region, begin..end)?;
+            let destination = writable_slice(region, chunk_offset..end)?;
             let got = self
                 .client
-                .get_object(bucket, key, into, &chunk.options())
+                .get_object(bucket, key, destination, &chunk.options())
                 .await
                 .1?;
-            if got.bytes != end - begin {
+            if got.bytes != end - chunk_offset {
                 return Err(Error::Broken);
             }
             (start, last) = (stop, Some(got));
@@ -338,7 +338,7 @@ impl ClientCore {
                     .await?;
                 let bytes = head.range.1.saturating_sub(head.range.0);
                 Err(Error::Refused(if bytes > capacity as u64 {
-                    too_small(bytes, capacity)
+                    buffer_too_small_error(bytes, capacity)
                 } else {
                     error
                 }))
@@ -367,20 +367,20 @@ impl ClientCore {
                 .read_large(request, &region, offset..offset + capacity)
                 .await;
         }
-        let into = writable_slice(&region, offset..offset + capacity)?;
+        let host_buffer = writable_slice(&region, offset..offset + capacity)?;
         if uses_rdma_device && capacity < self.zero_copy_min_bytes {
             let (buffer, got) = self.get(request, self.client.buffer(capacity).await?).await;
             let (got, buffer) = (got?, buffer.ok_or(Error::Broken)?);
-            let mut into = into;
+            let mut host_buffer = host_buffer;
             if let (Some(destination), Some(bytes)) =
-                (into.get_mut(..got.bytes), buffer.get(..got.bytes))
+                (host_buffer.get_mut(..got.bytes), buffer.get(..got.bytes))
             {
                 destination.copy_from_slice(bytes);
             }
             self.record_copy(got.bytes);
             return Ok((got.bytes, got.into()));
         }
-        let got = self.get(request, into).await.1?;
+        let got = self.get(request, host_buffer).await.1?;
         Ok((got.bytes, got.into()))
     }
 
@@ -426,15 +426,16 @@ impl ClientCore {
         let count = usize::try_from(bytes)
             .ok()
             .filter(|count| *count <= part.len());
-        let count = count.ok_or_else(|| Error::Refused(too_small(bytes, part.len())))?;
-        let all = ReadRequest {
+        let count =
+            count.ok_or_else(|| Error::Refused(buffer_too_small_error(bytes, part.len())))?;
+        let pinned_request = ReadRequest {
             bucket,
             key,
             start: head.range.0,
             stop: None,
             etag: Some(head.object.etag),
         };
-        self.fill(&all, region, part.start..part.start + count)
+        self.read_exact_into(&pinned_request, region, part.start..part.start + count)
             .await?;
         Ok((
             count,
@@ -534,7 +535,7 @@ impl From<Got> for ObjectRead {
     }
 }
 
-fn too_small(bytes: u64, capacity: usize) -> Refusal {
+fn buffer_too_small_error(bytes: u64, capacity: usize) -> Refusal {
     let message = format!(
         "the buffer is too small: {bytes} bytes are to be read, but it holds {capacity}; pass a \
          larger buffer or request a range"

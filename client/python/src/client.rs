@@ -98,15 +98,15 @@ impl NativeClient {
             .parse()
             .map_err(|error| PyValueError::new_err(format!("wire_encryption: {error}")))?;
         config.customer_key = customer_key.map(parse_customer_key).transpose()?;
-        config.connect_deadline = seconds(connect_timeout_s)?;
-        config.answer_deadline = seconds(answer_timeout_s)?;
+        config.connect_deadline = parse_timeout(connect_timeout_s)?;
+        config.answer_deadline = parse_timeout(answer_timeout_s)?;
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
         config.retry.patience = Duration::try_from_secs_f64(patience_s).map_err(|_| {
             PyValueError::new_err(format!("invalid patience: {patience_s} seconds"))
         })?;
-        let calls = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
+        let core = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
         Ok(Self {
-            calls: Mutex::new(Some(Arc::new(calls))),
+            calls: Mutex::new(Some(Arc::new(core))),
             process: std::process::id(),
         })
     }
@@ -124,7 +124,7 @@ impl NativeClient {
         only_if_absent: bool,
         mode: &str,
     ) -> PyResult<(String, String, String, Option<String>)> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let precondition = match (if_match, only_if_absent) {
             (None, false) => Precondition::None,
             (None, true) => Precondition::Absent,
@@ -153,7 +153,7 @@ impl NativeClient {
             mode,
             ..PutOptions::default()
         };
-        let (stored, version) = calls.put(py, bucket, key, memory, &options)?;
+        let (stored, version) = core.put(py, bucket, key, memory, &options)?;
         Ok((
             stored.etag.to_string(),
             stored.served.carrier,
@@ -174,7 +174,7 @@ impl NativeClient {
         if_match: Option<&str>,
         version: Option<&str>,
     ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let bucket = &versioned_bucket(bucket, version);
         let etag = if_match.map(etag).transpose()?;
         let request = ReadRequest {
@@ -185,35 +185,36 @@ impl NativeClient {
             etag,
         };
         for attempt in READ_ATTEMPTS {
-            let (buffer, read) = calls.wait(py, || calls.read_first(&request))?;
+            let (buffer, read) = core.wait(py, || core.read_first_chunk(&request))?;
             let first = buffer.get(..read.bytes()).unwrap_or_default();
             let end = stop.map_or(read.object.size, |stop| stop.min(read.object.size));
             let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
             if first.len() >= count {
-                return Ok((PyBytes::new(py, first).unbind(), info(read)));
+                return Ok((PyBytes::new(py, first).unbind(), to_info_tuple(read)));
             }
             let (bytes, memory) = PythonMemory::new_bytes(py, count)?;
-            let region = calls.client.adopt(memory);
+            let region = core.client.adopt(memory);
             let to_exception = |error: Error| errors::to_exception(py, &error);
             writable_slice(&region, 0..first.len())
                 .map_err(to_exception)?
                 .copy_from_slice(first);
-            let rest_from = start + first.len() as u64;
+            let rest_start = start + first.len() as u64;
             let rest = ReadRequest {
-                start: rest_from,
+                start: rest_start,
                 stop: None,
                 etag: Some(read.object.etag),
                 ..request
             };
-            let filled =
-                calls.wait_for_result(py, || calls.fill(&rest, &region, first.len()..count));
+            let fill_result = core.wait_for_result(py, || {
+                core.read_exact_into(&rest, &region, first.len()..count)
+            });
             // Deregistering memory from a device is slow, so release the GIL.
             py.detach(move || drop(region));
-            match filled? {
+            match fill_result? {
                 Ok(_) => {
                     return Ok((
                         bytes,
-                        info(ObjectRead {
+                        to_info_tuple(ObjectRead {
                             range: (start, end),
                             ..read
                         }),
@@ -234,7 +235,7 @@ impl NativeClient {
         key: &str,
         version: Option<&str>,
     ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let bucket = &versioned_bucket(bucket, version);
         let request = ReadRequest {
             bucket,
@@ -243,9 +244,9 @@ impl NativeClient {
             stop: None,
             etag: None,
         };
-        let (buffer, read) = calls.wait(py, || calls.read_first(&request))?;
+        let (buffer, read) = core.wait(py, || core.read_first_chunk(&request))?;
         let first = buffer.get(..read.bytes()).unwrap_or_default();
-        Ok((PyBytes::new(py, first).unbind(), info(read)))
+        Ok((PyBytes::new(py, first).unbind(), to_info_tuple(read)))
     }
 
     /// Reads an object, or a range of it, into the start of `buffer`. Returns the byte count and
@@ -262,7 +263,7 @@ impl NativeClient {
         if_match: Option<&str>,
         version: Option<&str>,
     ) -> PyResult<(usize, ObjectInfoTuple)> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let bucket = &versioned_bucket(bucket, version);
         let request = ReadRequest {
             bucket,
@@ -271,9 +272,9 @@ impl NativeClient {
             stop,
             etag: if_match.map(etag).transpose()?,
         };
-        let destination = calls.resolve_memory(py, Memory::writable(buffer)?)?;
-        match calls.wait_or_disconnect(py, || calls.read_into(&request, destination))? {
-            Ok((count, read)) => Ok((count, info(read))),
+        let destination = core.resolve_memory(py, Memory::writable(buffer)?)?;
+        match core.wait_or_disconnect(py, || core.read_into(&request, destination))? {
+            Ok((count, read)) => Ok((count, to_info_tuple(read))),
             Err(Error::Refused(rejection)) if rejection.code == TOO_SMALL => Err(
                 errors::exception(py, TOO_SMALL, &rejection.message, None, false),
             ),
@@ -289,11 +290,11 @@ impl NativeClient {
         key: &str,
         version: Option<&str>,
     ) -> PyResult<ObjectInfoTuple> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let bucket = &versioned_bucket(bucket, version);
         let options = GetOptions::default();
-        let head = calls.wait(py, || calls.client.head_object(bucket, key, &options))?;
-        Ok(info(ObjectRead {
+        let head = core.wait(py, || core.client.head_object(bucket, key, &options))?;
+        Ok(to_info_tuple(ObjectRead {
             object: head.object,
             range: head.range,
             served: head.served,
@@ -310,15 +311,14 @@ impl NativeClient {
         if_match: Option<&str>,
         version: Option<&str>,
     ) -> PyResult<(Option<String>, bool)> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let precondition = match if_match {
             None => Precondition::None,
             Some("*") => Precondition::Present,
             Some(text) => Precondition::Match(vec![etag(text)?]),
         };
-        let deleted = calls.wait(py, || {
-            calls
-                .client
+        let deleted = core.wait(py, || {
+            core.client
                 .delete_version(bucket, key, version, &precondition)
         })?;
         Ok((deleted.version_id, deleted.is_marker))
@@ -336,16 +336,16 @@ impl NativeClient {
         token: Option<String>,
         most: u64,
     ) -> PyResult<Page> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let options = ListOptions {
             prefix,
             delimiter,
             from: list_start(token, after),
             most,
         };
-        let listed = calls.wait(py, || calls.client.list(bucket, &options))?;
+        let page = core.wait(py, || core.client.list(bucket, &options))?;
         let (mut objects, mut prefixes) = (Vec::new(), Vec::new());
-        for entry in listed.entries {
+        for entry in page.entries {
             match entry {
                 Entry::Object {
                     key,
@@ -359,7 +359,7 @@ impl NativeClient {
                 Entry::CommonPrefix(prefix) => prefixes.push(prefix),
             }
         }
-        Ok((objects, prefixes, listed.next))
+        Ok((objects, prefixes, page.next))
     }
 
     /// Like `list`, for versions and delete markers. A key's newest version comes first.
@@ -374,14 +374,14 @@ impl NativeClient {
         token: Option<String>,
         most: u64,
     ) -> PyResult<VersionPage> {
-        let calls = self.calls(py)?;
+        let core = self.core(py)?;
         let options = ListOptions {
             prefix,
             delimiter,
             from: list_start(token, after),
             most,
         };
-        let listed = calls.wait(py, || calls.client.list_versions(bucket, &options))?;
+        let page = core.wait(py, || core.client.list_versions(bucket, &options))?;
         let to_tuple = |entry| match entry {
             VersionEntry::Version {
                 key,
@@ -404,28 +404,25 @@ impl NativeClient {
             ),
             VersionEntry::CommonPrefix(prefix) => (prefix, None),
         };
-        Ok((
-            listed.entries.into_iter().map(to_tuple).collect(),
-            listed.next,
-        ))
+        Ok((page.entries.into_iter().map(to_tuple).collect(), page.next))
     }
 
     /// Creates a bucket; succeeds if the user already owns it.
     fn create_bucket(&self, py: Python<'_>, bucket: &str) -> PyResult<()> {
-        let calls = self.calls(py)?;
-        calls.wait(py, || calls.client.create_bucket(bucket))
+        let core = self.core(py)?;
+        core.wait(py, || core.client.create_bucket(bucket))
     }
 
     /// Deletes an empty bucket.
     fn delete_bucket(&self, py: Python<'_>, bucket: &str) -> PyResult<()> {
-        let calls = self.calls(py)?;
-        calls.wait(py, || calls.client.delete_bucket(bucket))
+        let core = self.core(py)?;
+        core.wait(py, || core.client.delete_bucket(bucket))
     }
 
     /// Returns bucket names with their creation times (Unix ms).
     fn list_buckets(&self, py: Python<'_>) -> PyResult<Vec<(String, u64)>> {
-        let calls = self.calls(py)?;
-        let buckets = calls.wait(py, || calls.client.list_buckets())?;
+        let core = self.core(py)?;
+        let buckets = core.wait(py, || core.client.list_buckets())?;
         Ok(buckets
             .into_iter()
             .map(|bucket| (bucket.name, bucket.created_ms))
@@ -434,31 +431,31 @@ impl NativeClient {
 
     /// Returns the name of the current transport.
     fn transport(&self, py: Python<'_>) -> PyResult<String> {
-        let calls = self.calls(py)?;
-        calls.wait(py, || calls.client.transport())
+        let core = self.core(py)?;
+        core.wait(py, || core.client.transport())
     }
 
     /// Returns the counters of copies and registrations of Python memory.
     fn counters(&self, py: Python<'_>) -> PyResult<Vec<(&'static str, u64)>> {
-        Ok(self.calls(py)?.counters().into())
+        Ok(self.core(py)?.counters().into())
     }
 
     /// Releases the cached memory registrations.
     fn release_registrations(&self, py: Python<'_>) -> PyResult<()> {
-        let calls = self.calls(py)?;
-        py.detach(|| calls.release_registrations());
+        let core = self.core(py)?;
+        py.detach(|| core.release_registrations());
         Ok(())
     }
 
     /// In a forked child, abandons the client and returns the descriptors that the child must
     /// close. Later calls return none.
     fn left_to_parent(&self) -> Vec<RawFd> {
-        let calls = self.calls.try_lock().and_then(|mut calls| calls.take());
-        let lifelines = calls
+        let core = self.calls.try_lock().and_then(|mut core| core.take());
+        let lifelines = core
             .as_ref()
-            .map_or_else(Vec::new, |calls| calls.client.lifelines());
+            .map_or_else(Vec::new, |core| core.client.lifelines());
         // The threads belong to the parent, so the child cannot shut the client down.
-        std::mem::forget(calls);
+        std::mem::forget(core);
         lifelines
     }
 
@@ -467,9 +464,9 @@ impl NativeClient {
         if self.is_forked() {
             return;
         }
-        let calls = self.calls.lock().take();
+        let client_core = self.calls.lock().take();
         py.detach(|| {
-            if let Some(core) = calls.and_then(Arc::into_inner) {
+            if let Some(core) = client_core.and_then(Arc::into_inner) {
                 core.close();
             }
         });
@@ -477,7 +474,7 @@ impl NativeClient {
 }
 
 impl NativeClient {
-    fn calls(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
+    fn core(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
         let reject = |text| errors::exception(py, "InvalidRequest", text, None, false);
         if self.is_forked() {
             return Err(reject(
@@ -520,7 +517,7 @@ fn list_start(token: Option<String>, after: Option<String>) -> ListFrom {
     }
 }
 
-fn info(read: ObjectRead) -> ObjectInfoTuple {
+fn to_info_tuple(read: ObjectRead) -> ObjectInfoTuple {
     let ObjectRead {
         object,
         range,
@@ -555,7 +552,7 @@ fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
         .map_err(|error| PyValueError::new_err(error_message(error)))
 }
 
-fn seconds(number: f64) -> Result<Duration, PyErr> {
+fn parse_timeout(number: f64) -> Result<Duration, PyErr> {
     Duration::try_from_secs_f64(number)
         .ok()
         .filter(|time| !time.is_zero())

@@ -112,7 +112,7 @@ impl PythonMemory {
     /// Accepts any contiguous object with the buffer protocol. The bytes are used in memory order.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let py = object.py();
-        let view = PyMemoryView::from(object).map_err(|error| not_a_buffer(object, error))?;
+        let view = PyMemoryView::from(object).map_err(|error| not_a_buffer_error(object, error))?;
         let view = match view.getattr("ndim")?.extract::<usize>()? {
             // A scalar has no shape, which pyo3 requires.
             0 => view.call_method1("cast", ("B",))?,
@@ -138,13 +138,13 @@ impl PythonMemory {
 
     /// Creates a zeroed `bytes` object, which must not be exposed to Python before it is filled.
     pub fn new_bytes(py: Python<'_>, bytes: usize) -> PyResult<(Py<PyBytes>, Self)> {
-        let count = ffi::Py_ssize_t::try_from(bytes)
+        let length = ffi::Py_ssize_t::try_from(bytes)
             .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {bytes} bytes")))?;
         // SAFETY: returns a new `bytes` object, or NULL with an exception set.
         let object = unsafe {
             Bound::from_owned_ptr_or_err(
                 py,
-                ffi::PyBytes_FromStringAndSize(std::ptr::null(), count),
+                ffi::PyBytes_FromStringAndSize(std::ptr::null(), length),
             )?
         };
         // SAFETY: a live `bytes` object. Python allows writing to it until it is shared
@@ -178,7 +178,7 @@ impl Drop for Owner {
     }
 }
 
-fn not_a_buffer(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
+fn not_a_buffer_error(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     if !error.is_instance_of::<PyTypeError>(object.py()) {
         return error;
     }

@@ -161,7 +161,7 @@ impl<'a> Upload<'a> {
         let Some(id) = self.id.get() else {
             return Ok(());
         };
-        let aborting = async {
+        let abort_with_retries = async {
             while let Err(error) = self.client.abort_upload(self.bucket, self.key, id).await {
                 if !error.is_retryable() {
                     return Err(error);
@@ -170,7 +170,7 @@ impl<'a> Upload<'a> {
             }
             Ok(())
         };
-        timeout(ABORT_TIMEOUT.scaled(), aborting)
+        timeout(ABORT_TIMEOUT.scaled(), abort_with_retries)
             .await
             .unwrap_or(Err(Error::Broken))
     }

@@ -18,7 +18,7 @@ use tenfour_client::native::{Client, HostMemory, HostRegion};
 /// Maximum number of entries.
 const ENTRIES_MAX: usize = 128;
 /// Entries unused for this long are evicted.
-pub const IDLE_MAX: Duration = Duration::from_secs(10);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An LRU cache of registered regions; see the module documentation.
 pub struct RegistrationCache {
@@ -50,16 +50,16 @@ impl RegistrationCache {
     /// fits.
     pub fn get(&self, client: &Client, memory: PythonMemory) -> RegionSlice {
         let evicted;
-        let found = {
+        let slice = {
             let mut entries = self.entries.lock();
             match entries
                 .iter()
                 .position(|entry| offset_in(&entry.region, &memory).is_some())
             {
-                Some(at) => {
+                Some(index) => {
                     evicted = Vec::new();
-                    let entry = entries.remove(at);
-                    let found = entry.and_then(|entry| {
+                    let entry = entries.remove(index);
+                    let slice = entry.and_then(|entry| {
                         let offset = offset_in(&entry.region, &memory)?;
                         let region = entry.region.clone();
                         entries.push_back(Entry {
@@ -68,7 +68,7 @@ impl RegistrationCache {
                         });
                         Some(RegionSlice { region, offset })
                     });
-                    found.unwrap_or_else(|| RegionSlice {
+                    slice.unwrap_or_else(|| RegionSlice {
                         region: client.adopt(memory),
                         offset: 0,
                     })
@@ -82,7 +82,7 @@ impl RegistrationCache {
         };
         // Deregistration is slow, so drop evicted entries outside the lock.
         drop(evicted);
-        found
+        slice
     }
 
     /// Caches a region, and returns the entries evicted for it.
@@ -107,12 +107,12 @@ impl RegistrationCache {
     }
 
     /// Evicts idle entries. A region with a transfer in flight is not idle.
-    pub fn sweep(&self) {
+    pub fn evict_idle(&self) {
         let mut entries = self.entries.lock();
         for entry in entries.iter_mut().filter(|entry| entry.region.is_in_use()) {
             entry.last_used = Instant::now();
         }
-        let is_idle = |entry: &Entry| entry.last_used.elapsed() >= IDLE_MAX;
+        let is_idle = |entry: &Entry| entry.last_used.elapsed() >= IDLE_TIMEOUT;
         let (evicted, kept): (Vec<Entry>, Vec<Entry>) = entries.drain(..).partition(is_idle);
         entries.extend(kept);
         drop(entries);

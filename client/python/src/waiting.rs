@@ -44,10 +44,10 @@ impl Cancellation {
 
     /// Runs `call` on this thread, making it cancellable.
     fn run(&self, call: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
-        let before = CANCELLED.replace(Some(self.0.clone()));
-        let returned = call.call0();
-        CANCELLED.set(before);
-        returned.map(Bound::unbind)
+        let previous_signal = CANCELLED.replace(Some(self.0.clone()));
+        let result = call.call0();
+        CANCELLED.set(previous_signal);
+        result.map(Bound::unbind)
     }
 
     /// Interrupts the current or next wait. A second cancellation interrupts the call's cleanup.
@@ -67,7 +67,7 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
     runtime_handle: &Handle,
     call: impl FnOnce() -> C + Send,
 ) -> PyResult<Result<T, Error>> {
-    let cancelled = CANCELLED.with_borrow(Option::clone);
+    let cancel_signal = CANCELLED.with_borrow(Option::clone);
     py.detach(|| {
         // Enter the runtime, so that an abandoned call can spawn its cleanup when dropped.
         let _runtime_guard = runtime_handle.enter();
@@ -76,12 +76,12 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
             let step = async {
                 tokio::select! {
                     biased;
-                    done = timeout(SIGNAL_POLL_INTERVAL, call.as_mut()) => Some(done),
-                    () = async { if let Some(cancellation) = &cancelled { cancellation.notified().await } else { pending().await } } => None,
+                    result = timeout(SIGNAL_POLL_INTERVAL, call.as_mut()) => Some(result),
+                    () = async { if let Some(cancellation) = &cancel_signal { cancellation.notified().await } else { pending().await } } => None,
                 }
             };
             match runtime_handle.block_on(step) {
-                Some(Ok(done)) => return Ok(done),
+                Some(Ok(result)) => return Ok(result),
                 Some(Err(_)) => {}
                 None => return Err(PyInterruptedError::new_err("the call was cancelled")),
             }
@@ -113,8 +113,8 @@ impl Shutdown {
 
 /// Closes the connection, and waits up to `RELEASE_TIMEOUT` for it to release its memory.
 pub fn disconnect(runtime_handle: &Handle, client: &Client) {
-    let disconnected =
+    let result =
         runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });
     // On a timeout, the memory stays pinned until the connection releases it.
-    drop(disconnected);
+    drop(result);
 }

@@ -29,9 +29,10 @@ fn python() -> Option<PathBuf> {
     if try_import("numpy, boto3").is_ok_and(|output| output.status.success()) {
         return Some(python);
     }
-    let missing = "target/venv with numpy and boto3 is missing: run ./check, which installs them";
-    assert!(std::env::var_os("CI").is_none(), "{missing}");
-    eprintln!("SKIPPED: {missing}");
+    let skip_reason =
+        "target/venv with numpy and boto3 is missing: run ./check, which installs them";
+    assert!(std::env::var_os("CI").is_none(), "{skip_reason}");
+    eprintln!("SKIPPED: {skip_reason}");
     None
 }
 
@@ -55,12 +56,12 @@ fn assert_passes(script: &str, arguments: &[&Path]) {
 }
 
 #[test]
-fn arrays() {
+fn array_checks_pass() {
     assert_passes("check_arrays.py", &[]);
 }
 
 #[test]
-fn type_hints() {
+fn type_hints_pass_mypy() {
     let Some(python) = python() else { return };
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut mypy = Command::new(python);
@@ -95,6 +96,6 @@ fn client_works_over_every_transport() {
 }
 
 #[test]
-fn gpu_arrays() {
+fn gpu_array_checks_pass() {
     assert_passes_with_cluster("check_gpu.py");
 }

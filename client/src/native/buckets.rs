@@ -1,7 +1,7 @@
 //! Bucket operations: create, list and delete.
 
 use super::config::ListOptions;
-use super::error::{Error, Failure, unexpected};
+use super::error::{Error, Failure, unexpected_response};
 use super::link::{Event, Link};
 use super::objects::object_request;
 use super::results::Bucket;
@@ -20,7 +20,7 @@ fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
 }
 
-fn gateway_too_old() -> Failure {
+fn gateway_too_old_error() -> Failure {
     let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
          Upgrade it, or give the client its HTTP address.";
     let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
@@ -57,11 +57,11 @@ impl Client {
                     };
                     match self.bucket_request(&link, bucket, operation).await {
                         Ok(Response::Stored { .. }) => Ok(()),
-                        Ok(_) => Err(unexpected()),
+                        Ok(_) => Err(unexpected_response()),
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
                             match &self.inner.http {
                                 Some(http) => http.create_bucket(bucket).await,
-                                None => Err(gateway_too_old()),
+                                None => Err(gateway_too_old_error()),
                             }
                         }
                         Err(failure) => Err(failure),
@@ -74,7 +74,7 @@ impl Client {
             Err(Error::OutcomeUnknown) if attempts.retry_failed_with("BucketAlreadyOwnedByYou") => {
                 Ok(())
             }
-            created => created,
+            result => result,
         }
     }
 
@@ -98,11 +98,11 @@ impl Client {
                     };
                     match self.bucket_request(&link, bucket, operation).await {
                         Ok(Response::Deleted) => Ok(()),
-                        Ok(_) => Err(unexpected()),
+                        Ok(_) => Err(unexpected_response()),
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
                             match &self.inner.http {
                                 Some(http) => http.delete_bucket(bucket).await,
-                                None => Err(gateway_too_old()),
+                                None => Err(gateway_too_old_error()),
                             }
                         }
                         Err(failure) => Err(failure),
@@ -112,7 +112,7 @@ impl Client {
         };
         match self.with_retries(&mut attempts, call).await {
             Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchBucket") => Ok(()),
-            deleted => deleted,
+            result => result,
         }
     }
 
@@ -123,14 +123,14 @@ impl Client {
             match route {
                 Route::Http(http) => http.list_buckets().await,
                 Route::Rdma(link) => {
-                    match (self.list_buckets_over(&link).await, &self.inner.http) {
+                    match (self.list_buckets_over_rdma(&link).await, &self.inner.http) {
                         (Err(failure), Some(http)) if is_unsupported_by_gateway("", &failure) => {
                             http.list_buckets().await
                         }
                         (Err(failure), None) if is_unsupported_by_gateway("", &failure) => {
-                            Err(gateway_too_old())
+                            Err(gateway_too_old_error())
                         }
-                        (listed, _) => listed,
+                        (result, _) => result,
                     }
                 }
             }
@@ -154,9 +154,9 @@ impl Client {
             .0)
     }
 
-    async fn list_buckets_over(&self, link: &Arc<Link>) -> Result<Vec<Bucket>, Failure> {
-        let mut found = Vec::new();
-        let all = ListOptions {
+    async fn list_buckets_over_rdma(&self, link: &Arc<Link>) -> Result<Vec<Bucket>, Failure> {
+        let mut buckets = Vec::new();
+        let options = ListOptions {
             most: u64::MAX,
             ..ListOptions::default()
         };
@@ -165,7 +165,7 @@ impl Client {
                 return None;
             };
             let count = entries.len();
-            found.extend(entries.into_iter().filter_map(|entry| match entry {
+            buckets.extend(entries.into_iter().filter_map(|entry| match entry {
                 Entry::Object {
                     key, modified_ms, ..
                 } => Some(Bucket {
@@ -176,9 +176,9 @@ impl Client {
             }));
             Some(count)
         };
-        self.stream_over_rdma(link, &buckets::resource(""), &all, on_event)
+        self.stream_over_rdma(link, &buckets::resource(""), &options, on_event)
             .await?;
-        Ok(found)
+        Ok(buckets)
     }
 }
 

@@ -10,14 +10,14 @@
 //! dropped.
 
 use super::config::{GetOptions, PutMode, PutOptions, PutTarget};
-use super::error::{Error, Failure, unexpected};
-use super::link::{GRANT_EXPIRES, Link, RANGE_BYTES_MAX, RequestGrants};
+use super::error::{Error, Failure, unexpected_response};
+use super::link::{GRANT_TTL, Link, RANGE_BYTES_MAX, RequestGrants};
 use super::objects::{object_request, parse_read_response};
 use super::put::{PutCall, StoredVersion, await_stored};
 use super::ranged_read::PinnedVersion;
 use super::results::{Got, Served, Stored};
 use super::retry::{Attempts, RetrySafety};
-use super::versions::{explain_error, is_unsupported_by_gateway};
+use super::versions::{is_unsupported_by_gateway, translate_unsupported_error};
 use super::{Client, Route};
 use std::fmt;
 use std::ops::Range;
@@ -40,19 +40,19 @@ const CHUNK_BYTES: usize = 4 << 20;
 /// CUDA device memory, or a range of it, for use in one client's calls. Clones share the memory.
 #[derive(Clone)]
 pub struct DeviceRegion {
-    shared: Arc<Shared>,
+    shared: Arc<SharedDeviceMemory>,
     range: Range<usize>,
     keepalive: Option<Arc<dyn Send + Sync>>,
 }
 
-struct Shared {
+struct SharedDeviceMemory {
     memory: Arc<CudaRegion>,
     /// The memory in a form that can be granted to gateways, set on first use; `None` if it must be
     /// copied instead.
     grantable: OnceLock<Option<Grantable>>,
 }
 
-impl Shared {
+impl SharedDeviceMemory {
     fn grantable(&self, pool: &Pool) -> Option<Grantable> {
         let export = || {
             let memory = &self.memory;
@@ -125,7 +125,7 @@ impl Client {
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
         let memory = Arc::new(self.inner.cuda.region(memory)?);
         let range = 0..memory.bytes();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedDeviceMemory {
             memory,
             grantable: OnceLock::new(),
         });
@@ -142,24 +142,24 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        into: &DeviceRegion,
+        dest: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Got, Error> {
-        if !into.shared.memory.is_writable() {
+        if !dest.shared.memory.is_writable() {
             return Err(Error::Buffer("the memory is read-only"));
         }
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         loop {
-            let got = match self.route().await {
-                Ok(route) => self.get_once(&route, (bucket, key), into, options).await,
+            let result = match self.route().await {
+                Ok(route) => self.get_once(&route, (bucket, key), dest, options).await,
                 Err(failure) => Err(failure),
             };
-            match got.and_then(|got| got.check_range(options)) {
-                Ok(got) => return Ok(got),
+            match result.and_then(|result| result.check_range(options)) {
+                Ok(result) => return Ok(result),
                 Err(failure) => attempts
                     .wait_for_retry(failure)
                     .await
-                    .map_err(|error| explain_error(bucket, error))?,
+                    .map_err(|error| translate_unsupported_error(bucket, error))?,
             }
         }
     }
@@ -169,7 +169,7 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        from: &DeviceRegion,
+        source: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
         let resource = VersionSelector::Report.append_to(bucket);
@@ -180,12 +180,16 @@ impl Client {
             options,
         };
         match self
-            .put_device(self.put_attempts(options), call, from)
+            .put_device(self.put_attempts(options), call, source)
             .await
         {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
-                self.put_device(self.put_attempts(options), PutCall { bucket, ..call }, from)
-                    .await
+                self.put_device(
+                    self.put_attempts(options),
+                    PutCall { bucket, ..call },
+                    source,
+                )
+                .await
             }
             stored => stored,
         }
@@ -198,7 +202,7 @@ impl Client {
         key: &str,
         upload: &str,
         number: u32,
-        from: &DeviceRegion,
+        source: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let call = PutCall {
@@ -208,7 +212,7 @@ impl Client {
             options,
         };
         Ok(self
-            .put_device(Attempts::new(self, RetrySafety::Safe), call, from)
+            .put_device(Attempts::new(self, RetrySafety::Safe), call, source)
             .await?
             .0)
     }
@@ -217,14 +221,15 @@ impl Client {
         &self,
         mut attempts: Attempts,
         call: PutCall<'_>,
-        from: &DeviceRegion,
+        source: &DeviceRegion,
     ) -> Result<StoredVersion, Error> {
-        call.check_size(from.len())?;
+        call.check_size(source.len())?;
         let mut digest = None;
         loop {
             let stored = match self.route().await {
                 Ok(Route::Rdma(link)) => {
-                    self.pull_from_device(&link, call, from, &mut digest).await
+                    self.pull_from_device(&link, call, source, &mut digest)
+                        .await
                 }
                 Ok(Route::Http(_)) => Ok(None),
                 Err(failure) => Err(failure),
@@ -235,7 +240,7 @@ impl Client {
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }
-        let copy = self.copy_to_host(from).await?;
+        let copy = self.copy_to_host(source).await?;
         self.put(&mut attempts, call, &copy).await
     }
 
@@ -244,36 +249,40 @@ impl Client {
         &self,
         link: &Arc<Link>,
         put: PutCall<'_>,
-        from: &DeviceRegion,
+        source: &DeviceRegion,
         digest: &mut Option<[u8; 32]>,
     ) -> Result<Option<StoredVersion>, Failure> {
         if put.options.mode == PutMode::Push {
             return Ok(None);
         }
-        let Some(grantable) = self.grantable(link, from).await? else {
+        let Some(grantable) = self.grantable(link, source).await? else {
             return Ok(None);
         };
         let digest = match *digest {
             Some(digest) => digest,
-            None => *digest.insert(self.digest(from, from.len()).await?),
+            None => *digest.insert(self.digest(source, source.len()).await?),
         };
         let mut grants = RequestGrants::default();
-        for begin in from.range.clone().step_by(RANGE_BYTES_MAX) {
-            let range = begin..from.range.end.min(begin + RANGE_BYTES_MAX);
-            let granted = link
+        for offset in source.range.clone().step_by(RANGE_BYTES_MAX) {
+            let range = offset..source.range.end.min(offset + RANGE_BYTES_MAX);
+            let grant = link
                 .core
                 .connection
-                .grant_device_read(&grantable, range, GRANT_EXPIRES);
-            let Some(granted) = optional_grant(granted)? else {
+                .grant_device_read(&grantable, range, GRANT_TTL);
+            let Some(grant) = optional_grant(grant)? else {
                 return Ok(None);
             };
-            grants.on_device.push(granted);
+            grants.device_grants.push(grant);
         }
-        let ranges = grants.on_device.iter().map(DeviceGrant::remote).collect();
+        let ranges = grants
+            .device_grants
+            .iter()
+            .map(DeviceGrant::remote)
+            .collect();
         let mut call = link.register_call(grants).await?;
-        call.send(put.request(from.len(), digest, TransferMode::Pull(ranges)))
+        call.send(put.request(source.len(), digest, TransferMode::Pull(ranges)))
             .await?;
-        await_stored(self, link, &mut call, from.len())
+        await_stored(self, link, &mut call, source.len())
             .await
             .map(Some)
     }
@@ -281,33 +290,44 @@ impl Client {
     async fn get_once(
         &self,
         route: &Route<'_>,
-        names: (&str, &str),
-        into: &DeviceRegion,
+        bucket_and_key: (&str, &str),
+        dest: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Got, Failure> {
         if let Route::Rdma(link) = route
-            && let Some(grantable) = self.grantable(link, into).await?
-            && let Some(got) = self
-                .get_in_place(link, names, (&grantable, into), options)
+            && let Some(grantable) = self.grantable(link, dest).await?
+            && let Some(result) = self
+                .get_in_place(link, bucket_and_key, (&grantable, dest), options)
                 .await?
         {
-            return Ok(got);
+            return Ok(result);
         }
         let chunk_bytes = CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
-        if into.len() <= chunk_bytes {
-            return self.get_copied(route, names, into, options).await;
+        if dest.len() <= chunk_bytes {
+            return self.get_copied(route, bucket_and_key, dest, options).await;
         }
         let head = match route {
-            Route::Rdma(link) => self.head_over_rdma(link, names.0, names.1, options).await?,
-            Route::Http(http) => http.head(names.0, names.1, options).await?,
+            Route::Rdma(link) => {
+                self.head_over_rdma(link, bucket_and_key.0, bucket_and_key.1, options)
+                    .await?
+            }
+            Route::Http(http) => {
+                http.head(bucket_and_key.0, bucket_and_key.1, options)
+                    .await?
+            }
         };
-        let version = PinnedVersion::from_head(head, into.len())?;
+        let version = PinnedVersion::from_head(head, dest.len())?;
         for chunk in version.chunks(chunk_bytes) {
-            let destination = into.slice(chunk.clone()).ok_or_else(unexpected)?;
-            let got = self
-                .get_copied(route, names, &destination, &version.options(&chunk))
+            let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
+            let result = self
+                .get_copied(
+                    route,
+                    bucket_and_key,
+                    &destination,
+                    &version.chunk_options(&chunk),
+                )
                 .await;
-            version.check(&chunk, got)?;
+            version.check_chunk(&chunk, result)?;
         }
         Ok(version.into_result())
     }
@@ -317,30 +337,31 @@ impl Client {
     async fn get_in_place(
         &self,
         link: &Arc<Link>,
-        names: (&str, &str),
-        (grantable, into): (&Grantable, &DeviceRegion),
+        bucket_and_key: (&str, &str),
+        (grantable, dest): (&Grantable, &DeviceRegion),
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
-        if into.len() <= RANGE_BYTES_MAX {
+        if dest.len() <= RANGE_BYTES_MAX {
             return self
-                .get_granted(link, names, (grantable, into), options)
+                .get_granted(link, bucket_and_key, (grantable, dest), options)
                 .await;
         }
-        let version = PinnedVersion::find(self, link, names, options, into.len()).await?;
+        let version =
+            PinnedVersion::pin_current(self, link, bucket_and_key, options, dest.len()).await?;
         for chunk in version.chunks(RANGE_BYTES_MAX) {
-            let destination = into.slice(chunk.clone()).ok_or_else(unexpected)?;
-            let got = self
+            let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
+            let result = self
                 .get_granted(
                     link,
-                    names,
+                    bucket_and_key,
                     (grantable, &destination),
-                    &version.options(&chunk),
+                    &version.chunk_options(&chunk),
                 )
                 .await;
-            let Some(got) = got.transpose() else {
+            let Some(result) = result.transpose() else {
                 return Ok(None);
             };
-            version.check(&chunk, got)?;
+            version.check_chunk(&chunk, result)?;
         }
         Ok(Some(version.into_result()))
     }
@@ -349,41 +370,41 @@ impl Client {
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (grantable, into): (&Grantable, &DeviceRegion),
+        (grantable, dest): (&Grantable, &DeviceRegion),
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
-        let granted =
+        let grant =
             link.core
                 .connection
-                .grant_device_write(grantable, into.range.clone(), GRANT_EXPIRES);
-        let Some(granted) = optional_grant(granted)? else {
+                .grant_device_write(grantable, dest.range.clone(), GRANT_TTL);
+        let Some(grant) = optional_grant(grant)? else {
             return Ok(None);
         };
         let operation = Operation::Get {
             read: options.into(),
-            into: Some(granted.remote()),
+            into: Some(grant.remote()),
         };
         let grants = RequestGrants {
-            on_device: vec![granted],
+            device_grants: vec![grant],
             ..RequestGrants::default()
         };
         let mut call = link.register_call(grants).await?;
         call.send(object_request(bucket, key, operation)).await?;
-        let reply = call.reply(self.response_timeout(into.len())).await;
+        let reply = call.wait_for_reply(self.response_timeout(dest.len())).await;
         let reply = reply.map_err(|_| Failure::broken(false))?;
-        for granted in reply.grants.on_device {
-            granted.end().await;
+        for grant in reply.grants.device_grants {
+            grant.end().await;
         }
         let served = Served {
             carrier: link.carrier().to_owned(),
             fabric: reply.fabric,
         };
-        let (got, digest) = parse_read_response(reply.result?, into.len(), served)?;
+        let (result, digest) = parse_read_response(reply.result?, dest.len(), served)?;
         // The grants have ended, so the data can no longer change.
-        self.call_gpu(into, 0, |shared, _| Ok(shared.memory.order_writes()?))
+        self.call_gpu(dest, 0, |shared, _| Ok(shared.memory.order_writes()?))
             .await?;
-        if self.digest(into, got.bytes).await? == digest {
-            Ok(Some(got))
+        if self.digest(dest, result.bytes).await? == digest {
+            Ok(Some(result))
         } else {
             Err(Failure::not_applied(Error::Corrupt))
         }
@@ -394,36 +415,36 @@ impl Client {
         &self,
         route: &Route<'_>,
         (bucket, key): (&str, &str),
-        into: &DeviceRegion,
+        dest: &DeviceRegion,
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let buffer = self.buffer(into.len()).await?;
-        let (buffer, got) = match route {
+        let buffer = self.buffer(dest.len()).await?;
+        let (buffer, result) = match route {
             Route::Rdma(link) => self.get_over_rdma(link, bucket, key, buffer, options).await,
             Route::Http(http) => http.get(bucket, key, buffer, options).await,
         };
-        let (got, mut buffer) = (got?, buffer.ok_or_else(unexpected)?);
-        buffer.truncate(got.bytes);
-        self.call_gpu(into, got.bytes, move |shared, begin| {
-            shared.memory.write(begin, &buffer)
+        let (result, mut buffer) = (result?, buffer.ok_or_else(unexpected_response)?);
+        buffer.truncate(result.bytes);
+        self.call_gpu(dest, result.bytes, move |shared, offset| {
+            shared.memory.write(offset, &buffer)
         })
         .await?;
-        self.inner.record_copy(got.bytes);
-        Ok(got)
+        self.inner.record_copy(result.bytes);
+        Ok(result)
     }
 
     /// Copies the region to host memory, for an ordinary PUT.
-    async fn copy_to_host(&self, from: &DeviceRegion) -> Result<Frozen, Error> {
-        let bytes = from.len();
-        let copy = move |shared: &Shared, begin: usize| {
+    async fn copy_to_host(&self, source: &DeviceRegion) -> Result<Frozen, Error> {
+        let bytes = source.len();
+        let copy = move |shared: &SharedDeviceMemory, offset: usize| {
             let mut copy = Vec::new();
             if copy.try_reserve_exact(bytes).is_err() {
                 return Ok(None);
             }
             copy.resize(bytes, 0);
-            shared.memory.read(begin, &mut copy).map(|()| Some(copy))
+            shared.memory.read(offset, &mut copy).map(|()| Some(copy))
         };
-        let copy = self.call_gpu(from, bytes, copy).await?;
+        let copy = self.call_gpu(source, bytes, copy).await?;
         let copy = copy.ok_or(Error::Buffer(
             "not enough host memory for a copy: upload smaller parts",
         ))?;
@@ -466,8 +487,9 @@ impl Client {
 
     /// Computes the BLAKE3 digest of the first `bytes` bytes on the GPU.
     async fn digest(&self, region: &DeviceRegion, bytes: usize) -> Result<[u8; 32], Failure> {
-        let digest =
-            move |shared: &Shared, begin: usize| shared.memory.blake3(begin..begin + bytes);
+        let digest = move |shared: &SharedDeviceMemory, offset: usize| {
+            shared.memory.blake3(offset..offset + bytes)
+        };
         self.call_gpu(region, bytes, digest).await
     }
 
@@ -477,7 +499,7 @@ impl Client {
         &self,
         region: &DeviceRegion,
         bytes: usize,
-        call: impl FnOnce(&Shared, usize) -> Result<T, PointerError> + Send + 'static,
+        call: impl FnOnce(&SharedDeviceMemory, usize) -> Result<T, PointerError> + Send + 'static,
     ) -> Result<T, Failure> {
         let region = region.clone();
         let task = tokio::task::spawn_blocking(move || call(&region.shared, region.range.start));
@@ -491,11 +513,9 @@ impl Client {
 }
 
 /// Maps errors that call for the copy fallback to `None`.
-fn optional_grant(
-    granted: Result<DeviceGrant, GrantError>,
-) -> Result<Option<DeviceGrant>, Failure> {
-    match granted {
-        Ok(granted) => Ok(Some(granted)),
+fn optional_grant(grant: Result<DeviceGrant, GrantError>) -> Result<Option<DeviceGrant>, Failure> {
+    match grant {
+        Ok(grant) => Ok(Some(grant)),
         Err(error @ (GrantError::NotShared | GrantError::NoResources)) => {
             log_copy_fallback(match error {
                 GrantError::NotShared => "the connection is encrypted",

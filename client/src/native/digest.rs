@@ -15,7 +15,7 @@ async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
 }
 
 /// The digest that the native protocol verifies.
-pub(super) async fn blake3_of(bytes: &[u8]) -> [u8; 32] {
+pub(super) async fn blake3_digest(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     for_each_chunk(bytes, |chunk| {
         hasher.update(chunk);
@@ -25,7 +25,7 @@ pub(super) async fn blake3_of(bytes: &[u8]) -> [u8; 32] {
 }
 
 /// The payload hash of a signed HTTP request.
-pub(super) async fn sha256_of(bytes: &[u8]) -> [u8; 32] {
+pub(super) async fn sha256_digest(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = Context::new(&SHA256);
     for_each_chunk(bytes, |chunk| hasher.update(chunk)).await;
     let mut sha256 = [0; 32];
@@ -102,7 +102,7 @@ mod tests {
     #[tokio::test]
     async fn verifies_every_checksum_kind_except_sha1() {
         let digits = b"123456789";
-        let sha256 = sha256_of(digits).await;
+        let sha256 = sha256_digest(digits).await;
         for (kind, value) in [
             (ChecksumKind::Crc32, &[0xcb, 0xf4, 0x39, 0x26][..]),
             (ChecksumKind::Crc32c, &[0xe3, 0x06, 0x92, 0x83]),
@@ -127,9 +127,12 @@ mod tests {
     #[tokio::test]
     async fn chunked_digest_matches_one_shot() {
         let bytes = vec![7; 2 * CHUNK_BYTES + 1];
-        assert_eq!(blake3_of(&bytes).await, *blake3::hash(&bytes).as_bytes());
         assert_eq!(
-            sha256_of(&bytes).await[..],
+            blake3_digest(&bytes).await,
+            *blake3::hash(&bytes).as_bytes()
+        );
+        assert_eq!(
+            sha256_digest(&bytes).await[..],
             *aws_lc_rs::digest::digest(&SHA256, &bytes).as_ref()
         );
     }

@@ -205,7 +205,7 @@ impl From<Failure> for Error {
 }
 
 /// The response does not match the request.
-pub(super) fn unexpected() -> Failure {
+pub(super) fn unexpected_response() -> Failure {
     Failure::not_applied(Error::Untrusted("its response does not match the request"))
 }
 

@@ -12,7 +12,7 @@
 //! a thread abandons only the response.
 
 use super::config::GetOptions;
-use super::error::{Failure, unexpected};
+use super::error::{Failure, unexpected_response};
 use super::link::Link;
 use super::ranged_read::PinnedVersion;
 use super::results::{Got, Served};
@@ -80,7 +80,11 @@ impl Client {
     }
 
     /// Returns `source` if this connection can send it, or else a copy in a client buffer.
-    pub(super) async fn sendable(&self, link: &Link, source: Frozen) -> Result<Frozen, Failure> {
+    pub(super) async fn ensure_sendable(
+        &self,
+        link: &Link,
+        source: Frozen,
+    ) -> Result<Frozen, Failure> {
         if link.core.connection.can_send(&source) {
             return Ok(source);
         }
@@ -97,20 +101,20 @@ impl Client {
     pub(super) fn get_by_copy<'a>(
         &'a self,
         link: &'a Arc<Link>,
-        names: (&'a str, &'a str),
-        (mut into, range): (Buffer, Range<usize>),
+        bucket_and_key: (&'a str, &'a str),
+        (mut destination, range): (Buffer, Range<usize>),
         options: &'a GetOptions,
     ) -> GetFuture<'a> {
         Box::pin(async move {
-            let got = self
+            let result = self
                 .copy_chunks(
                     link,
-                    names,
-                    into.get_mut(range).unwrap_or_default(),
+                    bucket_and_key,
+                    destination.get_mut(range).unwrap_or_default(),
                     options,
                 )
                 .await;
-            (Some(into), got)
+            (Some(destination), result)
         })
     }
 
@@ -118,23 +122,25 @@ impl Client {
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        into: &mut [u8],
+        destination: &mut [u8],
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let version = PinnedVersion::find(self, link, (bucket, key), options, into.len()).await?;
+        let version =
+            PinnedVersion::pin_current(self, link, (bucket, key), options, destination.len())
+                .await?;
         for chunk in version.chunks(CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes())) {
             let buffer = self.buffer(chunk.len()).await?;
-            let options = version.options(&chunk);
-            let (buffer, got) = self
+            let options = version.chunk_options(&chunk);
+            let (buffer, result) = self
                 .get_over_rdma(link, bucket, key, buffer, &options)
                 .await;
-            version.check(&chunk, got)?;
-            let range = into.get_mut(chunk).ok_or_else(unexpected)?;
-            range.copy_from_slice(&buffer.ok_or_else(unexpected)?);
+            version.check_chunk(&chunk, result)?;
+            let range = destination.get_mut(chunk).ok_or_else(unexpected_response)?;
+            range.copy_from_slice(&buffer.ok_or_else(unexpected_response)?);
         }
-        let got = version.into_result();
-        self.inner.record_copy(got.bytes);
-        Ok(got)
+        let result = version.into_result();
+        self.inner.record_copy(result.bytes);
+        Ok(result)
     }
 }
 

@@ -11,19 +11,20 @@ mod xml;
 
 use self::error::{rejection, to_failure};
 use self::headers::{
-    CHECKSUM_MODE, HeaderList, KINDS, base64, checksum_header, checksum_name, checksums,
-    conditions, etag, invalid_name, iso_ms, parse_checksum, parse_etag, parse_object_info,
-    precondition, stored_headers, type_name,
+    CHECKSUM_KINDS, CHECKSUM_MODE, HeaderList, base64, checksum_header, checksum_name,
+    checksum_type_name, checksums, etag, invalid_name, parse_checksum, parse_etag,
+    parse_iso_date_ms, parse_object_info, precondition_header, read_request_headers,
+    stored_headers,
 };
 use super::config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, PutTarget,
 };
-use super::digest::{ChecksumVerifier, sha256_of};
-use super::error::{Error, Failure, buffer_too_small, unexpected};
+use super::digest::{ChecksumVerifier, sha256_digest};
+use super::error::{Error, Failure, buffer_too_small, unexpected_response};
 use super::put::StoredVersion;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{Call, Service, ServiceConfig, bucket_path, object_path};
-use crate::xml::{object_page, text_of, upload_id};
+use crate::xml::{parse_object_page, parse_upload_id, text_of};
 use crate::{Body, ClientError, next_frame, read_body};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
@@ -36,7 +37,7 @@ use tenfour_types::native::{
 use tenfour_types::{ChecksumKind, Headers};
 
 /// Maximum number of keys per page.
-const PAGE_KEYS: u64 = 1000;
+const PAGE_KEYS_MAX: u64 = 1000;
 
 /// An S3 client for one HTTP endpoint.
 pub(crate) struct HttpClient {
@@ -46,9 +47,9 @@ pub(crate) struct HttpClient {
 
 /// Builds a request for an object, or for one of its versions.
 fn call(method: Method, bucket: &str, key: &str) -> Result<Call<'static>, Failure> {
-    let (bucket, versions) = VersionSelector::split(bucket);
+    let (bucket, selector) = VersionSelector::split(bucket);
     let mut call = Call::new(method, object_path(bucket, key).map_err(invalid_name)?);
-    if let VersionSelector::Id(id) = versions {
+    if let VersionSelector::Id(id) = selector {
         call.query.push(("versionId", id.to_owned()));
     }
     Ok(call)
@@ -70,7 +71,7 @@ fn read_call(
     options: &GetOptions,
 ) -> Result<Call<'static>, Failure> {
     let mut call = call(method, bucket, key)?;
-    call.headers = conditions(options)?;
+    call.headers = read_request_headers(options)?;
     if let Range::Part(number) = options.range {
         call.query.push(("partNumber", number.to_string()));
     }
@@ -130,27 +131,27 @@ impl HttpClient {
         &self,
         bucket: &str,
         key: &str,
-        mut into: Buffer,
+        mut destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        let got = self.get_into(bucket, key, &mut into, options).await;
-        (Some(into), got)
+        let result = self.get_into(bucket, key, &mut destination, options).await;
+        (Some(destination), result)
     }
 
     async fn get_into(
         &self,
         bucket: &str,
         key: &str,
-        into: &mut [u8],
+        destination: &mut [u8],
         options: &GetOptions,
     ) -> Result<Got, Failure> {
         let response = self
             .send(read_call(Method::GET, bucket, key, options)?, false)
             .await?;
         let (object, range) = parse_object_info(response.headers())?;
-        let bytes = usize::try_from(range.1 - range.0).map_err(|_| unexpected())?;
-        let capacity = into.len();
-        let mut rest = into
+        let bytes = usize::try_from(range.1 - range.0).map_err(|_| unexpected_response())?;
+        let capacity = destination.len();
+        let mut unfilled = destination
             .get_mut(..bytes)
             .ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
         let is_whole_object = range == (0, object.size);
@@ -164,16 +165,16 @@ impl HttpClient {
             let Ok(data) = frame.into_data() else {
                 continue;
             };
-            let (head, tail) = rest
+            let (head, tail) = unfilled
                 .split_at_mut_checked(data.len())
-                .ok_or_else(unexpected)?;
+                .ok_or_else(unexpected_response)?;
             head.copy_from_slice(&data);
             if let Some(verifier) = &mut verifier {
                 verifier.update(head);
             }
-            rest = tail;
+            unfilled = tail;
         }
-        if !rest.is_empty() {
+        if !unfilled.is_empty() {
             return Err(Failure::broken(false));
         }
         if !verifier.is_none_or(ChecksumVerifier::matches) {
@@ -244,7 +245,8 @@ impl HttpClient {
         match target {
             PutTarget::Object => {
                 call.headers.extend(stored_headers(&options.headers)?);
-                call.headers.extend(precondition(&options.precondition));
+                call.headers
+                    .extend(precondition_header(&options.precondition));
             }
             PutTarget::Part(upload, number) => {
                 call.query = vec![
@@ -253,7 +255,7 @@ impl HttpClient {
                 ];
             }
         }
-        call.sha256 = Some(sha256_of(body).await);
+        call.sha256 = Some(sha256_digest(body).await);
         call.body = Body::from(Bytes::from_owner(body.clone()));
         let response = self.send(call, true).await?;
         // A response without an ETag is not from S3, so the outcome is unknown.
@@ -276,7 +278,7 @@ impl HttpClient {
         condition: &Precondition,
     ) -> Result<Deleted, Failure> {
         let mut call = call(Method::DELETE, bucket, key)?;
-        call.headers.extend(precondition(condition));
+        call.headers.extend(precondition_header(condition));
         let response = self.send(call, true).await?;
         let is_marker = response
             .headers()
@@ -301,7 +303,7 @@ impl HttpClient {
     pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, Failure> {
         let call = Call::new(Method::GET, "/".to_owned());
         let text = response_text(self.send(call, false).await?, false).await?;
-        xml::parse_buckets(&text).ok_or_else(unexpected)
+        xml::parse_buckets(&text).ok_or_else(unexpected_response)
     }
 
     /// Returns one page of versions, and the continuation token.
@@ -316,7 +318,7 @@ impl HttpClient {
             ("encoding-type", "url".to_owned()),
         ];
         call.query
-            .push(("max-keys", options.most.min(PAGE_KEYS).to_string()));
+            .push(("max-keys", options.most.min(PAGE_KEYS_MAX).to_string()));
         call.query.push(("prefix", options.prefix.clone()));
         if !options.delimiter.is_empty() {
             call.query.push(("delimiter", options.delimiter.clone()));
@@ -325,7 +327,7 @@ impl HttpClient {
             From::Start => {}
             From::After(key) => call.query.push(("key-marker", key.clone())),
             From::Token(token) => {
-                let (id, key) = token.split_once(' ').ok_or_else(unexpected)?;
+                let (id, key) = token.split_once(' ').ok_or_else(unexpected_response)?;
                 call.query.push(("key-marker", key.to_owned()));
                 if !id.is_empty() {
                     call.query.push(("version-id-marker", id.to_owned()));
@@ -333,7 +335,7 @@ impl HttpClient {
             }
         }
         let text = response_text(self.send(call, false).await?, false).await?;
-        xml::parse_versions(&text).ok_or_else(unexpected)
+        xml::parse_versions(&text).ok_or_else(unexpected_response)
     }
 
     pub(super) async fn list(
@@ -343,7 +345,7 @@ impl HttpClient {
         on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let path = bucket_path(bucket).map_err(invalid_name)?;
-        let (mut from, mut remaining) = (options.from.clone(), options.most);
+        let (mut cursor, mut remaining) = (options.from.clone(), options.most);
         loop {
             let mut call = Call::new(Method::GET, path.clone());
             call.query = vec![
@@ -351,18 +353,18 @@ impl HttpClient {
                 ("encoding-type", "url".to_owned()),
             ];
             call.query
-                .push(("max-keys", remaining.min(PAGE_KEYS).to_string()));
+                .push(("max-keys", remaining.min(PAGE_KEYS_MAX).to_string()));
             call.query.push(("prefix", options.prefix.clone()));
             if !options.delimiter.is_empty() {
                 call.query.push(("delimiter", options.delimiter.clone()));
             }
-            match &from {
+            match &cursor {
                 From::Start => {}
                 From::After(key) => call.query.push(("start-after", key.clone())),
                 From::Token(token) => call.query.push(("continuation-token", token.clone())),
             }
             let text = response_text(self.send(call, false).await?, false).await?;
-            let page = object_page(&text).map_err(|_| unexpected())?;
+            let page = parse_object_page(&text).map_err(|_| unexpected_response())?;
             let mut entries: Vec<Entry> = Vec::new();
             for object in page.objects {
                 entries.push(Entry::Object {
@@ -372,11 +374,11 @@ impl HttpClient {
                         .etag
                         .as_deref()
                         .and_then(parse_etag)
-                        .ok_or_else(unexpected)?,
+                        .ok_or_else(unexpected_response)?,
                     modified_ms: object
                         .last_modified
                         .as_deref()
-                        .and_then(iso_ms)
+                        .and_then(parse_iso_date_ms)
                         .unwrap_or(0),
                     checksums: Vec::new(),
                 });
@@ -386,8 +388,8 @@ impl HttpClient {
             remaining = remaining.saturating_sub(entries.len() as u64);
             on_page(entries);
             match page.next_token {
-                Some(token) if remaining > 0 => from = From::Token(token),
-                next => return Ok((next, served())),
+                Some(token) if remaining > 0 => cursor = From::Token(token),
+                next_token => return Ok((next_token, served())),
             }
         }
     }
@@ -409,11 +411,11 @@ impl HttpClient {
             ));
             call.headers.push((
                 "x-amz-checksum-type".to_owned(),
-                type_name(full_object).to_owned(),
+                checksum_type_name(full_object).to_owned(),
             ));
         }
         let text = response_text(self.send(call, true).await?, true).await?;
-        upload_id(&text).map_err(|_| unexpected())
+        parse_upload_id(&text).map_err(|_| unexpected_response())
     }
 
     pub(super) async fn complete_upload(
@@ -426,15 +428,18 @@ impl HttpClient {
     ) -> Result<(Completed, Option<String>), Failure> {
         let mut call = call(Method::POST, bucket, key)?;
         call.query.push(("uploadId", upload.to_owned()));
-        let mut headers: HeaderList = precondition(&options.precondition).into_iter().collect();
+        let mut headers: HeaderList = precondition_header(&options.precondition)
+            .into_iter()
+            .collect();
         if let Some(checksum) = &options.checksum {
             headers.push((checksum_header(checksum.kind), base64(&checksum.value)));
         }
-        headers.extend(
-            options
-                .full_object
-                .map(|full| ("x-amz-checksum-type".to_owned(), type_name(full).to_owned())),
-        );
+        headers.extend(options.full_object.map(|is_full_object| {
+            (
+                "x-amz-checksum-type".to_owned(),
+                checksum_type_name(is_full_object).to_owned(),
+            )
+        }));
         headers.extend(
             options
                 .size
@@ -442,7 +447,7 @@ impl HttpClient {
         );
         call.headers = headers;
         let body = xml::complete_upload_body(parts);
-        call.sha256 = Some(sha256_of(body.as_bytes()).await);
+        call.sha256 = Some(sha256_digest(body.as_bytes()).await);
         call.body = Body::from(Bytes::from(body));
         let response = self.send(call, true).await?;
         let version = version_id(response.headers());
@@ -464,7 +469,7 @@ impl HttpClient {
         };
         let completed = Completed {
             etag,
-            checksum: KINDS.into_iter().find_map(checksum_for),
+            checksum: CHECKSUM_KINDS.into_iter().find_map(checksum_for),
             served: served(),
         };
         Ok((completed, version))
@@ -500,7 +505,7 @@ async fn response_text(response: Response<Incoming>, is_mutation: bool) -> Resul
     let bytes = read_body(response.into_body())
         .await
         .map_err(|error| to_failure(error, is_mutation))?;
-    String::from_utf8(bytes).map_err(|_| unexpected())
+    String::from_utf8(bytes).map_err(|_| unexpected_response())
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 /// Lifetime of a request's grant; longer than that of any connection.
-pub(super) const GRANT_EXPIRES: Duration = Duration::from_secs(24 * 3600);
+pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of one grant, in bytes.
 pub(super) const RANGE_BYTES_MAX: usize = 1 << 30;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
@@ -43,7 +43,7 @@ const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// A message from the gateway for one request.
 pub(super) enum Event {
     /// The destination for a chunk of a pushed PUT.
-    WriteHere(u32, Remote),
+    ChunkDestination(u32, Remote),
     /// A batch of listing entries.
     Entries(Vec<Entry>),
     /// A batch of version listing entries.
@@ -63,16 +63,16 @@ pub(super) struct Reply {
 /// The memory granted to the gateway for a request.
 #[derive(Default)]
 pub(super) struct RequestGrants {
-    pub(super) into: Option<Grant<Open>>,
-    pub(super) from: Vec<ReadGrant>,
+    pub(super) write_grant: Option<Grant<Open>>,
+    pub(super) read_grants: Vec<ReadGrant>,
     /// GPU memory, granted for reading or writing.
-    pub(super) on_device: Vec<DeviceGrant>,
+    pub(super) device_grants: Vec<DeviceGrant>,
 }
 
 impl RequestGrants {
     /// Revokes a GET's write grant, and returns its buffer.
     pub(super) async fn into_buffer(self) -> Option<Buffer> {
-        match self.into {
+        match self.write_grant {
             Some(grant) => Some(grant.seal().await.into_buffer()),
             None => None,
         }
@@ -80,18 +80,18 @@ impl RequestGrants {
 }
 
 /// A request that failed before it was sent, with its grants.
-pub(super) struct NotStarted {
+pub(super) struct UnsentRequest {
     pub(super) failure: Failure,
     pub(super) grants: RequestGrants,
 }
 
-impl From<NotStarted> for Failure {
-    fn from(not_started: NotStarted) -> Self {
+impl From<UnsentRequest> for Failure {
+    fn from(not_started: UnsentRequest) -> Self {
         not_started.failure
     }
 }
 
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     /// Bounded by the protocol to 4 chunks, 16 listing messages and one response.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
@@ -99,17 +99,17 @@ pub(super) struct Pending {
 }
 
 /// State shared by the senders and the receive task.
-pub(super) struct Core {
+pub(super) struct LinkCore {
     pub(super) connection: Connection,
-    state: Mutex<State>,
+    state: Mutex<LinkState>,
     pub(super) carrier: String,
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) pending: HashMap<u32, Pending>,
+pub(super) struct LinkState {
+    pub(super) pending: HashMap<u32, PendingRequest>,
     pub(super) slots: Vec<Slot>,
-    pub(super) dead: bool,
+    pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
     /// Start of the current run of `ServiceUnavailable` responses.
@@ -117,15 +117,15 @@ pub(super) struct State {
     last_id: u32,
 }
 
-impl Core {
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+impl LinkCore {
+    pub(super) fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// An authenticated connection.
 pub(crate) struct Link {
-    pub(super) core: Arc<Core>,
+    pub(super) core: Arc<LinkCore>,
     sealer: tokio::sync::Mutex<Sealer>,
     permits: Arc<Semaphore>,
     /// Sent with object requests; set only if the connection is encrypted.
@@ -138,7 +138,7 @@ impl Drop for Link {
         self.receive_task.abort();
         let pending = {
             let mut state = self.core.state();
-            state.dead = true;
+            state.is_dead = true;
             std::mem::take(&mut state.pending)
         };
         // Drop the grants only after closing the connection, so that the gateway does not hit
@@ -160,13 +160,11 @@ impl Link {
         endpoint: &Endpoint,
         config: &ClientConfig,
     ) -> Result<Arc<Self>, Error> {
-        let connecting = timeout(
+        let login = timeout(
             config.connect_deadline.scaled(),
             Self::log_in(domain, endpoint, config),
         );
-        connecting
-            .await
-            .unwrap_or(Err(ConnectError::Timeout.into()))
+        login.await.unwrap_or(Err(ConnectError::Timeout.into()))
     }
 
     async fn log_in(
@@ -192,9 +190,15 @@ impl Link {
         let date = format_date(i64::try_from(days).unwrap_or(0));
         let key = SigningKey::derive(&config.secret_key, &date, &config.region);
         let access_key = with_token(&config.access_key, config.session_token.as_deref());
-        let names = (access_key.as_str(), date.as_str(), config.region.as_str());
+        let credential_scope = (access_key.as_str(), date.as_str(), config.region.as_str());
         let binding = encryption::transport_binding(&connection, &peer_greeting)?;
-        let secrets = Secrets::new(key, &our_greeting, &peer_greeting, binding, names);
+        let secrets = Secrets::new(
+            key,
+            &our_greeting,
+            &peer_greeting,
+            binding,
+            credential_scope,
+        );
         let login = Login {
             access_key: access_key.clone(),
             date: date.clone(),
@@ -242,11 +246,11 @@ impl Link {
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
     ) -> Arc<Self> {
-        let state = State {
+        let state = LinkState {
             slots: welcome.slots,
-            ..State::default()
+            ..LinkState::default()
         };
-        let core = Arc::new(Core {
+        let core = Arc::new(LinkCore {
             connection,
             state: Mutex::new(state),
             carrier: welcome.carrier,
@@ -265,7 +269,7 @@ impl Link {
     /// Whether the link accepts new calls.
     pub(super) fn is_usable(&self) -> bool {
         let state = self.core.state();
-        !state.dead && !state.is_stopping && self.core.connection.is_connected()
+        !state.is_dead && !state.is_stopping && self.core.connection.is_connected()
     }
 
     pub(super) fn carrier(&self) -> &str {
@@ -276,14 +280,14 @@ impl Link {
     pub(super) async fn register_call(
         self: &Arc<Self>,
         grants: RequestGrants,
-    ) -> Result<Call, NotStarted> {
+    ) -> Result<Call, UnsentRequest> {
         let permit = self.permits.clone().acquire_owned().await;
-        let (events, received) = mpsc::unbounded_channel();
+        let (events, receiver) = mpsc::unbounded_channel();
         let mut state = self.core.state();
         let permit = match permit {
-            Ok(permit) if !state.dead => permit,
+            Ok(permit) if !state.is_dead => permit,
             _ => {
-                return Err(NotStarted {
+                return Err(UnsentRequest {
                     failure: Failure::broken(false),
                     grants,
                 });
@@ -297,7 +301,7 @@ impl Link {
         };
         state.pending.insert(
             id,
-            Pending {
+            PendingRequest {
                 events,
                 grants,
                 _permit: permit,
@@ -307,8 +311,8 @@ impl Link {
         Ok(Call {
             link: self.clone(),
             id,
-            events: received,
-            sent: false,
+            events: receiver,
+            is_sent: false,
         })
     }
 
@@ -334,7 +338,7 @@ impl Link {
     async fn write_then_send(
         &self,
         source: Frozen,
-        to: Remote,
+        remote: Remote,
         message: &ToGateway,
     ) -> Result<(), OperationError> {
         let message = message.to_bytes();
@@ -342,7 +346,7 @@ impl Link {
         let frame = frame(&sealer, &message)?;
         self.core
             .connection
-            .post_write_then_send(source, to, frame)
+            .post_write_then_send(source, remote, frame)
             .await?;
         sealer.advance();
         Ok(())
@@ -352,25 +356,25 @@ impl Link {
     /// both.
     async fn write_slot(
         &self,
-        mut into: Buffer,
+        mut staging: Buffer,
         mut guard: SlotGuard<'_>,
         message: &[u8],
         content: &[u8],
     ) -> Result<(), OperationError> {
         let body_offset = slot_body_offset(message.len());
-        let (bytes, slot) = (into.len(), guard.slot);
-        let to = u32::try_from(bytes)
+        let (bytes, slot) = (staging.len(), guard.slot);
+        let remote = u32::try_from(bytes)
             .ok()
             .and_then(|bytes| slot.remote.sub(0, bytes));
-        let to = to
+        let remote = remote
             .filter(|_| bytes == body_offset + content.len())
             .ok_or(OperationError::LocalProtection)?;
-        let mut target = |range: std::ops::Range<usize>, from: &[u8]| {
-            if let Some(target) = into
+        let mut target = |range: std::ops::Range<usize>, source: &[u8]| {
+            if let Some(target) = staging
                 .get_mut(range)
-                .filter(|target| target.len() == from.len())
+                .filter(|target| target.len() == source.len())
             {
-                target.copy_from_slice(from);
+                target.copy_from_slice(source);
             }
         };
         target(HEADER_BYTES..HEADER_BYTES + message.len(), message);
@@ -383,12 +387,12 @@ impl Link {
         let header = sealer
             .header(message)
             .map_err(|_| OperationError::MessageTooLong)?;
-        if let Some(target) = into.get_mut(..HEADER_BYTES) {
+        if let Some(target) = staging.get_mut(..HEADER_BYTES) {
             target.copy_from_slice(&header);
         }
         self.core
             .connection
-            .post_write(into.freeze(), to, Some(u32::from(slot.index)))
+            .post_write(staging.freeze(), remote, Some(u32::from(slot.index)))
             .await?;
         sealer.advance();
         guard.is_written = true;
@@ -399,7 +403,7 @@ impl Link {
 /// Reserves a slot for one request. If it is dropped unwritten, the slot returns to the free list,
 /// since the gateway grants a slot again only after it was written.
 pub(super) struct SlotGuard<'a> {
-    core: &'a Core,
+    core: &'a LinkCore,
     slot: Slot,
     is_written: bool,
 }

@@ -1,7 +1,7 @@
 //! Streaming object listings.
 
 use super::config::ListOptions;
-use super::error::{Error, Failure, unexpected};
+use super::error::{Error, Failure, unexpected_response};
 use super::link::{Event, Link, RequestGrants};
 use super::objects::object_request;
 use super::results::{Listed, Served};
@@ -16,8 +16,8 @@ impl Client {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {
             let mut entries = Vec::new();
-            let on_entries = &mut |more: Vec<Entry>| entries.extend(more);
-            let (next, served) = match route {
+            let on_entries = &mut |batch: Vec<Entry>| entries.extend(batch);
+            let (next_token, served) = match route {
                 Route::Http(http) => http.list(bucket, options, on_entries).await?,
                 Route::Rdma(link) => {
                     self.list_over_rdma(&link, bucket, options, on_entries)
@@ -26,7 +26,7 @@ impl Client {
             };
             Ok(Listed {
                 entries,
-                next,
+                next: next_token,
                 served,
             })
         };
@@ -48,7 +48,7 @@ impl Client {
                 has_delivered = true;
                 on_entries(entries);
             };
-            let listed = match self.route().await {
+            let result = match self.route().await {
                 Ok(Route::Http(http)) => http.list(bucket, options, on_entries).await,
                 Ok(Route::Rdma(link)) => {
                     self.list_over_rdma(&link, bucket, options, on_entries)
@@ -56,8 +56,8 @@ impl Client {
                 }
                 Err(failure) => Err(failure),
             };
-            match listed {
-                Ok((next, _)) => return Ok(next),
+            match result {
+                Ok((next_token, _)) => return Ok(next_token),
                 Err(failure) if has_delivered => return Err(failure.error),
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }
@@ -105,14 +105,14 @@ impl Client {
         loop {
             match call.next_event(self.config().answer_deadline).await {
                 event @ (Event::Entries(_) | Event::Versions(_)) => {
-                    count += on_entries(event).ok_or_else(unexpected)? as u64;
+                    count += on_entries(event).ok_or_else(unexpected_response)? as u64;
                     consumed += 1;
                     if consumed == LIST_WINDOW_MAX / 2 {
-                        let more = ToGateway::MoreEntries {
+                        let credit_message = ToGateway::MoreEntries {
                             id: call.id,
                             messages: consumed,
                         };
-                        call.send_followup(&more)
+                        call.send_followup(&credit_message)
                             .await
                             .map_err(|_| Failure::broken(false))?;
                         consumed = 0;
@@ -124,14 +124,15 @@ impl Client {
                         fabric: reply.fabric,
                     };
                     return match reply.result? {
-                        Response::Listed { entries, next } if entries == count => {
-                            Ok((next, served))
-                        }
-                        _ => Err(unexpected()),
+                        Response::Listed {
+                            entries,
+                            next: next_token,
+                        } if entries == count => Ok((next_token, served)),
+                        _ => Err(unexpected_response()),
                     };
                 }
                 Event::Broken(_) => return Err(Failure::broken(false)),
-                Event::WriteHere(..) => return Err(unexpected()),
+                Event::ChunkDestination(..) => return Err(unexpected_response()),
             }
         }
     }

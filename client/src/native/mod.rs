@@ -107,8 +107,8 @@ impl Client {
             && config.fallback_http.is_none()
             && let Some(endpoint) = config.endpoints.first()
         {
-            let unusable = |reason| Error::Config(format!("cannot use {endpoint}: {reason}"));
-            endpoint.provider().available().map_err(unusable)?;
+            let config_error = |reason| Error::Config(format!("cannot use {endpoint}: {reason}"));
+            endpoint.provider().available().map_err(config_error)?;
         }
         if providers.is_empty()
             || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))

@@ -1,12 +1,12 @@
 //! GET, HEAD and DELETE of objects. PUT is in `put`.
 
 use super::config::GetOptions;
-use super::digest::blake3_of;
-use super::error::{Error, Failure, unexpected};
-use super::link::{GRANT_EXPIRES, Link, NotStarted, RANGE_BYTES_MAX, Reply, RequestGrants};
+use super::digest::blake3_digest;
+use super::error::{Error, Failure, unexpected_response};
+use super::link::{GRANT_TTL, Link, RANGE_BYTES_MAX, Reply, RequestGrants, UnsentRequest};
 use super::results::{Deleted, Got, Head, Served};
 use super::retry::{Attempts, RetrySafety};
-use super::versions::explain_error;
+use super::versions::translate_unsupported_error;
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_rdma::{Buffer, GrantError};
@@ -42,24 +42,25 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        into: Buffer,
+        destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let is_host = into.is_host();
-        let mut buffer = Some(into);
+        let is_host = destination.is_host();
+        let mut buffer = Some(destination);
         loop {
-            let Some(into) = buffer.take() else {
+            let Some(destination) = buffer.take() else {
                 return (None, Err(Error::Broken));
             };
-            let (returned, result) = match self.route().await {
+            let (returned_buffer, result) = match self.route().await {
                 Ok(Route::Rdma(link)) => {
-                    self.get_over_rdma(&link, bucket, key, into, options).await
+                    self.get_over_rdma(&link, bucket, key, destination, options)
+                        .await
                 }
-                Ok(Route::Http(http)) => http.get(bucket, key, into, options).await,
-                Err(failure) => (Some(into), Err(failure)),
+                Ok(Route::Http(http)) => http.get(bucket, key, destination, options).await,
+                Err(failure) => (Some(destination), Err(failure)),
             };
-            buffer = returned;
+            buffer = returned_buffer;
             match result.and_then(|result| result.check_range(options)) {
                 Ok(result) => {
                     self.record_transfer(is_host, &result.served, result.bytes);
@@ -67,7 +68,7 @@ impl Client {
                 }
                 Err(failure) => {
                     if let Err(error) = attempts.wait_for_retry(failure).await {
-                        return (buffer, Err(explain_error(bucket, error)));
+                        return (buffer, Err(translate_unsupported_error(bucket, error)));
                     }
                 }
             }
@@ -79,16 +80,16 @@ impl Client {
         link: &Arc<Link>,
         bucket: &str,
         key: &str,
-        into: Buffer,
+        destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        if into.len() > RANGE_BYTES_MAX {
+        if destination.len() > RANGE_BYTES_MAX {
             return self
-                .get_by_ranges(link, (bucket, key), into, options, RANGE_BYTES_MAX)
+                .get_by_ranges(link, (bucket, key), destination, options, RANGE_BYTES_MAX)
                 .await;
         }
-        let all = 0..into.len();
-        self.get_range(link, (bucket, key), (into, all), options)
+        let full_range = 0..destination.len();
+        self.get_range(link, (bucket, key), (destination, full_range), options)
             .await
     }
 
@@ -97,14 +98,14 @@ impl Client {
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (into, range): (Buffer, std::ops::Range<usize>),
+        (destination, range): (Buffer, std::ops::Range<usize>),
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
         let bytes = range.len();
         let grant = match link
             .core
             .connection
-            .grant_write(into, range.clone(), GRANT_EXPIRES)
+            .grant_write(destination, range.clone(), GRANT_TTL)
         {
             Ok(grant) => grant,
             Err(rejected)
@@ -121,12 +122,12 @@ impl Client {
             into: (bytes > 0).then(|| grant.remote()),
         };
         let grants = RequestGrants {
-            into: Some(grant),
+            write_grant: Some(grant),
             ..RequestGrants::default()
         };
         let mut call = match link.register_call(grants).await {
             Ok(call) => call,
-            Err(NotStarted { failure, grants }) => {
+            Err(UnsentRequest { failure, grants }) => {
                 return (grants.into_buffer().await, Err(failure));
             }
         };
@@ -136,13 +137,13 @@ impl Client {
                 Err(failure),
             );
         }
-        match call.reply(self.response_timeout(bytes)).await {
+        match call.wait_for_reply(self.response_timeout(bytes)).await {
             Ok(Reply {
                 fabric,
                 result,
                 grants,
             }) => {
-                let Some(grant) = grants.into else {
+                let Some(grant) = grants.write_grant else {
                     return (None, Err(Failure::broken(false)));
                 };
                 // Sealing revokes the grant, so the gateway can no longer modify the bytes.
@@ -179,7 +180,7 @@ impl Client {
         };
         self.with_retries(&mut attempts, call)
             .await
-            .map_err(|error| explain_error(bucket, error))
+            .map_err(|error| translate_unsupported_error(bucket, error))
     }
 
     pub(super) async fn head_over_rdma(
@@ -200,7 +201,7 @@ impl Client {
                 served,
             }),
             Response::NotModified { .. } => Err(Failure::not_applied(Error::NotModified)),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -253,7 +254,7 @@ impl Client {
                             version_id: version,
                             is_marker,
                         }),
-                        _ => Err(unexpected()),
+                        _ => Err(unexpected_response()),
                     }
                 }
             }
@@ -276,7 +277,7 @@ impl Client {
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(request).await?;
         let reply = call
-            .reply(self.config().answer_deadline)
+            .wait_for_reply(self.config().answer_deadline)
             .await
             .map_err(|_| Failure::broken(is_mutation))?;
         let served = Served {
@@ -301,7 +302,7 @@ pub(super) fn parse_read_response(
             digest,
         } => (object, range, digest),
         Response::NotModified { .. } => return Err(Failure::not_applied(Error::NotModified)),
-        _ => return Err(unexpected()),
+        _ => return Err(unexpected_response()),
     };
     let bytes = range
         .1
@@ -309,7 +310,7 @@ pub(super) fn parse_read_response(
         .and_then(|bytes| usize::try_from(bytes).ok());
     let bytes = bytes
         .filter(|bytes| *bytes <= capacity)
-        .ok_or_else(unexpected)?;
+        .ok_or_else(unexpected_response)?;
     Ok((
         Got {
             object,
@@ -323,8 +324,8 @@ pub(super) fn parse_read_response(
 
 async fn verify_read(response: Response, buffer: &[u8], served: Served) -> Result<Got, Failure> {
     let (got, digest) = parse_read_response(response, buffer.len(), served)?;
-    let read = buffer.get(..got.bytes).ok_or_else(unexpected)?;
-    if blake3_of(read).await == digest {
+    let data = buffer.get(..got.bytes).ok_or_else(unexpected_response)?;
+    if blake3_digest(data).await == digest {
         Ok(got)
     } else {
         Err(Failure::not_applied(Error::Corrupt))

@@ -1,9 +1,9 @@
 //! Uploads of objects and parts, in one of three modes: inline in a slot, push, or pull.
 
 use super::config::{PutMode, PutOptions, PutTarget};
-use super::digest::blake3_of;
-use super::error::{Error, Failure, unexpected};
-use super::link::{Call, Event, GRANT_EXPIRES, Link, RANGE_BYTES_MAX, Reply, RequestGrants};
+use super::digest::blake3_digest;
+use super::error::{Error, Failure, unexpected_response};
+use super::link::{Call, Event, GRANT_TTL, Link, RANGE_BYTES_MAX, Reply, RequestGrants};
 use super::objects::object_request;
 use super::results::{Served, Stored};
 use super::retry::{Attempts, RetrySafety};
@@ -88,12 +88,12 @@ impl Client {
         } = put_call;
         let mut cached_digest = None;
         loop {
-            let stored = match self.route().await {
+            let result = match self.route().await {
                 Ok(Route::Http(http)) => http.put(target, bucket, key, body, options).await,
                 Ok(Route::Rdma(link)) => {
                     let digest = match cached_digest {
                         Some(digest) => digest,
-                        None => *cached_digest.insert(blake3_of(body).await),
+                        None => *cached_digest.insert(blake3_digest(body).await),
                     };
                     PutAttempt {
                         client: self,
@@ -107,10 +107,10 @@ impl Client {
                 }
                 Err(failure) => Err(failure),
             };
-            match stored {
-                Ok(stored) => {
-                    self.record_transfer(body.is_host(), &stored.0.served, body.len());
-                    return Ok(stored);
+            match result {
+                Ok(result) => {
+                    self.record_transfer(body.is_host(), &result.0.served, body.len());
+                    return Ok(result);
                 }
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }
@@ -198,7 +198,9 @@ impl PutAttempt<'_> {
             return Ok(None);
         }
         let mut call = self.link.register_call(RequestGrants::default()).await?;
-        let message = call.message(self.request(TransferMode::Inline)).to_bytes();
+        let message = call
+            .build_message(self.request(TransferMode::Inline))
+            .to_bytes();
         let bytes = slot_body_offset(message.len()) + self.body.len();
         if bytes > SLOT_BYTES {
             return Ok(None);
@@ -221,11 +223,11 @@ impl PutAttempt<'_> {
         let mut ranges = Vec::new();
         for start in (0..self.body.len()).step_by(RANGE_BYTES_MAX) {
             let range = start..self.body.len().min(start + RANGE_BYTES_MAX);
-            let grant =
-                self.link
-                    .core
-                    .connection
-                    .grant_read(self.body.clone(), range, GRANT_EXPIRES);
+            let grant = self
+                .link
+                .core
+                .connection
+                .grant_read(self.body.clone(), range, GRANT_TTL);
             let grant = match grant {
                 Ok(grant) => grant,
                 // Fall back to push: the gateway cannot READ over an encrypted connection, or from
@@ -235,7 +237,7 @@ impl PutAttempt<'_> {
                 Err(error) => return Err(error.into()),
             };
             ranges.push(grant.remote());
-            grants.from.push(grant);
+            grants.read_grants.push(grant);
         }
         debug_assert!(ranges.len() <= PULL_RANGES_MAX);
         let mut call = self.link.register_call(grants).await?;
@@ -249,25 +251,25 @@ impl PutAttempt<'_> {
         let mut written = 0;
         loop {
             match call.next_event(self.client.config().answer_deadline).await {
-                Event::WriteHere(chunk, remote) => {
+                Event::ChunkDestination(chunk, remote) => {
                     let bytes = (remote.bytes as usize).min(self.body.len() - written);
                     let source = self.body.slice(written..written + bytes);
-                    let to = remote.sub(0, bytes as u32);
-                    let (Some(source), Some(to)) = (source, to) else {
-                        return Err(unexpected());
+                    let destination = remote.sub(0, bytes as u32);
+                    let (Some(source), Some(destination)) = (source, destination) else {
+                        return Err(unexpected_response());
                     };
                     let deadline = self.client.config().answer_deadline.scaled();
                     let sendable =
-                        timeout(deadline, self.client.sendable(&self.link, source)).await;
+                        timeout(deadline, self.client.ensure_sendable(&self.link, source)).await;
                     let source = sendable.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
                     written += bytes;
                     // The gateway commits nothing until it has the last byte.
-                    let sent = call.write(source, to, chunk).await;
-                    sent.map_err(|_| Failure::broken(written == self.body.len()))?;
+                    let write_result = call.write(source, destination, chunk).await;
+                    write_result.map_err(|_| Failure::broken(written == self.body.len()))?;
                 }
                 Event::Reply(reply) => return parse_stored(&self.link, *reply),
                 Event::Broken(_) => return Err(Failure::broken(written == self.body.len())),
-                Event::Entries(_) | Event::Versions(_) => return Err(unexpected()),
+                Event::Entries(_) | Event::Versions(_) => return Err(unexpected_response()),
             }
         }
     }
@@ -284,7 +286,7 @@ pub(super) async fn await_stored(
     call: &mut Call,
     bytes: usize,
 ) -> Result<StoredVersion, Failure> {
-    let reply = call.reply(client.response_timeout(bytes)).await;
+    let reply = call.wait_for_reply(client.response_timeout(bytes)).await;
     parse_stored(link, reply.map_err(|_| Failure::broken(true))?)
 }
 
@@ -314,6 +316,6 @@ fn parse_stored(link: &Link, reply: Reply) -> Result<StoredVersion, Failure> {
             },
             version,
         )),
-        _ => Err(unexpected()),
+        _ => Err(unexpected_response()),
     }
 }

@@ -2,7 +2,7 @@
 //! whole read is retried.
 
 use super::config::GetOptions;
-use super::error::{Error, Failure, buffer_too_small, unexpected};
+use super::error::{Error, Failure, buffer_too_small, unexpected_response};
 use super::link::Link;
 use super::results::{Got, Head};
 use super::{Buffer, Client};
@@ -18,7 +18,7 @@ pub(super) struct PinnedVersion {
 
 impl PinnedVersion {
     /// Pins the current version. Fails if the range does not fit in `capacity` bytes.
-    pub(super) async fn find(
+    pub(super) async fn pin_current(
         client: &Client,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
@@ -33,13 +33,13 @@ impl PinnedVersion {
 
     /// Pins the version that `head` describes.
     pub(super) fn from_head(head: Head, capacity: usize) -> Result<Self, Failure> {
-        let count = head.range.1.saturating_sub(head.range.0);
-        let bytes = usize::try_from(count)
+        let range_len = head.range.1.saturating_sub(head.range.0);
+        let bytes = usize::try_from(range_len)
             .ok()
             .filter(|bytes| *bytes <= capacity);
         Ok(Self {
             head,
-            bytes: bytes.ok_or_else(|| buffer_too_small(count, capacity))?,
+            bytes: bytes.ok_or_else(|| buffer_too_small(range_len, capacity))?,
         })
     }
 
@@ -52,34 +52,34 @@ impl PinnedVersion {
     }
 
     fn range(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
-        let first = self.head.range.0;
-        (first + chunk.start as u64, first + chunk.end as u64)
+        let start = self.head.range.0;
+        (start + chunk.start as u64, start + chunk.end as u64)
     }
 
     /// Returns options that request a chunk of this version only.
-    pub(super) fn options(&self, chunk: &ops::Range<usize>) -> GetOptions {
-        let (first, end) = self.range(chunk);
-        let matches = Some(Tag::OneOf(vec![self.head.object.etag]));
+    pub(super) fn chunk_options(&self, chunk: &ops::Range<usize>) -> GetOptions {
+        let (start, end) = self.range(chunk);
+        let if_match = Some(Tag::OneOf(vec![self.head.object.etag]));
         let conditions = Conditions {
-            matches,
+            matches: if_match,
             ..Conditions::default()
         };
         GetOptions {
-            range: Range::From(first, Some(end)),
+            range: Range::From(start, Some(end)),
             conditions,
             ..GetOptions::default()
         }
     }
 
     /// Checks the result of reading a chunk.
-    pub(super) fn check(
+    pub(super) fn check_chunk(
         &self,
         chunk: &ops::Range<usize>,
-        got: Result<Got, Failure>,
+        result: Result<Got, Failure>,
     ) -> Result<(), Failure> {
-        match got {
-            Ok(got) if got.range == self.range(chunk) => Ok(()),
-            Ok(_) => Err(unexpected()),
+        match result {
+            Ok(result) if result.range == self.range(chunk) => Ok(()),
+            Ok(_) => Err(unexpected_response()),
             // The object was replaced in the meantime, so restart the whole read.
             Err(Failure {
                 error: Error::Refused(error),
@@ -111,26 +111,34 @@ impl Client {
     pub(super) async fn get_by_ranges(
         &self,
         link: &Arc<Link>,
-        names: (&str, &str),
-        into: Buffer,
+        bucket_and_key: (&str, &str),
+        destination: Buffer,
         options: &GetOptions,
         max_len: usize,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        let version = match PinnedVersion::find(self, link, names, options, into.len()).await {
+        let version = match PinnedVersion::pin_current(
+            self,
+            link,
+            bucket_and_key,
+            options,
+            destination.len(),
+        )
+        .await
+        {
             Ok(version) => version,
-            Err(failure) => return (Some(into), Err(failure)),
+            Err(failure) => return (Some(destination), Err(failure)),
         };
-        let mut buffer = Some(into);
+        let mut buffer = Some(destination);
         for chunk in version.chunks(max_len) {
-            let Some(into) = buffer.take() else {
-                return (None, Err(unexpected()));
+            let Some(destination) = buffer.take() else {
+                return (None, Err(unexpected_response()));
             };
-            let options = version.options(&chunk);
-            let (returned, got) = self
-                .get_range(link, names, (into, chunk.clone()), &options)
+            let options = version.chunk_options(&chunk);
+            let (returned, result) = self
+                .get_range(link, bucket_and_key, (destination, chunk.clone()), &options)
                 .await;
             buffer = returned;
-            if let Err(failure) = version.check(&chunk, got) {
+            if let Err(failure) = version.check_chunk(&chunk, result) {
                 return (buffer, Err(failure));
             }
         }

@@ -1,7 +1,7 @@
 //! Result types of the client's calls.
 
 use super::config::GetOptions;
-use super::error::{Failure, unexpected};
+use super::error::{Failure, unexpected_response};
 use tenfour_types::native::{Entry, ObjectInfo, Range, VersionEntry};
 use tenfour_types::{Checksum, ETag};
 
@@ -103,20 +103,20 @@ impl Got {
     /// Fails unless the returned range is the one that was requested.
     pub(super) fn check_range(self, options: &GetOptions) -> Result<Self, Failure> {
         let size = self.object.size;
-        let all = (0, size);
+        let whole_object = (0, size);
         let requested = match options.range {
-            Range::All => all,
-            Range::From(first, end) => (first, end.unwrap_or(size).min(size)),
+            Range::All => whole_object,
+            Range::From(start, end) => (start, end.unwrap_or(size).min(size)),
             Range::Last(bytes) => (size.saturating_sub(bytes), size),
             Range::Part(_) => self.range,
         };
         // If `If-Range` does not match, the whole object is returned.
         let is_expected =
-            self.range == requested || (options.if_range.is_some() && self.range == all);
+            self.range == requested || (options.if_range.is_some() && self.range == whole_object);
         if is_expected {
             Ok(self)
         } else {
-            Err(unexpected())
+            Err(unexpected_response())
         }
     }
 }

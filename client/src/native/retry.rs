@@ -105,8 +105,8 @@ impl Attempts {
                 failure.error
             });
         }
-        let fraction = 0.5 + rand::random::<f64>() / 2.0;
-        tokio::time::sleep(self.backoff.mul_f64(fraction)).await;
+        let jitter = 0.5 + rand::random::<f64>() / 2.0;
+        tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         Ok(())
     }

@@ -7,7 +7,7 @@
 use super::config::ClientConfig;
 use super::error::{Error, Failure};
 use super::http::HttpClient;
-use super::link::{Core, Link};
+use super::link::{Link, LinkCore};
 use super::{Client, Inner};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
@@ -40,8 +40,8 @@ pub(super) struct SharedLink {
     /// When the link has to be replaced.
     pub(super) replace_at: Option<Instant>,
     /// Index of the endpoint that last accepted a connection.
-    endpoint: usize,
-    connecting: Option<Connecting>,
+    endpoint_index: usize,
+    connecting: Option<PendingConnect>,
     /// Whether any gateway has ever accepted a connection.
     has_connected: bool,
     /// Time of the last failover from an unhealthy gateway.
@@ -49,17 +49,17 @@ pub(super) struct SharedLink {
     /// Time of the last connect, if it failed.
     last_connect_failure: Option<Instant>,
     /// All connections that may still hold memory, including replaced ones.
-    connections: Vec<Weak<Core>>,
+    connections: Vec<Weak<LinkCore>>,
 }
 
 /// A connect in progress.
 #[derive(Clone)]
-struct Connecting {
-    since: Instant,
+struct PendingConnect {
+    started_at: Instant,
     result: watch::Receiver<Result<Arc<Link>, Error>>,
 }
 
-impl Connecting {
+impl PendingConnect {
     async fn wait(mut self) -> Result<Arc<Link>, Error> {
         // If the connecting task was dropped with its runtime, the channel's initial error is the
         // result.
@@ -73,7 +73,7 @@ impl SharedLink {
     /// working connection is replaced only at the same endpoint, even if that gateway has no
     /// capacity for a second connection. The client retries there until it succeeds or the session
     /// ends.
-    fn order(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
+    fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let count = if self.link.is_some() {
             1
         } else {
@@ -84,27 +84,28 @@ impl SharedLink {
             .cloned()
             .enumerate()
             .cycle()
-            .skip(self.endpoint)
+            .skip(self.endpoint_index)
             .take(count)
             .collect()
     }
 
     /// Switches to the next gateway if the current one has been failing for a while. Rate-limited,
     /// because the failure may affect all gateways.
-    fn fail_over_if_unhealthy(&mut self, endpoints: usize) {
-        let since = self
+    fn fail_over_if_unhealthy(&mut self, endpoint_count: usize) {
+        let failing_since = self
             .link
             .as_ref()
             .and_then(|link| link.core.state().failing_since);
-        let is_unhealthy = since.is_some_and(|since| since.elapsed() >= FALLBACK_TIMEOUT.scaled());
+        let is_unhealthy = failing_since
+            .is_some_and(|failing_since| failing_since.elapsed() >= FALLBACK_TIMEOUT.scaled());
         if is_unhealthy
-            && endpoints > 1
+            && endpoint_count > 1
             && self
                 .last_failover
-                .is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL)
+                .is_none_or(|time| time.elapsed() >= RECONNECT_INTERVAL)
         {
             (self.link, self.last_failover) = (None, Some(Instant::now()));
-            self.endpoint = (self.endpoint + 1) % endpoints;
+            self.endpoint_index = (self.endpoint_index + 1) % endpoint_count;
         }
     }
 
@@ -114,12 +115,12 @@ impl SharedLink {
             Ok((link, endpoint)) => {
                 self.connections.retain(|core| core.strong_count() > 0);
                 self.connections.push(Arc::downgrade(&link.core));
-                (self.link, self.endpoint, self.last_connect_failure) =
+                (self.link, self.endpoint_index, self.last_connect_failure) =
                     (Some(link.clone()), *endpoint, None);
                 (self.replace_at, self.has_connected) =
                     (Some(Instant::now() + REPLACE_AFTER), true);
             }
-            Err(error) if is_final(error) => {}
+            Err(error) if is_fatal(error) => {}
             Err(_) => self.last_connect_failure = Some(Instant::now()),
         }
     }
@@ -133,14 +134,14 @@ impl Inner {
     }
 
     /// Spawns a task that connects, and that gives up once no caller is interested in the result.
-    fn connect(self: &Arc<Self>, shared: &mut SharedLink) -> Connecting {
+    fn connect(self: &Arc<Self>, shared: &mut SharedLink) -> PendingConnect {
         let (sender, result) = watch::channel(Err(Error::Broken));
-        let connecting = Connecting {
-            since: Instant::now(),
+        let connecting = PendingConnect {
+            started_at: Instant::now(),
             result,
         };
         shared.connecting = Some(connecting.clone());
-        let order = shared.order(&self.config.endpoints);
+        let endpoints = shared.endpoints_to_try(&self.config.endpoints);
         let (domain, config, inner) = (
             self.domain.clone(),
             self.config.clone(),
@@ -148,7 +149,7 @@ impl Inner {
         );
         tokio::spawn(async move {
             let result = tokio::select! {
-                result = connect_first(&domain, &config, order) => result,
+                result = connect_first(&domain, &config, endpoints) => result,
                 () = sender.closed() => return,
             };
             if let Some(inner) = inner.upgrade() {
@@ -169,11 +170,11 @@ impl Client {
             let mut shared = self.inner.shared_link();
             (shared.link.take(), std::mem::take(&mut shared.connections))
         };
-        let open = connections.iter().filter_map(Weak::upgrade);
-        let closing: JoinSet<()> = open
+        let open_connections = connections.iter().filter_map(Weak::upgrade);
+        let close_tasks: JoinSet<()> = open_connections
             .map(|core| async move { core.connection.close().await })
             .collect();
-        closing.join_all().await;
+        close_tasks.join_all().await;
         drop(link);
     }
 
@@ -185,8 +186,9 @@ impl Client {
         let Ok(shared) = self.inner.shared_link.try_lock() else {
             return Vec::new();
         };
-        let open = shared.connections.iter().filter_map(Weak::upgrade);
-        open.map(|core| core.connection.liveness_fd().as_raw_fd())
+        let open_connections = shared.connections.iter().filter_map(Weak::upgrade);
+        open_connections
+            .map(|core| core.connection.liveness_fd().as_raw_fd())
             .collect()
     }
 
@@ -214,39 +216,40 @@ impl Client {
             let mut shared = self.inner.shared_link();
             drop(shared.link.take_if(|link| !link.is_usable()));
             shared.fail_over_if_unhealthy(config.endpoints.len());
-            let is_old = shared.replace_at.is_some_and(|at| at <= Instant::now());
+            let is_due_for_replacement =
+                shared.replace_at.is_some_and(|time| time <= Instant::now());
             let fallback = match shared.link.clone() {
-                Some(link) if !is_old => return Ok(Route::Rdma(link)),
+                Some(link) if !is_due_for_replacement => return Ok(Route::Rdma(link)),
                 Some(link) => Some(Route::Rdma(link)),
                 None => http.as_ref().map(Route::Http),
             };
             let is_too_soon = shared
                 .last_connect_failure
-                .is_some_and(|at| at.elapsed() < RECONNECT_INTERVAL);
+                .is_some_and(|time| time.elapsed() < RECONNECT_INTERVAL);
             // Ignore a connect whose runtime has shut down; it will never finish.
-            let started = shared
+            let pending_connect = shared
                 .connecting
                 .clone()
                 .filter(|connecting| connecting.result.has_changed().is_ok());
-            match (started, fallback) {
+            match (pending_connect, fallback) {
                 (None, Some(fallback)) if is_too_soon || config.endpoints.is_empty() => {
                     return Ok(fallback);
                 }
-                (started, fallback) => {
+                (pending_connect, fallback) => {
                     let max_wait = if shared.last_connect_failure.is_some() {
                         Duration::ZERO
                     } else {
                         max_wait
                     };
                     (
-                        started.unwrap_or_else(|| self.inner.connect(&mut shared)),
+                        pending_connect.unwrap_or_else(|| self.inner.connect(&mut shared)),
                         fallback,
                         max_wait,
                     )
                 }
             }
         };
-        let max_wait = max_wait.saturating_sub(connecting.since.elapsed());
+        let max_wait = max_wait.saturating_sub(connecting.started_at.elapsed());
         let Some(fallback) = fallback else {
             return connecting
                 .wait()
@@ -256,7 +259,7 @@ impl Client {
         };
         match timeout(max_wait, connecting.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
-            Ok(Err(error)) if is_final(&error) => Err(Failure::not_applied(error)),
+            Ok(Err(error)) if is_fatal(&error) => Err(Failure::not_applied(error)),
             Ok(Err(_)) | Err(_) => Ok(fallback),
         }
     }
@@ -266,16 +269,16 @@ impl Client {
 async fn connect_first(
     domain: &Domain,
     config: &ClientConfig,
-    order: Vec<(usize, Endpoint)>,
+    endpoints: Vec<(usize, Endpoint)>,
 ) -> Result<(Arc<Link>, usize), Error> {
     let mut last_error = Error::Config("specify at least one endpoint".to_owned());
-    for (index, endpoint) in order {
+    for (index, endpoint) in endpoints {
         match Link::connect(domain, &endpoint, config)
             .await
             .map_err(|error| error.with_endpoint(&endpoint))
         {
             Ok(link) => return Ok((link, index)),
-            Err(error) if is_final(&error) => return Err(error),
+            Err(error) if is_fatal(&error) => return Err(error),
             // Prefer a retryable error: an unreachable gateway may come back, but a missing local
             // device will not.
             Err(error) if error.is_retryable() || !last_error.is_retryable() => last_error = error,
@@ -288,7 +291,7 @@ async fn connect_first(
 /// Whether a connect error rules out other endpoints and the HTTP fallback. Rejected credentials
 /// would be rejected there too, and an untrusted peer must not be able to force a silent downgrade
 /// to HTTP.
-fn is_final(error: &Error) -> bool {
+fn is_fatal(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }
 

@@ -1,7 +1,7 @@
 //! Multipart uploads.
 
 use super::config::{CompleteOptions, PutOptions, PutTarget};
-use super::error::{Error, Failure, unexpected};
+use super::error::{Error, Failure, unexpected_response};
 use super::link::RequestGrants;
 use super::objects::object_request;
 use super::put::PutCall;
@@ -37,7 +37,7 @@ impl Client {
                         .0
                     {
                         Response::UploadCreated { upload } => Ok(upload),
-                        _ => Err(unexpected()),
+                        _ => Err(unexpected_response()),
                     }
                 }
             }
@@ -110,15 +110,15 @@ impl Client {
                     let mut call = link.register_call(RequestGrants::default()).await?;
                     call.send(object_request(bucket, key, operation)).await?;
                     for parts in batches {
-                        let more = ToGateway::MoreParts {
+                        let message = ToGateway::MoreParts {
                             id: call.id,
                             parts: parts.to_vec(),
                         };
-                        call.send_followup(&more)
+                        call.send_followup(&message)
                             .await
                             .map_err(|_| Failure::broken(false))?;
                     }
-                    let reply = call.reply(self.config().answer_deadline).await;
+                    let reply = call.wait_for_reply(self.config().answer_deadline).await;
                     let reply = reply.map_err(|_| Failure::broken(true))?;
                     let served = Served {
                         carrier: link.carrier().to_owned(),
@@ -145,7 +145,7 @@ impl Client {
                             },
                             version,
                         )),
-                        _ => Err(unexpected()),
+                        _ => Err(unexpected_response()),
                     }
                 }
             }

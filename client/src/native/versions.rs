@@ -16,14 +16,14 @@ use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSele
 
 /// Whether an old gateway mistook the version selector for part of the bucket name.
 pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
-    let (bucket, versions) = VersionSelector::split(resource);
-    versions != VersionSelector::None
+    let (bucket, selector) = VersionSelector::split(resource);
+    selector != VersionSelector::None
         && error.code() == Some("InvalidBucketName")
         && BucketName::new(bucket).is_ok()
 }
 
 /// Translates an old gateway's rejection of a version selector into `NotImplemented`.
-pub(super) fn explain_error(resource: &str, error: Error) -> Error {
+pub(super) fn translate_unsupported_error(resource: &str, error: Error) -> Error {
     if !is_unsupported_by_gateway(resource, &error) {
         return error;
     }
@@ -51,7 +51,7 @@ impl Client {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
                 self.put_resource(bucket, key, body, options).await
             }
-            stored => stored,
+            result => result,
         }
     }
 
@@ -74,7 +74,7 @@ impl Client {
                 self.complete_resource(bucket, key, upload, parts, options)
                     .await
             }
-            completed => completed,
+            result => result,
         }
     }
 
@@ -133,7 +133,7 @@ impl Client {
             Err(error) if version.is_none() && is_unsupported_by_gateway(&resource, &error) => {
                 self.delete_resource(bucket, key, precondition, false).await
             }
-            deleted => deleted.map_err(|error| explain_error(&resource, error)),
+            result => result.map_err(|error| translate_unsupported_error(&resource, error)),
         }
     }
 
@@ -156,9 +156,9 @@ impl Client {
                 Route::Rdma(link) => {
                     let mut entries = Vec::new();
                     let on_entries = &mut |event| match event {
-                        Event::Versions(more) => {
-                            let count = more.len();
-                            entries.extend(more);
+                        Event::Versions(batch) => {
+                            let count = batch.len();
+                            entries.extend(batch);
                             Some(count)
                         }
                         _ => None,
@@ -171,8 +171,8 @@ impl Client {
                 }
             }
         };
-        let listed = self.with_retries(&mut attempts, call).await;
-        listed.map_err(|error| explain_error(resource, error))
+        let result = self.with_retries(&mut attempts, call).await;
+        result.map_err(|error| translate_unsupported_error(resource, error))
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
             })
         };
         let code = |resource: &str, error: &str| {
-            explain_error(resource, rejected(error))
+            translate_unsupported_error(resource, rejected(error))
                 .code()
                 .map(str::to_owned)
         };

@@ -29,7 +29,9 @@ impl TokenClient {
             queue_pair: pair_token(&local),
             psn: Psn::new(local.psn),
         };
-        let response = self.control(CONNECT_PATH, &request.to_headers()).await?;
+        let response = self
+            .control_request(CONNECT_PATH, &request.to_headers())
+            .await?;
         let connected = Connected::from_headers(&ResponseHeaders(&response))?;
         pair.connect(pair_address(&connected.queue_pair, connected.psn))
             .await?;
@@ -91,12 +93,15 @@ impl TokenConnection<'_> {
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
         let exposed = self.pair.expose_to_read(body.clone())?;
-        let requested = body.len() as u64;
+        let requested_bytes = body.len() as u64;
         let mut request_headers: Vec<(&str, String)> = headers
             .iter()
             .map(|(name, value)| (*name, (*value).to_owned()))
             .collect();
-        request_headers.push((TOKEN, self.token(exposed.place(), requested).to_string()));
+        request_headers.push((
+            TOKEN,
+            self.token(exposed.place(), requested_bytes).to_string(),
+        ));
         let response = self
             .client
             .call(Method::PUT, path, query, &request_headers)
@@ -104,10 +109,10 @@ impl TokenConnection<'_> {
         exposed.end();
         let headers = check_rdma_reply(response?)?;
         let transferred = bytes_transferred(&headers)?;
-        if transferred != requested {
+        if transferred != requested_bytes {
             return Err(TokenCallError::Length {
                 moved: transferred,
-                wanted: requested,
+                wanted: requested_bytes,
             });
         }
         Ok(TokenStored {
@@ -147,10 +152,10 @@ impl TokenConnection<'_> {
             .await;
         // Ending the exposure makes later writes fail, so the data is stable only from here on.
         let buffer = exposed.end();
-        let read = response
+        let result = response
             .and_then(check_rdma_reply)
             .and_then(|headers| Ok((bytes_transferred(&headers)?, headers)));
-        match (read, buffer) {
+        match (result, buffer) {
             (Ok((transferred, headers)), Some(buffer)) if transferred <= capacity => {
                 let bytes = usize::try_from(transferred).unwrap_or(usize::MAX);
                 Ok(TokenRead {
@@ -174,7 +179,7 @@ impl TokenConnection<'_> {
     pub async fn disconnect(self) -> Result<(), TokenCallError> {
         let request_headers = vec![(SESSION, self.session.to_string())];
         self.client
-            .control(DISCONNECT_PATH, &request_headers)
+            .control_request(DISCONNECT_PATH, &request_headers)
             .await
             .map(drop)
     }

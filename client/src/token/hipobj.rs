@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 /// Time for the gateway to connect its queue pair after the ready request. Packets that arrive
 /// earlier are lost and retransmitted.
-const GRACE: Duration = Duration::from_millis(100);
+const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Maximum wait for the device's completion after the gateway reports that it has written
 /// everything.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ impl TokenClient {
         let connected = self
             .prepare(&pair, (Op::Put, target, requested, 0), cookie)
             .await?;
-        let to = RemoteAddress {
+        let destination = RemoteAddress {
             address: connected.queue_pair.address,
             key: connected.queue_pair.key,
         };
@@ -57,15 +57,18 @@ impl TokenClient {
             address: 0,
             key: 0,
         };
-        let writing = async {
-            sleep(GRACE.scaled()).await;
-            let mut written = pair.post_write(body.clone(), to, Some(cookie)).await?;
-            written.done().await
+        let write = async {
+            sleep(CONNECT_GRACE_PERIOD.scaled()).await;
+            let mut write_result = pair
+                .post_write(body.clone(), destination, Some(cookie))
+                .await?;
+            write_result.done().await
         };
         let ready_headers = ready.to_headers();
-        let (response, written) = tokio::join!(self.control(READY_PATH, &ready_headers), writing);
+        let (response, write_result) =
+            tokio::join!(self.control_request(READY_PATH, &ready_headers), write);
         let headers = response?;
-        written?;
+        write_result?;
         let transferred = bytes_transferred(&headers)?;
         if transferred != requested {
             return Err(TokenCallError::Length {
@@ -99,12 +102,12 @@ impl TokenClient {
             Ok(exposed) => exposed,
             Err(error) => return Err((None, error.into())),
         };
-        let read = self
+        let result = self
             .receive(&pair, exposed.place(), (target, requested, offset))
             .await;
         // The data is stable only once the gateway's access has been revoked.
         let buffer = exposed.end();
-        match (read, buffer) {
+        match (result, buffer) {
             (Ok(headers), Some(buffer)) => {
                 let bytes = buffer.len();
                 Ok(TokenRead {
@@ -140,7 +143,9 @@ impl TokenClient {
             address,
             key,
         };
-        let headers = self.control(READY_PATH, &ready.to_headers()).await?;
+        let headers = self
+            .control_request(READY_PATH, &ready.to_headers())
+            .await?;
         let transferred = bytes_transferred(&headers)?;
         let arrival = timeout(COMPLETION_TIMEOUT.scaled(), pair.arrival()).await;
         let arrival = arrival.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
@@ -171,7 +176,9 @@ impl TokenClient {
             bytes,
             offset,
         };
-        let response = self.control(PREPARE_PATH, &prepare.to_headers()).await?;
+        let response = self
+            .control_request(PREPARE_PATH, &prepare.to_headers())
+            .await?;
         let connected = Connected::from_headers(&ResponseHeaders(&response))?;
         pair.connect(pair_address(&connected.queue_pair, connected.psn))
             .await?;

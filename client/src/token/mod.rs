@@ -236,7 +236,7 @@ impl TokenClient {
         }
     }
 
-    async fn control(
+    async fn control_request(
         &self,
         path: &str,
         extra_headers: &HeaderList,
@@ -278,8 +278,8 @@ fn bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
 }
 
 fn unquoted_header(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
-    let etag = ResponseHeaders(headers)
+    let value = ResponseHeaders(headers)
         .header(name)
-        .map(|etag| etag.trim_matches('"').to_owned());
-    etag.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
+        .map(|value| value.trim_matches('"').to_owned());
+    value.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
 }

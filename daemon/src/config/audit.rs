@@ -64,13 +64,13 @@ impl AuditSection {
                 AuditTarget::Syslog(address.parse().context("audit.syslog")?)
             }
             (None, None, Some(url)) => {
-                let read = |file: &PathBuf| {
+                let read_token = |file: &PathBuf| {
                     let text = std::fs::read_to_string(file);
                     text.with_context(|| {
                         format!("audit: failed to read the token file {}", file.display())
                     })
                 };
-                let token = self.token_file.as_ref().map(read).transpose()?;
+                let token = self.token_file.as_ref().map(read_token).transpose()?;
                 let token = token.map(|token| Token(token.trim().to_owned()));
                 return Ok(AuditConfig {
                     target: AuditTarget::Webhook {

@@ -49,13 +49,13 @@ impl EventsSection {
                 jetstream: false,
                 ..
             } if self.kafka.is_empty() => {
-                let read = |file: &PathBuf| {
+                let read_token = |file: &PathBuf| {
                     let text = std::fs::read_to_string(file);
                     text.with_context(|| {
                         format!("events: failed to read the token file {}", file.display())
                     })
                 };
-                let token = self.token_file.as_ref().map(read).transpose()?;
+                let token = self.token_file.as_ref().map(read_token).transpose()?;
                 EventTarget::Webhook {
                     url,
                     token: token.map(|token| Token(token.trim().to_owned())),

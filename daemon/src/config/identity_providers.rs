@@ -36,7 +36,7 @@ pub fn identity_providers(
     {
         let section = format!("[[identity_providers]] {url:?}");
         ensure!(
-            !configs.iter().any(|known| known.is_for(&url)),
+            !configs.iter().any(|existing| existing.matches_issuer(&url)),
             "{section}: the issuer is configured twice"
         );
         let config = IdentityProviderConfig {
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_reported_at_startup() {
+    fn invalid_providers_are_rejected_at_startup() {
         let check = |texts: &[&str]| {
             let sections: Vec<_> = texts
                 .iter()

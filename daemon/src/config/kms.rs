@@ -119,7 +119,7 @@ impl KmsSection {
         })
     }
 
-    fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+    fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         [
             &mut self.token_file,
             &mut self.credentials_file,
@@ -133,7 +133,7 @@ impl KmsSection {
 /// Reads and validates a file of key services. Paths are made absolute for the gateway processes.
 pub fn read_services(file: &Path) -> Result<Vec<KmsSection>> {
     let mut sections = super::read::<KmsFile>(file)?.kms;
-    for path in sections.iter_mut().flat_map(KmsSection::files) {
+    for path in sections.iter_mut().flat_map(KmsSection::paths_mut) {
         *path = std::path::absolute(&*path)?;
     }
     services(&sections)?;
@@ -164,12 +164,14 @@ mod tests {
              \"b\"]\n";
         let aws = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \
              \"c\"\nkeys = [\"*\"]\n";
-        let both = parse_services(&format!("{vault}default_key = \"a\"\n{aws}")).unwrap();
+        let configs = parse_services(&format!("{vault}default_key = \"a\"\n{aws}")).unwrap();
         assert_eq!(
-            (both[0].timeout.as_secs(), both[0].cache_ttl.as_secs()),
+            (configs[0].timeout.as_secs(), configs[0].cache_ttl.as_secs()),
             (5, 300)
         );
-        assert!(matches!(&both[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit"));
+        assert!(
+            matches!(&configs[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit")
+        );
         for (invalid, reason) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
             (format!("{vault}region = \"r\"\n"), "either `vault`"),

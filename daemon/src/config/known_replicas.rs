@@ -11,10 +11,10 @@ use anyhow::Result;
 use std::path::{Path, PathBuf};
 use tenfour_types::HostPort;
 
-const FILE: &str = "metadata-replicas";
+const CACHE_FILE_NAME: &str = "metadata-replicas";
 
 fn cache_path(config: &Path) -> PathBuf {
-    config.with_file_name(FILE)
+    config.with_file_name(CACHE_FILE_NAME)
 }
 
 /// Formats the cache file: the cluster id, then one address per line.
@@ -73,7 +73,7 @@ mod tests {
                 format!("id = '{id}'\nkey_file = 'k'\nmetadata = ['10.0.0.1:9101', 'meta-2:9101']");
             toml::from_str(&text).unwrap()
         };
-        let known = |id| {
+        let replicas_for = |id| {
             let mut section = section(id);
             section.add_known_replicas(&config);
             section
@@ -82,20 +82,20 @@ mod tests {
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(known("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
-        let seen = ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
-        save_replicas(&config, "5f", &seen).unwrap();
+        assert_eq!(replicas_for("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
+        let discovered = ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
+        save_replicas(&config, "5f", &discovered).unwrap();
         assert_eq!(
-            known("5f"),
+            replicas_for("5f"),
             ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]
         );
         assert_eq!(
-            known("60"),
+            replicas_for("60"),
             ["10.0.0.1:9101", "meta-2:9101"],
             "another cluster's cache must be ignored"
         );
-        save_replicas(&config, "5f", &seen[..1]).unwrap();
-        assert_eq!(known("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
+        save_replicas(&config, "5f", &discovered[..1]).unwrap();
+        assert_eq!(replicas_for("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -15,8 +15,8 @@ use tenfour_kms::master::MasterKeys;
 use zeroize::Zeroizing;
 
 /// The name of the credential, for `LoadCredential=` and `LoadCredentialEncrypted=`.
-const CREDENTIAL: &str = "tenfour-master-key";
-const VARIABLE: &str = "TENFOUR_MASTER_KEY";
+const CREDENTIAL_NAME: &str = "tenfour-master-key";
+const ENV_VAR: &str = "TENFOUR_MASTER_KEY";
 /// Maximum number of bytes read from a key file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -26,11 +26,11 @@ pub fn master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     if let Some(path) = file {
         return read(path);
     }
-    if let Some(path) = credential()? {
+    if let Some(path) = credential_path()? {
         return read(&path);
     }
-    match env::var_os(VARIABLE).map(|text| Zeroizing::new(text.into_encoded_bytes())) {
-        Some(text) => MasterKeys::parse(&String::from_utf8_lossy(&text)).context(VARIABLE),
+    match env::var_os(ENV_VAR).map(|text| Zeroizing::new(text.into_encoded_bytes())) {
+        Some(text) => MasterKeys::parse(&String::from_utf8_lossy(&text)).context(ENV_VAR),
         None => Ok(MasterKeys::default()),
     }
 }
@@ -53,7 +53,7 @@ pub fn gateway_keys(file: &Path) -> Result<GatewayKeys> {
     match read_process_config(file, None) {
         // This host has no gateway, but the environment may still supply master keys.
         Err(_) if SharedConfig::is_shared(&read_table(file)?) => Ok(GatewayKeys::default()),
-        read => read,
+        result => result,
     }
 }
 
@@ -75,14 +75,14 @@ impl GatewayKeys {
 
 /// Whether child processes inherit master keys through the environment or a systemd credential.
 pub fn master_keys_in_environment() -> Result<bool> {
-    Ok(env::var_os(VARIABLE).is_some() || credential()?.is_some())
+    Ok(env::var_os(ENV_VAR).is_some() || credential_path()?.is_some())
 }
 
-fn credential() -> Result<Option<PathBuf>> {
+fn credential_path() -> Result<Option<PathBuf>> {
     let Some(dir) = env::var_os("CREDENTIALS_DIRECTORY") else {
         return Ok(None);
     };
-    let path = Path::new(&dir).join(CREDENTIAL);
+    let path = Path::new(&dir).join(CREDENTIAL_NAME);
     match fs::metadata(&path) {
         Ok(_) => Ok(Some(path)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -70,7 +70,7 @@ pub struct ClusterSection {
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
-        deserialize_with = "service_level"
+        deserialize_with = "deserialize_service_level"
     )]
     pub rdma_service_level: Option<u8>,
 }
@@ -81,7 +81,9 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-fn service_level<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
+fn deserialize_service_level<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u8>, D::Error> {
     let level = u8::deserialize(deserializer)?;
     let text = format!(
         "invalid rdma_service_level = {level}: must be between 0 and {}",
@@ -122,20 +124,20 @@ impl ClusterSection {
 
     /// Reads the cluster key from `key_file`.
     pub fn cluster_key(&self) -> Result<ClusterKey> {
-        let shown = self.key_file.display();
+        let display_path = self.key_file.display();
         let text = std::fs::read_to_string(&self.key_file)
-            .with_context(|| format!("failed to read the cluster key {shown}"))?;
+            .with_context(|| format!("failed to read the cluster key {display_path}"))?;
         ClusterKey::from_hex(strip_bom(&text).trim())
             .ok()
             .with_context(|| {
-                format!("invalid cluster key in {shown}: must be 64 hexadecimal digits")
+                format!("invalid cluster key in {display_path}: must be 64 hexadecimal digits")
             })
     }
 }
 
 /// The part that the configuration files of all roles have in common.
 #[derive(Clone, Debug, Deserialize)]
-pub struct AnyFile {
+pub struct CommonConfig {
     pub cluster: ClusterSection,
 }
 

@@ -27,7 +27,7 @@ pub struct Plan {
 
 impl Plan {
     /// Returns the ids of the current nodes, in ascending order.
-    pub fn node_numbers(&self) -> Vec<u32> {
+    pub fn node_ids(&self) -> Vec<u32> {
         (1..=self.nodes)
             .filter(|number| !self.removed.contains(number))
             .collect()

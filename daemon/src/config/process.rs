@@ -331,16 +331,16 @@ mod tests {
             (file.fabric.as_str(), file.cluster.timeout_scale),
             ("auto", TimeScale::default())
         );
-        let slow = text.replace("[cluster]\n", "[cluster]\ntimeout_scale = 20.0\n");
+        let scaled_text = text.replace("[cluster]\n", "[cluster]\ntimeout_scale = 20.0\n");
         assert_eq!(
-            toml::from_str::<GatewayFile>(&slow)
+            toml::from_str::<GatewayFile>(&scaled_text)
                 .expect("valid")
                 .cluster
                 .timeout_scale
                 .to_string(),
             "20"
         );
-        let error = toml::from_str::<GatewayFile>(&slow.replace("20.0", "0.0"))
+        let error = toml::from_str::<GatewayFile>(&scaled_text.replace("20.0", "0.0"))
             .expect_err("a timeout scale of 0 is invalid");
         assert!(error.to_string().contains("timeout scale 0"), "{error}");
         let with_service_level =
@@ -365,8 +365,11 @@ mod tests {
             "rdma_encryption = \"never\"\n[cluster]\nwire_encryption = \"always\"\n",
         );
         let encrypted: GatewayFile = toml::from_str(&encrypted).expect("valid");
-        let both = (encrypted.rdma_encryption, encrypted.cluster.wire_encryption);
-        assert_eq!(both, (WireEncryption::Never, WireEncryption::Always));
+        let encryption_modes = (encrypted.rdma_encryption, encrypted.cluster.wire_encryption);
+        assert_eq!(
+            encryption_modes,
+            (WireEncryption::Never, WireEncryption::Always)
+        );
         let traced = format!(
             "log_format = \"json\"\nmetrics = \"127.0.0.1:9015\"\n{text}[tracing]\nendpoint = \
              \"http://c:4318\"\n"

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_admin::console::{Client, SignInConfig};
+use tenfour_admin::console::{OAuthClient, SignInConfig};
 use tenfour_outbound::events::Token;
 
 /// One provider. It must also be registered in IAM, and trusted by the role.
@@ -46,7 +46,7 @@ impl SignInSection {
                  arn:aws:iam::000000000000:role/console"
             );
         }
-        let read = |file: &PathBuf| {
+        let read_secret = |file: &PathBuf| {
             let text = std::fs::read_to_string(file);
             text.with_context(|| {
                 format!(
@@ -55,12 +55,12 @@ impl SignInSection {
                 )
             })
         };
-        let secret = client_secret_file.as_ref().map(read).transpose()?;
+        let secret = client_secret_file.as_ref().map(read_secret).transpose()?;
         let secret = secret.map(|secret| Token(secret.trim().to_owned()));
         Ok(SignInConfig {
             name: name.clone(),
             url: url.clone(),
-            client: Client {
+            client: OAuthClient {
                 id: client_id.clone(),
                 secret,
             },
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_provider_needs_an_address_and_a_role() {
+    fn provider_requires_url_and_role_arn() {
         let section = |url: &str, role_arn: &str| SignInSection {
             name: "Company".into(),
             url: url.into(),

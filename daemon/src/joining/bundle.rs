@@ -72,10 +72,10 @@ fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Res
         .then(|| SharedConfig::read(table))
         .transpose();
     let shared = shared.with_context(|| path.display().to_string())?;
-    let listed = shared
+    let listed_host = shared
         .as_ref()
         .and_then(|shared| shared.host(&request.name).ok());
-    if let Some(host) = listed.filter(|_| request.roles.is_empty()) {
+    if let Some(host) = listed_host.filter(|_| request.roles.is_empty()) {
         request.roles.extend(host.roles().map(str::to_owned));
     }
     if request.roles.is_empty() {
@@ -126,8 +126,8 @@ fn shared_config(file: &MetaFile) -> Result<String> {
         .for_each(|option| drop(meta.remove(*option)));
     // The first host in the new file must not bootstrap, since the cluster already exists.
     meta.insert("bootstrap".to_owned(), Value::Boolean(false));
-    let all = [("cluster", cluster), ("meta", Value::Table(meta))];
-    Ok(Table::from_iter(all.map(|(name, value)| (name.to_owned(), value))).to_string())
+    let sections = [("cluster", cluster), ("meta", Value::Table(meta))];
+    Ok(Table::from_iter(sections.map(|(name, value)| (name.to_owned(), value))).to_string())
 }
 
 #[cfg(test)]
@@ -142,10 +142,10 @@ mod tests {
         let generated = shared_config(&toml::from_str(text).unwrap()).unwrap();
         let host = "[[host]]\nname = 'new'\nid = 9\naddress = '10.0.0.9'\nmeta = true\n";
         let shared = SharedConfig::read(format!("{generated}\n{host}").parse().unwrap()).unwrap();
-        let part = shared
+        let replica_config = shared
             .process_config(shared.host("new").unwrap(), "meta")
             .unwrap();
-        let replica: MetaFile = part.try_into().unwrap();
+        let replica: MetaFile = replica_config.try_into().unwrap();
         assert_eq!(
             (replica.id, replica.index_groups, replica.bootstrap),
             (9, 4, false)

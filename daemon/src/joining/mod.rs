@@ -22,18 +22,19 @@ const HOST_PREFIX: &str = "host/";
 pub const ATTEMPTS_MAX: usize = 10;
 
 /// Document updates by name; `None` deletes a document.
-pub type Documents = Vec<(String, Option<String>)>;
+pub type DocumentUpdates = Vec<(String, Option<String>)>;
 
 /// Returns the documents whose names start with `prefix`, with the prefix stripped.
 fn documents<'a>(config: &'a Config, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let from = config.identities.documents.range(prefix.to_owned()..);
-    from.map_while(move |(name, text)| Some((name.strip_prefix(prefix)?, text.as_str())))
+    let entries = config.identities.documents.range(prefix.to_owned()..);
+    entries.map_while(move |(name, text)| Some((name.strip_prefix(prefix)?, text.as_str())))
 }
 
 /// Returns the sections of the joined hosts, by host id.
 pub fn hosts(config: &Config) -> BTreeMap<u32, String> {
-    let all = documents(config, HOST_PREFIX);
-    all.filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned())))
+    let host_documents = documents(config, HOST_PREFIX);
+    host_documents
+        .filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned())))
         .collect()
 }
 
@@ -46,7 +47,7 @@ pub fn host_document(id: u32, section: &str) -> (String, Option<String>) {
 pub async fn try_update(
     metadata: &Metadata,
     snapshot: &Config,
-    documents: Documents,
+    documents: DocumentUpdates,
 ) -> Result<bool> {
     let update = IdentityChange {
         revision: snapshot.identities.revision,
@@ -67,7 +68,7 @@ pub async fn try_update(
 /// conflicts.
 pub async fn update(
     metadata: &Metadata,
-    build_change: impl Fn(&Config) -> Result<Documents>,
+    build_change: impl Fn(&Config) -> Result<DocumentUpdates>,
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;

@@ -26,7 +26,7 @@ pub struct Token {
 }
 
 /// Returns all unrevoked tokens by id.
-pub fn all(config: &Config) -> BTreeMap<u64, Token> {
+pub fn list(config: &Config) -> BTreeMap<u64, Token> {
     let parse = |(id, text)| {
         Some((
             u64::from_str_radix(id, 16).ok()?,
@@ -57,19 +57,19 @@ pub enum InvalidToken {
     Expired(u64),
     /// The requested role is not among the token's roles.
     #[error("the token is valid for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
-    Role(String, Vec<String>),
+    RoleNotAllowed(String, Vec<String>),
 }
 
 /// Checks that token `id` is valid and permits `roles`.
 pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), InvalidToken> {
-    let Some(token) = all(config).remove(&id) else {
+    let Some(token) = list(config).remove(&id) else {
         return Err(InvalidToken::Unknown);
     };
     if token.until_ms <= now_ms {
         return Err(InvalidToken::Expired(token.until_ms));
     }
     match roles.iter().find(|role| !token.roles.contains(role)) {
-        Some(role) => Err(InvalidToken::Role(role.clone(), token.roles)),
+        Some(role) => Err(InvalidToken::RoleNotAllowed(role.clone(), token.roles)),
         None => Ok(()),
     }
 }
@@ -97,7 +97,7 @@ mod tests {
             identities: Arc::new(identities),
             ..Config::default()
         };
-        assert_eq!(all(&config), BTreeMap::from([(7, token)]));
+        assert_eq!(list(&config), BTreeMap::from([(7, token)]));
         let check = |id, role: &str, now| check(&config, id, &[role.to_owned()], now);
         assert_eq!(check(7, "node", 999), Ok(()));
         for (id, role, now, reason) in [

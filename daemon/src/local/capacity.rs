@@ -11,8 +11,8 @@ const CAPACITY_SHARE: f64 = 0.9;
 /// Returns the capacity of each of `nodes` nodes that share the file system of `root`.
 pub fn node_capacity(root: &Path, nodes: u32) -> Result<ByteSize> {
     let free = free_bytes(root)?;
-    let share = (free as f64 * CAPACITY_SHARE / f64::from(nodes)) as u64;
-    if share < 128 << 20 {
+    let bytes_per_node = (free as f64 * CAPACITY_SHARE / f64::from(nodes)) as u64;
+    if bytes_per_node < 128 << 20 {
         bail!(
             "{} has only {} free, not enough for {nodes} nodes (at least 128MiB each); free some \
              space, or choose another directory with --data",
@@ -20,5 +20,5 @@ pub fn node_capacity(root: &Path, nodes: u32) -> Result<ByteSize> {
             ByteSize(free)
         );
     }
-    Ok(ByteSize(share >> 20 << 20))
+    Ok(ByteSize(bytes_per_node >> 20 << 20))
 }

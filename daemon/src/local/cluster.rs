@@ -35,7 +35,7 @@ pub struct LocalCluster {
     pub nodes: Vec<Process>,
     pub gateways: Vec<Process>,
     metadata: Metadata,
-    restart: bool,
+    restart_on_exit: bool,
 }
 
 impl LocalCluster {
@@ -44,11 +44,11 @@ impl LocalCluster {
     /// object is readable.
     pub async fn start(root: &Path, options: ClusterOptions, restart: bool) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
-        ensure_no_unfinished_restore(&layout.root, layout.metas().len())?;
+        ensure_no_unfinished_restore(&layout.root, layout.meta_names().len())?;
         // `--level` applies to the processes of the cluster, through their configurations, not to
         // this supervisor.
         Level::NEWEST.set_process_max();
-        ensure_metadata_not_lost(&layout.root, &layout.metas(), &layout.nodes())?;
+        ensure_metadata_not_lost(&layout.root, &layout.meta_names(), &layout.node_names())?;
         let (http, rdma) = (layout.s3_addresses(), layout.rdma()?);
         let rdma: Vec<_> = rdma.iter().map(|endpoints| endpoints.address).collect();
         if let Some(address) = http.iter().find(|address| rdma.contains(address)) {
@@ -84,12 +84,12 @@ impl LocalCluster {
                 .map(|name| spawn(layout, kind, name, restart))
                 .collect()
         };
-        let metas = spawn_all(&layout, "meta", layout.metas());
+        let metas = spawn_all(&layout, "meta", layout.meta_names());
         wait_for_all(&metas).await?;
         let metadata = connect_within(&layout.cluster_section(), READY_TIMEOUT.scaled()).await?;
-        follow_removals(&mut layout, &metadata).await?;
-        let nodes = spawn_all(&layout, "node", layout.nodes());
-        wait_for_enough_nodes(&nodes, &layout.plan.node_numbers(), &metadata).await?;
+        apply_node_removals(&mut layout, &metadata).await?;
+        let nodes = spawn_all(&layout, "node", layout.node_names());
+        wait_for_enough_nodes(&nodes, &layout.plan.node_ids(), &metadata).await?;
         match metadata
             .cluster(ClusterCommand::BuildGroups { count: None })
             .await?
@@ -97,7 +97,7 @@ impl LocalCluster {
             Ok(ClusterDone::Epoch(_) | _) | Err(ClusterRejection::GroupsExist) => {}
             Err(error) => bail!("failed to create the placement groups: {error}"),
         }
-        let gateways = spawn_all(&layout, "gateway", layout.gateways());
+        let gateways = spawn_all(&layout, "gateway", layout.gateway_names());
         wait_for_all(&gateways).await?;
         layout.mark_bootstrapped()?;
         Ok(Self {
@@ -106,7 +106,7 @@ impl LocalCluster {
             nodes,
             gateways,
             metadata,
-            restart,
+            restart_on_exit: restart,
         })
     }
 
@@ -119,19 +119,19 @@ impl LocalCluster {
                 tracing::warn!("failed to apply the changes in cluster.toml: {error:#}");
                 continue;
             }
-            let planned = self.layout.nodes();
+            let planned_nodes = self.layout.node_names();
             while let Some(index) = self
                 .nodes
                 .iter()
-                .position(|process| !planned.contains(&process.name))
+                .position(|process| !planned_nodes.contains(&process.name))
             {
                 self.nodes[index].stop().await;
                 self.nodes.remove(index);
             }
-            for name in planned {
+            for name in planned_nodes {
                 if !self.nodes.iter().any(|process| process.name == name) {
                     self.nodes
-                        .push(spawn(&self.layout, "node", name, self.restart));
+                        .push(spawn(&self.layout, "node", name, self.restart_on_exit));
                 }
             }
         }
@@ -172,18 +172,18 @@ impl LocalCluster {
     }
 
     /// Waits until every placement group has its 14 targets in service.
-    pub async fn wait_for_full_width(&self, deadline: Duration) -> Result<()> {
-        let end = Instant::now() + deadline;
+    pub async fn wait_for_full_width(&self, max_wait: Duration) -> Result<()> {
+        let expires_at = Instant::now() + max_wait;
         loop {
             let map = self.metadata.refresh_map().await?;
-            let (full, all) = (map.groups_at_full_width(), map.groups.len());
-            if full == all {
+            let (full_groups, total_groups) = (map.groups_at_full_width(), map.groups.len());
+            if full_groups == total_groups {
                 return Ok(());
             }
-            if Instant::now() > end {
+            if Instant::now() > expires_at {
                 bail!(
-                    "only {full} of {all} placement groups are at full width after {} s",
-                    deadline.as_secs()
+                    "only {full_groups} of {total_groups} placement groups are at full width after {} s",
+                    max_wait.as_secs()
                 );
             }
             sleep(POLL_INTERVAL).await;
@@ -200,9 +200,9 @@ impl LocalCluster {
 
 /// Updates the plan for nodes that were removed with `tenfour admin node remove --config`, since
 /// that command has no access to the plan.
-async fn follow_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
+async fn apply_node_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
-    for number in layout.plan.node_numbers() {
+    for number in layout.plan.node_ids() {
         let node = NodeId(number);
         if !map.nodes.contains_key(&node) && was_removed(metadata, node).await? {
             remove_node(&layout.root, number)?;
@@ -211,11 +211,11 @@ async fn follow_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()>
     layout.reload_plan()
 }
 
-fn spawn(layout: &Layout, kind: &str, name: String, restart: bool) -> Process {
+fn spawn(layout: &Layout, role: &str, name: String, restart: bool) -> Process {
     let config = layout.config_file(&name);
     Process::spawn(ProcessSpec {
         arguments: [
-            kind,
+            role,
             "--config",
             &config.display().to_string(),
             "--end-with-stdin",
@@ -233,7 +233,7 @@ fn spawn(layout: &Layout, kind: &str, name: String, restart: bool) -> Process {
 
 async fn wait_for_all(processes: &[Process]) -> Result<()> {
     for process in processes {
-        process.ready(READY_TIMEOUT.scaled()).await?;
+        process.wait_ready(READY_TIMEOUT.scaled()).await?;
     }
     Ok(())
 }
@@ -249,7 +249,12 @@ async fn wait_for_enough_nodes(
     if metadata.refresh_map().await?.groups.is_empty() {
         return wait_for_all(nodes).await;
     }
-    let ready = join_all(nodes.iter().map(|node| node.ready(NODE_TIMEOUT.scaled()))).await;
+    let ready = join_all(
+        nodes
+            .iter()
+            .map(|node| node.wait_ready(NODE_TIMEOUT.scaled())),
+    )
+    .await;
     let mut map = (*metadata.refresh_map().await?).clone();
     for (number, ready) in numbers.iter().zip(ready) {
         let Err(reason) = ready else { continue };

@@ -57,11 +57,11 @@ impl ConsoleListen {
             Self::Disabled => None,
             Self::At(address) => Some((address, None)),
             Self::Auto => (DEFAULT_PORT..DEFAULT_PORT + PORTS_TO_TRY).find_map(|port| {
-                let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+                let socket_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let claim = PortClaim::try_acquire(port)?;
                 let is_free = !reserved.iter().any(|reserved| reserved.port() == port)
-                    && TcpListener::bind(at).is_ok();
-                is_free.then_some((at, Some(claim)))
+                    && TcpListener::bind(socket_address).is_ok();
+                is_free.then_some((socket_address, Some(claim)))
             }),
         }
     }
@@ -72,7 +72,9 @@ mod tests {
     use super::*;
 
     fn address(listen: ConsoleListen, reserved: &[SocketAddr]) -> Option<SocketAddr> {
-        listen.address(reserved).map(|(at, _claim)| at)
+        listen
+            .address(reserved)
+            .map(|(socket_address, _claim)| socket_address)
     }
 
     #[test]
@@ -87,10 +89,11 @@ mod tests {
         let reserved: Vec<SocketAddr> = (DEFAULT_PORT..DEFAULT_PORT + 2)
             .map(|port| ([0, 0, 0, 0], port).into())
             .collect();
-        let found = address(ConsoleListen::Auto, &reserved);
+        let auto_address = address(ConsoleListen::Auto, &reserved);
         assert!(
-            found.is_none_or(|at| at.port() >= DEFAULT_PORT + 2 && at.ip().is_loopback()),
-            "{found:?}"
+            auto_address.is_none_or(|socket_address| socket_address.port() >= DEFAULT_PORT + 2
+                && socket_address.ip().is_loopback()),
+            "{auto_address:?}"
         );
     }
 
@@ -99,7 +102,10 @@ mod tests {
         let chosen: Vec<_> = (0..4)
             .filter_map(|_| ConsoleListen::Auto.address(&[]))
             .collect();
-        let mut ports: Vec<u16> = chosen.iter().map(|(at, _)| at.port()).collect();
+        let mut ports: Vec<u16> = chosen
+            .iter()
+            .map(|(socket_address, _)| socket_address.port())
+            .collect();
         ports.dedup();
         assert!(
             !chosen.is_empty() && ports.len() == chosen.len(),

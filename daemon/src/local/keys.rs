@@ -40,19 +40,23 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
 /// gateways get the keys from their environment.
 pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<PathBuf>> {
     let default_path = root.join("master.key");
-    let last = last_gateway_keys(root)
+    let last_key_file = last_gateway_keys(root)
         .ok()
         .and_then(|keys| keys.master_key_file);
     let external = explicit
-        .map(|explicit| in_root(root, explicit))
-        .or_else(|| last.clone().filter(|last| *last != default_path));
+        .map(|explicit| canonicalize_in_root(root, explicit))
+        .or_else(|| {
+            last_key_file
+                .clone()
+                .filter(|last_key_file| *last_key_file != default_path)
+        });
     let file = match external {
         Some(file) => file,
         None if default_path.try_exists().with_path(&default_path)? => default_path,
         None if master_keys_in_environment()? => return master_keys(None).map(|_| None),
         None => {
             create_master_key(&default_path)?;
-            if last.is_some() {
+            if last_key_file.is_some() {
                 notice(&format!(
                     "{0} was missing, so a new master key was generated: replace it with your \
                      copy of the old key, or encrypted objects will stay unreadable",
@@ -63,10 +67,10 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
         }
     };
     // Validate the key now, before the cluster's processes are started.
-    let checked = master_keys(Some(&file)).map(|_| Some(file));
+    let result = master_keys(Some(&file)).map(|_| Some(file));
     match explicit {
-        Some(_) => checked,
-        None => checked.context(
+        Some(_) => result,
+        None => result.context(
             "failed to load the master key used at the last start (if it has moved, pass \
              --master-key-file)",
         ),
@@ -93,7 +97,7 @@ pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
 
 /// Rewrites a path that leads into `root` through `..` or a symlink to start with the canonical
 /// `root`, so that it can later be recognized as inside.
-fn in_root(root: &Path, file: &Path) -> PathBuf {
+fn canonicalize_in_root(root: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file)
         .canonicalize()
         .ok()

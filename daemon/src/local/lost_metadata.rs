@@ -64,9 +64,9 @@ mod tests {
     #[test]
     fn bootstrap_is_rejected_if_nodes_hold_data() {
         let dir = tempfile::tempdir().unwrap();
-        let names = |what: &str| {
+        let names = |role: &str| {
             (1..=3)
-                .map(|number| format!("{what}-{number}"))
+                .map(|number| format!("{role}-{number}"))
                 .collect::<Vec<_>>()
         };
         let (metas, nodes) = (names("meta"), names("node"));

@@ -48,9 +48,9 @@ impl StoppedCluster {
     }
 
     /// Returns the directories of all targets.
-    pub fn targets(&self) -> Vec<PathBuf> {
+    pub fn disk_dirs(&self) -> Vec<PathBuf> {
         self.plan
-            .node_numbers()
+            .node_ids()
             .into_iter()
             .map(|number| target_dir(&self.root, number))
             .collect()

@@ -30,7 +30,7 @@ const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Durat
 /// Environment variable naming a wrapper program. The wrapper receives each process's name and
 /// command line, and executes that command. The test harness uses it to enter network namespaces
 /// and mount small disks.
-const LAUNCHER: &str = "TENFOUR_LAUNCHER";
+const LAUNCHER_VARIABLE: &str = "TENFOUR_LAUNCHER";
 
 /// Describes a process to supervise.
 #[derive(Clone, Debug)]
@@ -81,7 +81,7 @@ impl Process {
     /// Starts the process and its supervisor task.
     pub fn spawn(spec: ProcessSpec) -> Self {
         let (control, inbox) = mpsc::channel(8);
-        let (report, state) = watch::channel(State::Starting);
+        let (state_sender, state) = watch::channel(State::Starting);
         let (name, restart) = (spec.name.clone(), spec.restart);
         let config_file = spec
             .config_file
@@ -91,7 +91,7 @@ impl Process {
             Supervisor {
                 spec,
                 config_file,
-                state: report,
+                state: state_sender,
             }
             .run(inbox),
         );
@@ -113,10 +113,10 @@ impl Process {
 
     /// Waits until the process is ready, and returns its id. Fails at once if it dies and will not
     /// be restarted. Otherwise the timeout error includes the reason for its last exit.
-    pub async fn ready(&self, deadline: Duration) -> Result<u32> {
+    pub async fn wait_ready(&self, max_wait: Duration) -> Result<u32> {
         let mut state = self.state.clone();
         let mut reason = None;
-        let settled = async {
+        let outcome = async {
             loop {
                 match state.borrow_and_update().clone() {
                     State::Ready { pid } => return Ok(pid),
@@ -134,13 +134,13 @@ impl Process {
                     .with_context(|| format!("{}: its supervisor stopped", self.name))?;
             }
         };
-        let settled = timeout(deadline, settled).await;
-        settled.unwrap_or_else(|_| {
+        let outcome = timeout(max_wait, outcome).await;
+        outcome.unwrap_or_else(|_| {
             let reason = reason.map_or(String::new(), |reason| format!("; last exit: {reason}"));
             bail!(
                 "{} is not ready after {} s{reason}",
                 self.name,
-                deadline.as_secs()
+                max_wait.as_secs()
             )
         })
     }
@@ -161,9 +161,9 @@ impl Process {
     }
 
     async fn send_control(&self, make_control: impl FnOnce(oneshot::Sender<()>) -> Control) {
-        let (done, wait) = oneshot::channel();
-        if self.control.send(make_control(done)).await.is_ok() {
-            let _ = wait.await;
+        let (done_sender, done_receiver) = oneshot::channel();
+        if self.control.send(make_control(done_sender)).await.is_ok() {
+            let _ = done_receiver.await;
         }
     }
 }
@@ -231,15 +231,19 @@ impl Supervisor {
         let log = log.with_context(|| format!("failed to open {}", self.spec.log.display()))?;
         let log_offset = log.metadata().with_path(&self.spec.log)?.len();
         let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
-        let child = command(std::env::var_os(LAUNCHER), &self.spec.name, program)
-            .args(&self.spec.arguments)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .with_context(|| format!("failed to start {}", self.spec.name))?;
+        let child = command(
+            std::env::var_os(LAUNCHER_VARIABLE),
+            &self.spec.name,
+            program,
+        )
+        .args(&self.spec.arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(log)
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .with_context(|| format!("failed to start {}", self.spec.name))?;
         Ok((child, log_offset))
     }
 
@@ -260,7 +264,7 @@ impl Supervisor {
             tokio::select! {
                 status = child.wait() => {
                     let exit_status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                    return ExitCause::Unexpected(format!("{exit_status}; {}", last_line(&self.spec.log, log_offset)));
+                    return ExitCause::Unexpected(format!("{exit_status}; {}", describe_last_log_line(&self.spec.log, log_offset)));
                 }
                 line = next_line(&mut lines) => match line {
                     Some(line) if line == READY_LINE => { self.state.send_replace(State::Ready { pid }); }
@@ -269,17 +273,17 @@ impl Supervisor {
                 },
                 control = inbox.recv() => match control {
                     Some(Control::Start) => {}
-                    Some(Control::Kill(done)) => {
+                    Some(Control::Kill(done_sender)) => {
                         let _ = child.kill().await;
                         self.state.send_replace(State::Stopped);
-                        let _ = done.send(());
+                        let _ = done_sender.send(());
                         return ExitCause::Requested;
                     }
-                    Some(Control::Stop(done)) => {
+                    Some(Control::Stop(done_sender)) => {
                         drop(stdin.take());
                         self.wait_or_kill(&mut child).await;
                         self.state.send_replace(State::Stopped);
-                        let _ = done.send(());
+                        let _ = done_sender.send(());
                         return ExitCause::Requested;
                     }
                     None => {
@@ -340,9 +344,9 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, backoff: Option<Dur
             () = elapsed => return true,
             control = inbox.recv() => match control {
                 Some(Control::Start) => return true,
-                Some(Control::Kill(done) | Control::Stop(done)) => {
+                Some(Control::Kill(done_sender) | Control::Stop(done_sender)) => {
                     backoff = None;
-                    let _ = done.send(());
+                    let _ = done_sender.send(());
                 }
                 None => return false,
             },
@@ -352,15 +356,15 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, backoff: Option<Dur
 
 /// Describes the last log line after `log_offset`, which usually says why the process exited.
 /// Earlier bytes belong to a previous run.
-fn last_line(log: &Path, log_offset: u64) -> String {
-    let (tail, shown) = (tail(log, log_offset).unwrap_or_default(), log.display());
+fn describe_last_log_line(log: &Path, log_offset: u64) -> String {
+    let (tail, log_path) = (tail(log, log_offset).unwrap_or_default(), log.display());
     let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
-        Some(line) => format!("{shown} ends with: {}", line.trim()),
-        None => format!("it wrote nothing to {shown}"),
+        Some(line) => format!("{log_path} ends with: {}", line.trim()),
+        None => format!("it wrote nothing to {log_path}"),
     };
     match free_bytes(log) {
         Ok(free) if free < LOG_TAIL_BYTES => {
-            format!("{summary}; the file system of {shown} is full")
+            format!("{summary}; the file system of {log_path} is full")
         }
         _ => summary,
     }
@@ -388,10 +392,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         std::fs::write(&log, "the network is down\n").unwrap();
-        assert!(last_line(&log, 0).contains("ends with: the network is down"));
+        assert!(describe_last_log_line(&log, 0).contains("ends with: the network is down"));
         let log_offset = std::fs::metadata(&log).unwrap().len();
-        assert!(last_line(&log, log_offset).starts_with("it wrote nothing to"));
+        assert!(describe_last_log_line(&log, log_offset).starts_with("it wrote nothing to"));
         std::fs::write(&log, "the network is down\nno such disk\n\n").unwrap();
-        assert!(last_line(&log, log_offset).contains("ends with: no such disk"));
+        assert!(describe_last_log_line(&log, log_offset).contains("ends with: no such disk"));
     }
 }

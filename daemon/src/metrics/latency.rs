@@ -42,7 +42,7 @@ impl EncodeMetric for Histograms {
 }
 
 impl MetricsPage {
-    fn histograms(
+    fn add_histograms(
         &mut self,
         name: &str,
         help: &str,
@@ -56,7 +56,7 @@ impl MetricsPage {
     }
 
     /// Adds the request metrics of each named gateway.
-    pub fn requests(&mut self, gateways: &[(String, RequestMetrics)]) {
+    pub fn add_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway: &String| vec![("gateway", gateway.clone())];
         let completed = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.requests.iter().map(move |completed| {
@@ -68,7 +68,7 @@ impl MetricsPage {
             })
         });
         let help = "Time from the request headers to the last byte of the response";
-        self.histograms("gateway_request_duration_seconds", help, completed);
+        self.add_histograms("gateway_request_duration_seconds", help, completed);
         let flows: Vec<_> = gateways
             .iter()
             .flat_map(|(gateway, metrics)| {
@@ -84,11 +84,11 @@ impl MetricsPage {
         let first_bytes = flows
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
-        self.histograms("gateway_request_first_byte_seconds", help, first_bytes);
+        self.add_histograms("gateway_request_first_byte_seconds", help, first_bytes);
         let received = flows
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.received as f64));
-        self.totals(
+        self.add_counters(
             "gateway_request_received_bytes",
             "Request body bytes received",
             received,
@@ -96,7 +96,7 @@ impl MetricsPage {
         let sent = flows
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.sent as f64));
-        self.totals(
+        self.add_counters(
             "gateway_request_sent_bytes",
             "Response body bytes sent",
             sent,
@@ -109,12 +109,12 @@ impl MetricsPage {
             })
         });
         let help = "Failed requests by error code, or by HTTP status if the response had no body";
-        self.totals("gateway_request_errors", help, errors);
+        self.add_counters("gateway_request_errors", help, errors);
         self.add_bucket_requests(gateways);
     }
 
     fn add_bucket_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
-        let each = || {
+        let series = || {
             gateways.iter().flat_map(|(gateway, metrics)| {
                 metrics.buckets.iter().map(move |(bucket, metrics)| {
                     (
@@ -124,32 +124,32 @@ impl MetricsPage {
                 })
             })
         };
-        if each().next().is_none() {
+        if series().next().is_none() {
             return;
         }
         let help =
             "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
-        let times = each().map(|(labels, metrics)| (labels, metrics.times.clone()));
-        self.histograms("gateway_bucket_request_duration_seconds", help, times);
+        let times = series().map(|(labels, metrics)| (labels, metrics.times.clone()));
+        self.add_histograms("gateway_bucket_request_duration_seconds", help, times);
         let values = |value: fn(&BucketMetrics) -> u64| {
-            each()
+            series()
                 .map(|(labels, metrics)| (labels, value(metrics) as f64))
                 .collect::<Vec<_>>()
         };
         let help = "Failed requests per bucket";
-        self.totals(
+        self.add_counters(
             "gateway_bucket_request_errors",
             help,
             values(|metrics| metrics.errors),
         );
         let help = "Request body bytes received per bucket";
-        self.totals(
+        self.add_counters(
             "gateway_bucket_request_received_bytes",
             help,
             values(|metrics| metrics.received),
         );
         let help = "Response body bytes sent per bucket";
-        self.totals(
+        self.add_counters(
             "gateway_bucket_request_sent_bytes",
             help,
             values(|metrics| metrics.sent),
@@ -157,8 +157,8 @@ impl MetricsPage {
     }
 
     /// Adds the disk metrics that the nodes reported.
-    pub fn disks(&mut self, status: &ClusterStatus) {
-        let each = || {
+    pub fn add_disks(&mut self, status: &ClusterStatus) {
+        let series = || {
             let reported = status.figures.iter();
             reported
                 .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
@@ -173,45 +173,45 @@ impl MetricsPage {
                 })
         };
         let times = |select: fn(&DiskMetrics) -> &HistogramSnapshot| {
-            each()
+            series()
                 .map(|(labels, disk)| (labels, select(disk).clone()))
                 .collect::<Vec<_>>()
         };
         let help = "Time a disk takes to write a batch of shards";
-        self.histograms("target_write_seconds", help, times(|disk| &disk.writes));
+        self.add_histograms("target_write_seconds", help, times(|disk| &disk.writes));
         let help = "Time a disk takes to flush a batch of shards";
-        self.histograms("target_flush_seconds", help, times(|disk| &disk.flushes));
+        self.add_histograms("target_flush_seconds", help, times(|disk| &disk.flushes));
         let help = "Time a disk takes to read a batch of shards";
-        self.histograms("target_read_seconds", help, times(|disk| &disk.reads));
-        let waiting = each().map(|(labels, disk)| (labels, disk.waiting as f64));
-        self.gauges(
+        self.add_histograms("target_read_seconds", help, times(|disk| &disk.reads));
+        let waiting = series().map(|(labels, disk)| (labels, disk.waiting as f64));
+        self.add_gauges(
             "target_waiting",
             "Shards queued for writing to or reading from a disk",
             waiting,
         );
         let help = "Duration so far of the disk's current write, flush or read; several seconds mean \
              that the disk is hung";
-        let busy = each().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
-        self.gauges("target_busy_seconds", help, busy);
-        let errors = each().map(|(labels, disk)| (labels, disk.errors as f64));
-        self.totals(
+        let busy = series().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
+        self.add_gauges("target_busy_seconds", help, busy);
+        let errors = series().map(|(labels, disk)| (labels, disk.errors as f64));
+        self.add_counters(
             "target_errors",
             "Failed disk writes, flushes and reads",
             errors,
         );
-        let unread = each().map(|(labels, disk)| (labels, disk.unread_segments as f64));
+        let unread = series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
         let help = "Segments left to scan while the disk's index is being rebuilt";
-        self.gauges("target_unread_segments", help, unread);
+        self.add_gauges("target_unread_segments", help, unread);
     }
 
     /// Adds the flush and commit latencies of each metadata replica.
-    pub fn replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
+    pub fn add_replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
         let replica = |id: &u64| ("replica", id.to_string());
         let flushes = replicas
             .iter()
             .map(|(id, metrics)| (vec![replica(id)], metrics.flushes.clone()));
         let help = "Time a metadata replica takes to write and flush its log";
-        self.histograms("metadata_log_flush_seconds", help, flushes);
+        self.add_histograms("metadata_log_flush_seconds", help, flushes);
         let commits = replicas.iter().flat_map(|(id, metrics)| {
             let led_groups = metrics
                 .commits
@@ -225,7 +225,7 @@ impl MetricsPage {
             })
         });
         let help = "Time until a majority has committed a command, by the group's leader";
-        self.histograms("metadata_commit_seconds", help, commits);
+        self.add_histograms("metadata_commit_seconds", help, commits);
     }
 }
 
@@ -249,21 +249,21 @@ mod tests {
     fn request_metrics_have_all_labels() {
         let requests = RequestCounters::default();
         requests.set_bucket_limit(1);
-        let bucket = requests.bucket("b", |_| true);
+        let bucket = requests.bucket_counters("b", |_| true);
         let completed = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
             status: Some(404),
             error: Some("NoSuchKey"),
-            first_byte: Some(Duration::from_micros(900)),
+            time_to_first_byte: Some(Duration::from_micros(900)),
             duration: Duration::from_millis(3),
-            received: 0,
-            sent: 300,
+            bytes_received: 0,
+            bytes_sent: 300,
             bucket: bucket.as_deref(),
         };
         requests.latencies(&completed, SlowRequest::default);
         let mut page = MetricsPage::default();
-        page.requests(&[("g\"1".to_owned(), requests.metrics())]);
+        page.add_requests(&[("g\"1".to_owned(), requests.metrics())]);
         let page = page.into_text();
         let metric_value = |metric: &str, labels: &str| {
             value(
@@ -326,8 +326,8 @@ mod tests {
             commits: vec![(MetaGroupId(1), histogram.snapshot())],
         };
         let mut page = MetricsPage::default();
-        page.disks(&status);
-        page.replicas(&[(3, replica)].into());
+        page.add_disks(&status);
+        page.add_replicas(&[(3, replica)].into());
         let page = page.into_text();
         let disk = "{node=\"7\",target=\"70\"}";
         assert_eq!(

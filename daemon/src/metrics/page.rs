@@ -22,8 +22,8 @@ use tenfour_report::usage::BucketUsageReport;
 use tenfour_report::verdict::{State, Verdict};
 
 pub(super) type Labels = Vec<(&'static str, String)>;
-type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
-type Totals = Family<Labels, Counter<f64, AtomicU64>>;
+type GaugeFamily = Family<Labels, Gauge<f64, AtomicU64>>;
+type CounterFamily = Family<Labels, Counter<f64, AtomicU64>>;
 
 /// The metrics of one scrape.
 #[derive(Default)]
@@ -38,31 +38,31 @@ impl MetricsPage {
         text
     }
 
-    pub(super) fn gauges(
+    pub(super) fn add_gauges(
         &mut self,
         name: &str,
         help: &str,
         values: impl IntoIterator<Item = (Labels, f64)>,
     ) {
-        let family = Gauges::default();
+        let family = GaugeFamily::default();
         for (labels, value) in values {
             family.get_or_create(&labels).set(value);
         }
         self.0.register(format!("tenfour_{name}"), help, family);
     }
 
-    fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        self.gauges(name, help, [(Vec::new(), value)]);
+    fn add_gauge(&mut self, name: &str, help: &str, value: f64) {
+        self.add_gauges(name, help, [(Vec::new(), value)]);
     }
 
     /// Adds a counter family. The encoder appends `_total` to `name`.
-    pub(super) fn totals(
+    pub(super) fn add_counters(
         &mut self,
         name: &str,
         help: &str,
         values: impl IntoIterator<Item = (Labels, f64)>,
     ) {
-        let family = Totals::default();
+        let family = CounterFamily::default();
         for (labels, value) in values {
             family.get_or_create(&labels).inc_by(value);
         }
@@ -73,36 +73,36 @@ impl MetricsPage {
     pub fn metadata_up(&mut self, is_up: bool) {
         let help = "1 if the metadata service responded to this scrape; otherwise only gateway metrics \
              are present";
-        self.gauge("metadata_answers", help, f64::from(u8::from(is_up)));
+        self.add_gauge("metadata_answers", help, f64::from(u8::from(is_up)));
         if !is_up {
-            self.health_state(State::Critical);
+            self.add_health_state(State::Critical);
         }
     }
 
-    fn health_state(&mut self, state: State) {
+    fn add_health_state(&mut self, state: State) {
         let help = "The health that `tenfour status` reports: 0 ok, 1 warning, 2 critical";
-        self.gauge("health_state", help, f64::from(state as u8));
+        self.add_gauge("health_state", help, f64::from(state as u8));
     }
 
     /// Adds all metrics that derive from the health model.
-    pub fn health(&mut self, health: &Health) {
-        self.health_state(Verdict::new(health).state);
-        self.nodes(&health.status, &health.effective_map);
-        self.targets(&health.status);
-        self.disks(&health.status);
-        self.events(&health.events);
-        self.redundancy(health);
+    pub fn add_health(&mut self, health: &Health) {
+        self.add_health_state(Verdict::new(health).state);
+        self.add_nodes(&health.status, &health.effective_map);
+        self.add_disk_usage(&health.status);
+        self.add_disks(&health.status);
+        self.add_events(&health.events);
+        self.add_redundancy(health);
     }
 
     /// Adds the age of the newest backup.
-    pub fn backups(&mut self, backups: &Backups) {
+    pub fn add_backups(&mut self, backups: &Backups) {
         if let Some(newest) = backups.newest() {
             let now = SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .unwrap_or_default()
                 .as_secs_f64();
             let age = now - newest.taken_ms as f64 / 1e3;
-            self.gauge(
+            self.add_gauge(
                 "metadata_backup_age_seconds",
                 "Age of the newest backup of the metadata",
                 age.max(0.0),
@@ -111,18 +111,18 @@ impl MetricsPage {
     }
 
     /// Adds lifecycle progress. Adds nothing if no bucket has ever had rules.
-    pub fn lifecycle(&mut self, lifecycle: &Lifecycle) {
+    pub fn add_lifecycle(&mut self, lifecycle: &Lifecycle) {
         let Some(midnight_ms) = lifecycle.midnight_ms() else {
             return;
         };
         let help = "Midnight that started the latest lifecycle round, in seconds since 1970";
-        self.gauge(
+        self.add_gauge(
             "lifecycle_round_timestamp_seconds",
             help,
             midnight_ms as f64 / 1e3,
         );
         let help = "Metadata groups that have finished the latest lifecycle round";
-        self.gauge(
+        self.add_gauge(
             "lifecycle_groups_done",
             help,
             lifecycle.groups_done() as f64,
@@ -130,31 +130,31 @@ impl MetricsPage {
     }
 
     /// Adds the backlog metrics of each event target.
-    fn events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
-        let each = |value: fn(&Backlog) -> f64| {
+    fn add_events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
+        let series = |value: fn(&Backlog) -> f64| {
             backlogs
                 .iter()
                 .map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
         };
-        self.gauges(
+        self.add_gauges(
             "events_waiting",
             "Events waiting for delivery to a target",
-            each(|of| of.waiting as f64),
+            series(|of| of.waiting as f64),
         );
         let help =
             "Events dropped because the target's backlog was full or the target rejected them";
-        self.totals("events_dropped", help, each(|of| of.dropped as f64));
+        self.add_counters("events_dropped", help, series(|of| of.dropped as f64));
         let help = "1 while delivery to a target is failing; `tenfour status` shows the error";
-        self.gauges(
+        self.add_gauges(
             "event_target_failing",
             help,
-            each(|of| f64::from(u8::from(!of.error.is_empty()))),
+            series(|of| f64::from(u8::from(!of.error.is_empty()))),
         );
     }
 
     /// Adds the usage and quotas of each bucket.
-    pub fn buckets(&mut self, buckets: &[BucketUsageReport]) {
-        let each = |value: fn(&BucketUsageReport) -> Option<u64>| {
+    pub fn add_buckets(&mut self, buckets: &[BucketUsageReport]) {
+        let series = |value: fn(&BucketUsageReport) -> Option<u64>| {
             let labels_of = |usage: &BucketUsageReport| {
                 Some((
                     vec![("bucket", usage.bucket.name.to_string())],
@@ -164,26 +164,30 @@ impl MetricsPage {
             buckets.iter().filter_map(labels_of).collect::<Vec<_>>()
         };
         let help = "Objects in the bucket, including all versions and delete markers";
-        self.gauges(
+        self.add_gauges(
             "bucket_objects",
             help,
-            each(|usage| Some(usage.used.objects)),
+            series(|usage| Some(usage.used.objects)),
         );
         let help =
             "Bytes in the bucket, including all versions and the parts of incomplete uploads";
-        self.gauges("bucket_bytes", help, each(|usage| Some(usage.used.bytes)));
+        self.add_gauges("bucket_bytes", help, series(|usage| Some(usage.used.bytes)));
         let help = "The bucket's object quota, if it has one";
-        self.gauges(
+        self.add_gauges(
             "bucket_quota_objects",
             help,
-            each(|usage| usage.quota.objects),
+            series(|usage| usage.quota.objects),
         );
         let help = "The bucket's byte quota, if it has one";
-        self.gauges("bucket_quota_bytes", help, each(|usage| usage.quota.bytes));
+        self.add_gauges(
+            "bucket_quota_bytes",
+            help,
+            series(|usage| usage.quota.bytes),
+        );
     }
 
     /// Adds the memtable flush wait of each metadata replica and group.
-    pub fn flushes(&mut self, waits: &[FlushWait]) {
+    pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
             let labels = vec![
                 ("replica", wait.replica.to_string()),
@@ -193,10 +197,10 @@ impl MetricsPage {
         });
         let help = "Time a metadata replica has had full memtables of a group without flushing any; \
              minutes mean that flushing has stopped, and memory and disk will fill up";
-        self.gauges("metadata_flush_wait_seconds", help, values);
+        self.add_gauges("metadata_flush_wait_seconds", help, values);
     }
 
-    fn redundancy(&mut self, health: &Health) {
+    fn add_redundancy(&mut self, health: &Health) {
         let Health {
             effective_map,
             stripes,
@@ -208,14 +212,14 @@ impl MetricsPage {
         if !effective_map.groups.is_empty() {
             let help = "Number of further node losses that all objects survive; -1 if some objects are \
                  unreadable now";
-            self.gauge(
+            self.add_gauge(
                 "nodes_that_may_be_lost",
                 help,
                 or_minus_one(tolerance.map(|tolerance| tolerance.nodes)),
             );
             let help = "Number of further disk losses that all objects survive; -1 if some objects are \
                  unreadable now";
-            self.gauge(
+            self.add_gauge(
                 "disks_that_may_be_lost",
                 help,
                 or_minus_one(tolerance.map(|tolerance| tolerance.disks)),
@@ -223,42 +227,42 @@ impl MetricsPage {
         }
         let help = "1 if all stripes that affect the loss tolerance were checked; otherwise the real \
              tolerance may be lower";
-        self.gauge(
+        self.add_gauge(
             "stripes_counted_all",
             help,
             f64::from(u8::from(stripes.complete)),
         );
         let help = "Number of further metadata replicas that may be lost; -1 if a metadata group is \
              unavailable now";
-        self.gauge(
+        self.add_gauge(
             "metadata_replicas_that_may_be_lost",
             help,
             or_minus_one(health.tolerated_replica_failures()),
         );
-        self.gauge(
+        self.add_gauge(
             "placement_groups",
             "Placement groups",
             effective_map.groups.len() as f64,
         );
         let help = "Placement groups with all 14 disks in service";
-        self.gauge(
+        self.add_gauge(
             "placement_groups_at_full_width",
             help,
             effective_map.groups_at_full_width() as f64,
         );
-        self.gauge(
+        self.add_gauge(
             "slots_moving",
             "Slots whose shards are being moved to another disk",
             effective_map.slots_moving() as f64,
         );
-        self.gauge(
+        self.add_gauge(
             "epoch",
             "Version of the cluster map",
             effective_map.epoch.0 as f64,
         );
     }
 
-    fn nodes(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
+    fn add_nodes(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
         let nodes = || {
             effective_map
                 .nodes
@@ -269,43 +273,43 @@ impl MetricsPage {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
         });
-        self.gauges("node_up", "1 if the node is up", up);
-        let silent = nodes()
+        self.add_gauges("node_up", "1 if the node is up", up);
+        let heartbeat_ages = nodes()
             .filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
-        self.gauges(
+        self.add_gauges(
             "node_silent_seconds",
             "Time since the node was last heard from",
-            silent,
+            heartbeat_ages,
         );
         let repair =
             || nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
-        let left = repair().map(|(labels, repair)| (labels, repair.shards_left as f64));
-        self.gauges(
+        let shards_left = repair().map(|(labels, repair)| (labels, repair.shards_left as f64));
+        self.add_gauges(
             "repair_shards_left",
             "Shards that the node still has to find or rebuild",
-            left,
+            shards_left,
         );
         let rebuilt = repair().map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
-        self.totals(
+        self.add_counters(
             "repair_rebuilt_bytes",
             "Bytes of shards rebuilt since the node started",
             rebuilt,
         );
         let scrub = nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
-        let bad = scrub.map(|(labels, scrub)| {
+        let bad_shards = scrub.map(|(labels, scrub)| {
             (
                 labels,
                 (scrub.damaged + scrub.unreadable + scrub.missing) as f64,
             )
         });
-        self.totals(
+        self.add_counters(
             "scrub_bad_shards",
             "Shards that scrubbing found damaged, unreadable or missing",
-            bad,
+            bad_shards,
         );
     }
 
-    fn targets(&mut self, status: &ClusterStatus) {
+    fn add_disk_usage(&mut self, status: &ClusterStatus) {
         let reported = || {
             let reported = status.targets.iter();
             reported
@@ -322,7 +326,7 @@ impl MetricsPage {
         };
         let healthy =
             reported().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
-        self.gauges("target_healthy", "1 if the disk is in service", healthy);
+        self.add_gauges("target_healthy", "1 if the disk is in service", healthy);
         let is_opening = |target| {
             status
                 .disks_out
@@ -334,40 +338,40 @@ impl MetricsPage {
             .map(|(labels, target)| (labels, f64::from(u8::from(is_opening(target.target)))));
         let help =
             "1 while the disk is opening or rebuilding its index; it returns to service afterwards";
-        self.gauges("target_late", help, opening);
+        self.add_gauges("target_late", help, opening);
         let used = reported().map(|(labels, target)| (labels, target.used_bytes as f64));
-        self.gauges(
+        self.add_gauges(
             "target_used_bytes",
             "Bytes used by shards on the disk",
             used,
         );
         let capacity = reported().map(|(labels, target)| (labels, target.capacity_bytes as f64));
-        self.gauges(
+        self.add_gauges(
             "target_capacity_bytes",
             "Capacity of the disk for shards, in bytes",
             capacity,
         );
         let usage = SpaceUsage::for_cluster(status);
         let help = "Bytes used by shards on all disks that accept new shards";
-        self.gauge("space_used_bytes", help, usage.used_bytes as f64);
-        self.gauge(
+        self.add_gauge("space_used_bytes", help, usage.used_bytes as f64);
+        self.add_gauge(
             "space_capacity_bytes",
             "Capacity of all disks that accept new shards, in bytes",
             usage.capacity_bytes as f64,
         );
-        let left = object_bytes_left(status);
+        let remaining_capacity = object_bytes_left(status);
         let help = "Bytes of objects that can still be stored before PUTs are rejected";
-        self.gauge("object_bytes_left", help, left.total as f64);
+        self.add_gauge("object_bytes_left", help, remaining_capacity.total as f64);
         let help = "Bytes that can still be stored with the full node loss tolerance";
-        self.gauge(
+        self.add_gauge(
             "object_bytes_left_at_full_width",
             help,
-            left.at_full_width as f64,
+            remaining_capacity.at_full_width as f64,
         );
     }
 
     /// Adds each gateway counter as its own metric.
-    pub fn gateways(&mut self, gateways: &[(String, Counters)]) {
+    pub fn add_gateway_counters(&mut self, gateways: &[(String, Counters)]) {
         let names = gateways
             .first()
             .into_iter()
@@ -382,12 +386,14 @@ impl MetricsPage {
             };
             let help = "See `Counters` in api/ops/src/counters.rs";
             match name.strip_suffix("_nanos") {
-                Some(stage) => self.totals(&format!("gateway_{stage}_seconds"), help, values(1e-9)),
+                Some(stage) => {
+                    self.add_counters(&format!("gateway_{stage}_seconds"), help, values(1e-9))
+                }
                 // These values can decrease, so they are gauges.
                 None if name == "cache_bytes" || name.starts_with("master_key_") => {
-                    self.gauges(&format!("gateway_{name}"), help, values(1.0));
+                    self.add_gauges(&format!("gateway_{name}"), help, values(1.0));
                 }
-                None => self.totals(&format!("gateway_{name}"), help, values(1.0)),
+                None => self.add_counters(&format!("gateway_{name}"), help, values(1.0)),
             }
         }
     }

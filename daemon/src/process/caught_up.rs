@@ -14,14 +14,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// since its id changes when it replaces a lost store.
 pub(super) async fn monitor(
     config: &MetadataConfig,
-    own: &HostPort,
+    own_address: &HostPort,
     readiness: &Readiness,
 ) -> Infallible {
     let mut previous = None;
     loop {
         let status = running_replicas(config).await;
         readiness.set(match &status {
-            Some(status) => check(status, previous.as_ref().unwrap_or(status), own),
+            Some(status) => check(status, previous.as_ref().unwrap_or(status), own_address),
             None => Err(NotReady::NoReplicas),
         });
         previous = status;
@@ -34,12 +34,15 @@ pub(super) async fn monitor(
 fn check(
     status: &MetadataStatus,
     previous: &MetadataStatus,
-    own: &HostPort,
+    own_address: &HostPort,
 ) -> Result<(), NotReady> {
-    let entry = status.replicas.iter().find(|(address, _)| address == own);
-    let (_, replica) = entry.ok_or_else(|| NotReady::NotResponding(own.clone()))?;
+    let entry = status
+        .replicas
+        .iter()
+        .find(|(address, _)| address == own_address);
+    let (_, replica) = entry.ok_or_else(|| NotReady::NotResponding(own_address.clone()))?;
     let id = replica.replica;
-    let responds = |voter: &u64| {
+    let is_responding = |voter: &u64| {
         status
             .replicas
             .iter()
@@ -56,7 +59,7 @@ fn check(
         // A group need not include this replica. However, an unresponsive voter may be the lost
         // store that this replica is about to replace.
         if !voters.contains(&id)
-            && (!voters.iter().all(responds) || (!is_member && *group == MetaGroupId(0)))
+            && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {
             return Err(NotReady::NotVoter(group.0));
         }
@@ -69,15 +72,15 @@ fn check(
             .iter()
             .find(|view| view.group == *group && view.leader == Some(leader));
         let own_view = own_view.ok_or(NotReady::NotFollowing(group.0))?;
-        let earlier = previous
+        let previous_view = previous
             .leader(*group)
             .and_then(|_| previous.group(*group))
             .unwrap_or(leader_view);
-        if own_view.applied_index < earlier.applied_index.min(leader_view.applied_index) {
-            let behind = leader_view.applied_index - own_view.applied_index;
+        if own_view.applied_index < previous_view.applied_index.min(leader_view.applied_index) {
+            let lag = leader_view.applied_index - own_view.applied_index;
             return Err(NotReady::Behind {
                 group: group.0,
-                entries: behind,
+                entries: lag,
             });
         }
     }
@@ -122,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_is_ready_once_it_has_what_the_leader_had_a_poll_ago() {
+    fn follower_is_ready_at_leaders_previous_index() {
         let previous = status(&[(1, 100), (2, 10)], &[1, 2, 3]);
         let is_ready = |applied| {
             check(

@@ -25,20 +25,20 @@ pub fn check(name: &str) -> Result<()> {
 pub fn open(name: &str) -> Result<Encoder> {
     let cpu = tenfour_erasure::best;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let on_gpu = |gpu: Gpu| Encoder {
+    let gpu_encoder = |gpu: Gpu| Encoder {
         codec: gpu.codec(),
         gpu: Some(gpu),
     };
     match name {
-        "cpu" => Ok(on_cpu(cpu(), "codec = cpu")),
+        "cpu" => Ok(cpu_encoder(cpu(), "codec = cpu")),
         "gpu" => Gpu::open(cpu(), When::Always, processors)
-            .map(on_gpu)
+            .map(gpu_encoder)
             .context("codec = gpu"),
         "auto" => Ok(match Gpu::open(cpu(), When::Measured, processors) {
-            Ok(gpu) => on_gpu(gpu),
-            Err(error) => on_cpu(cpu(), &format!("no GPU: {}", error.reason)),
+            Ok(gpu) => gpu_encoder(gpu),
+            Err(error) => cpu_encoder(cpu(), &format!("no GPU: {}", error.reason)),
         }),
-        name => Ok(on_cpu(by_name(name)?, "configured")),
+        name => Ok(cpu_encoder(by_name(name)?, "configured")),
     }
 }
 
@@ -56,7 +56,7 @@ fn by_name(name: &str) -> Result<Arc<dyn Codec>> {
     })
 }
 
-fn on_cpu(codec: Arc<dyn Codec>, reason: &str) -> Encoder {
+fn cpu_encoder(codec: Arc<dyn Codec>, reason: &str) -> Encoder {
     tracing::info!(codec = codec.name(), why = reason, "encoding on the CPU");
     Encoder { codec, gpu: None }
 }

@@ -74,19 +74,19 @@ impl Drop for CounterSocket {
 }
 
 /// Logs the counters periodically. Never returns.
-pub async fn log(snapshot: impl Fn() -> Counters) {
-    let mut logged = Counters::new();
+pub async fn log_periodically(snapshot: impl Fn() -> Counters) {
+    let mut last_logged = Counters::new();
     loop {
         tokio::time::sleep(LOG_INTERVAL).await;
-        let all = snapshot();
-        if all != logged {
-            let entries: Vec<String> = all
+        let counters = snapshot();
+        if counters != last_logged {
+            let entries: Vec<String> = counters
                 .iter()
                 .filter(|(_, value)| **value > 0)
                 .map(|(name, value)| format!("{name}={value}"))
                 .collect();
             tracing::info!(counters = entries.join(" "), "counters since startup");
-            logged = all;
+            last_logged = counters;
         }
     }
 }

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use std::net::{IpAddr, TcpListener};
 use tenfour_node::store::superblock_of;
 use tenfour_placement::{ClusterMap, TargetState};
-use tenfour_rdma::{Advertised, Endpoint, ListenEndpoint};
+use tenfour_rdma::{AdvertisedEndpoint, Endpoint, ListenEndpoint};
 use tenfour_types::{NodeId, TargetId};
 
 /// Rejects creating new targets if the cluster knows this node at other addresses and none of its
@@ -27,9 +27,14 @@ pub async fn reject_duplicate_id(
     let known = known
         .endpoints
         .iter()
-        .filter_map(|text| Some(text.parse::<Advertised>().ok()?.endpoint));
-    let known = addresses(known).await;
-    let local = addresses(listen.iter().map(|at| at.endpoint.clone())).await;
+        .filter_map(|text| Some(text.parse::<AdvertisedEndpoint>().ok()?.endpoint));
+    let known = resolve_ips(known).await;
+    let local = resolve_ips(
+        listen
+            .iter()
+            .map(|listen_endpoint| listen_endpoint.endpoint.clone()),
+    )
+    .await;
     if known.is_empty() || local.is_empty() || local.iter().any(|address| known.contains(address)) {
         return Ok(());
     }
@@ -70,7 +75,7 @@ pub async fn reject_duplicate_id(
 
 /// Resolves endpoints to IP addresses. Skips socket paths, which do not identify a machine, and
 /// names that no longer resolve.
-async fn addresses(endpoints: impl Iterator<Item = Endpoint>) -> Vec<IpAddr> {
+async fn resolve_ips(endpoints: impl Iterator<Item = Endpoint>) -> Vec<IpAddr> {
     let resolved =
         join_all(endpoints.map(async |endpoint| endpoint.resolved().await.unwrap_or_default()))
             .await;

@@ -24,7 +24,7 @@ use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::ConfigScope;
 use tenfour_ops::audit::AuditLog;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::requester::directory;
 use tenfour_ops::trace::Tracer;
 use tenfour_outbound::events::EventsConfig;
@@ -69,7 +69,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let console = console::config(&file, &http, &admin, socket.local_addr().port())?;
     let monitoring = MonitoringEndpoints::open(&file, name(&file)).await?;
     let gateway = tokio::select! {
-        started = start(&file, config, &mut signals) => started?,
+        start_result = start(&file, config, &mut signals) => start_result?,
         () = socket.serve_not_ready(STARTING_MESSAGE) => None,
     };
     let Some(gateway) = gateway else {
@@ -83,7 +83,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     encoder.calibrate(&gateway);
     gateway.keys().log_master_key_problems();
     let listeners = open_listeners(&file, socket, http, &admin, &gateway).await;
-    let served = match listeners {
+    let serve_result = match listeners {
         Ok(listeners) => {
             serve(
                 &file,
@@ -100,7 +100,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
         Err(error) => Err(error),
     };
     gateway.shutdown().await;
-    served
+    serve_result
 }
 
 /// Excludes this process's memory, which holds keys and object data, from core dumps; they still
@@ -129,18 +129,18 @@ async fn start(
         _ = signals.recv() => return Ok(None),
         metadata = connect_when_ready(connect) => drop(metadata?),
     }
-    let mut starting = tokio::spawn(Gateway::start(config));
-    let (started, is_shutdown_requested) = tokio::select! {
-        started = &mut starting => (started, false),
+    let mut start_task = tokio::spawn(Gateway::start(config));
+    let (start_result, is_shutdown_requested) = tokio::select! {
+        start_result = &mut start_task => (start_result, false),
         // Let the start finish: it may already have taken a lease, which must be released.
-        _ = signals.recv() => ((&mut starting).await, true),
+        _ = signals.recv() => ((&mut start_task).await, true),
     };
-    match started?.context("failed to start the gateway") {
+    match start_result?.context("failed to start the gateway") {
         Ok(gateway) if is_shutdown_requested => {
             gateway.shutdown().await;
             Ok(None)
         }
-        started => started.map(Some),
+        start_result => start_result.map(Some),
     }
 }
 
@@ -202,7 +202,7 @@ async fn serve(
     let counters = &|| {
         let counters = gateway
             .counters()
-            .all()
+            .snapshot()
             .into_iter()
             .chain(gateway.keys().master_key_metrics());
         counters
@@ -212,10 +212,10 @@ async fn serve(
             .collect()
     };
     announce_ready();
-    let (stop, stopped) = watch::channel(false);
+    let (stop_sender, stop_receiver) = watch::channel(false);
     let until_stopped = || {
-        let mut stopped = stopped.clone();
-        async move { drop(stopped.wait_for(|stop| *stop).await) }
+        let mut stop_receiver = stop_receiver.clone();
+        async move { drop(stop_receiver.wait_for(|stop_sender| *stop_sender).await) }
     };
     let (http_stopped, rdma_stopped, console_stopped) =
         (until_stopped(), until_stopped(), until_stopped());
@@ -224,7 +224,7 @@ async fn serve(
             () = wait_for_drain(gateway, file.drain.0, signals) => {}
             () = monitoring.run(gateway, counters) => {}
         }
-        let _ = stop.send(true);
+        let _ = stop_sender.send(true);
     };
     let serving_rdma = async {
         if let Some(rdma) = rdma {
@@ -288,7 +288,7 @@ fn audit_log(file: &GatewayFile) -> Result<AuditLog> {
         None => AuditLog::default(),
     };
     Ok(if file.console.is_some() {
-        log.with_recent()
+        log.with_recent_requests()
     } else {
         log
     })
@@ -327,7 +327,7 @@ fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig
 }
 
 /// Returns the rules for default encryption and for SSE-C without TLS.
-fn encryption(file: &GatewayFile) -> EncryptionRules {
+fn encryption(file: &GatewayFile) -> EncryptionSettings {
     if file.sse_c_without_tls && file.tls.is_none() {
         tracing::warn!(
             "sse_c_without_tls = true: customer-provided encryption keys (SSE-C) are accepted \
@@ -335,7 +335,7 @@ fn encryption(file: &GatewayFile) -> EncryptionRules {
              tests, or behind a proxy that terminates TLS"
         );
     }
-    EncryptionRules {
+    EncryptionSettings {
         by_default: file.encrypt,
         allow_sse_c_over_http: file.sse_c_without_tls,
     }
@@ -362,7 +362,7 @@ fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
         memory_bytes: file
             .rdma_memory
             .as_usize()
-            .saturating_sub(token_bytes(file)?),
+            .saturating_sub(token_memory_bytes(file)?),
         encryption: file.rdma_encryption,
         ..RdmaConfig::new(
             Fabric::Auto
@@ -374,7 +374,7 @@ fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
 
 /// Returns the part of `rdma_memory` reserved for RDMA transfers requested through HTTP headers;
 /// zero without an RDMA device.
-fn token_bytes(file: &GatewayFile) -> Result<usize> {
+fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     let bytes = file.rdma_token_memory.as_usize();
     if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.available().is_err() {
         return Ok(0);
@@ -394,7 +394,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     if file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
     }
-    token_bytes(file)?;
+    token_memory_bytes(file)?;
     let endpoints = Fabric::Auto
         .endpoints(&file.rdma_listen)
         .context("rdma_listen")?;

@@ -27,7 +27,7 @@ const DESCRIPTORS_PER_GROUP: usize = 950;
 
 /// Returns the file descriptors needed for a replica's groups: the initial ones, those created by
 /// splits, and one more split.
-pub fn descriptors(file: &MetaFile) -> usize {
+pub fn required_descriptors(file: &MetaFile) -> usize {
     let groups = index_groups(&file.folder).max(usize::from(file.index_groups));
     (groups + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
 }
@@ -51,7 +51,7 @@ async fn run_replica(
 ) -> Result<()> {
     logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.apply_to_process();
-    raise_descriptor_limit(descriptors(&file));
+    raise_descriptor_limit(required_descriptors(&file));
     if is_vacant(&file.folder).unwrap_or(false) {
         require_mounted(&file.folder)?;
     }
@@ -85,15 +85,15 @@ async fn run_replica(
     };
     announce_ready();
     let own_address = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
-    if let Some(old) = file.replaces {
+    if let Some(replaced_id) = file.replaces {
         file.cluster.add_known_replicas(&path);
         tokio::spawn(replicas::replace_with_retries(
             file.cluster.clone(),
             own_address.clone(),
-            old,
+            replaced_id,
         ));
     }
-    let fatal = tokio::select! {
+    let fatal_reason = tokio::select! {
         result = shutdown => { result?; None }
         reason = server.fatal() => Some(reason),
         never = replicas::record_addresses_from_server(&server, &path, &file.cluster.id) => match never {},
@@ -101,7 +101,7 @@ async fn run_replica(
     };
     readiness.set(Err(NotReady::Stopping));
     server.shutdown().await;
-    fatal.map_or(Ok(()), |reason| {
+    fatal_reason.map_or(Ok(()), |reason| {
         bail!("the replica must be restarted: {reason}")
     })
 }
@@ -197,7 +197,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = file(&dir.path().join("meta"));
         assert_eq!(
-            descriptors(&file),
+            required_descriptors(&file),
             3 * DESCRIPTORS_PER_GROUP,
             "two groups, plus one for a split"
         );
@@ -205,13 +205,13 @@ mod tests {
             std::fs::create_dir_all(file.folder.join(format!("group-{group}"))).unwrap();
         }
         std::fs::create_dir(file.folder.join("log")).unwrap();
-        assert_eq!(descriptors(&file), 8 * DESCRIPTORS_PER_GROUP);
-        let many = MetaFile {
+        assert_eq!(required_descriptors(&file), 8 * DESCRIPTORS_PER_GROUP);
+        let max_groups_file = MetaFile {
             index_groups: INDEX_GROUPS_MAX,
             ..file
         };
         assert_eq!(
-            descriptors(&many),
+            required_descriptors(&max_groups_file),
             usize::from(INDEX_GROUPS_MAX) * DESCRIPTORS_PER_GROUP
         );
     }

@@ -51,8 +51,8 @@ impl MonitoringEndpoints {
         let metrics = || requests.metrics();
         let page = async || {
             let mut page = MetricsPage::default();
-            page.gateways(&[(self.name.clone(), counters_fn())]);
-            page.requests(&[(self.name.clone(), metrics())]);
+            page.add_gateway_counters(&[(self.name.clone(), counters_fn())]);
+            page.add_requests(&[(self.name.clone(), metrics())]);
             page
         };
         let serve_page = async {
@@ -62,7 +62,7 @@ impl MonitoringEndpoints {
             }
         };
         tokio::join!(
-            counter_socket::log(counters_fn),
+            counter_socket::log_periodically(counters_fn),
             serve_socket(self.counters.as_ref(), counters_fn),
             serve_socket(self.request_metrics.as_ref(), metrics),
             serve_page

@@ -137,10 +137,10 @@ async fn serve(
         shutdown = shutdown.as_mut() => return shutdown.map(|()| StopReason::Shutdown),
         started = start(file, metadata, map) => started?,
     };
-    let Some(mut running) = started else {
+    let Some(mut running_node) = started else {
         return Ok(StopReason::DiskAppeared);
     };
-    let node = &running.node;
+    let node = &running_node.node;
     let tasks = BackgroundTasks {
         repair: node.repair(metadata.clone()),
         collector: node.collect(metadata.clone()),
@@ -151,11 +151,11 @@ async fn serve(
     announce_ready();
     let outcome = tokio::select! {
         shutdown = shutdown => shutdown.map(|()| StopReason::Shutdown),
-        result = heartbeat_loop(metadata, file, &mut running, &tasks, readiness) => result,
+        result = heartbeat_loop(metadata, file, &mut running_node, &tasks, readiness) => result,
     };
     readiness.set(Err(NotReady::Stopping));
     drop((tasks, backups, topology));
-    running.node.shutdown().await;
+    running_node.node.shutdown().await;
     outcome
 }
 
@@ -164,7 +164,7 @@ struct RunningNode<'a> {
     node: Node,
     targets: Vec<ConfiguredTarget<'a>>,
     registration: Registration,
-    timeout: Duration,
+    missing_disk_timeout: Duration,
 }
 
 /// Opens the disks and registers the node. If no disk is present, waits until one appears or the
@@ -176,17 +176,17 @@ async fn start<'a>(
 ) -> Result<Option<RunningNode<'a>>> {
     let fabric = listen_endpoints(file)?;
     reject_duplicate_id(file, map, &fabric).await?;
-    let configured = configured_targets(file, map, metadata).await?;
+    let configured_disks = configured_targets(file, map, metadata).await?;
     let config = NodeConfig {
         fabric,
-        ..node_config(file, &configured, map)?
+        ..node_config(file, &configured_disks, map)?
     };
     for target in config.targets.iter().filter(|target| target.create) {
         tenfour_metadata_client::dir::create(&target.dir)
             .context("failed to create the directory of a new disk")?;
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
-    let (targets, timeout) = (config.targets.clone(), config.missing_for);
+    let (targets, timeout) = (config.targets.clone(), config.missing_disk_timeout);
     let as_opening = |target: &TargetConfig| OfflineDisk {
         target: target.id,
         folder: target.dir.display().to_string(),
@@ -194,7 +194,7 @@ async fn start<'a>(
         why: "opening".to_owned(),
     };
     let offline_disks = targets.iter().map(as_opening).collect();
-    let opening = Heartbeat {
+    let opening_heartbeat = Heartbeat {
         node: id,
         epoch,
         is_opening: true,
@@ -204,7 +204,7 @@ async fn start<'a>(
     let send_heartbeat = || {
         metadata.heartbeat(Heartbeat {
             clock_ms: now_ms(),
-            ..opening.clone()
+            ..opening_heartbeat.clone()
         })
     };
     let join = async {
@@ -217,7 +217,7 @@ async fn start<'a>(
         )?;
         let mut registration = Registration::default();
         registration
-            .renew(metadata, file, &configured, &node)
+            .register_if_needed(metadata, file, &configured_disks, &node)
             .await?;
         anyhow::Ok(Some((node, registration)))
     };
@@ -226,9 +226,9 @@ async fn start<'a>(
     {
         return Ok(Some(RunningNode {
             node,
-            targets: configured,
+            targets: configured_disks,
             registration,
-            timeout,
+            missing_disk_timeout: timeout,
         }));
     }
     tracing::error!(
@@ -251,19 +251,22 @@ fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
 /// Sends heartbeats until `done` resolves, starting after the delay `after`. Opening large disks
 /// can take longer than the timeout after which a silent node is marked out.
 async fn heartbeat_until<T, B: Future>(
-    after: Duration,
+    initial_delay: Duration,
     send: impl Fn() -> B,
-    done: impl Future<Output = T>,
+    work: impl Future<Output = T>,
 ) -> T {
     let period = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
-    let (mut done, mut ticks) = (pin!(done), interval_at(Instant::now() + after, period));
+    let (mut work, mut ticks) = (
+        pin!(work),
+        interval_at(Instant::now() + initial_delay, period),
+    );
     loop {
         let send = async {
             ticks.tick().await;
             send().await
         };
         tokio::select! {
-            done = &mut done => return done,
+            work = &mut work => return work,
             _ = send => {}
         }
     }
@@ -318,8 +321,8 @@ fn is_out(map: &ClusterMap, id: NodeId) -> bool {
 }
 
 /// Resolves when the node's out state in the map equals `out`.
-async fn wait_for_out_state(metadata: &Metadata, id: NodeId, out: bool) {
-    while is_out(&metadata.map(), id) != out {
+async fn wait_for_out_state(metadata: &Metadata, id: NodeId, expect_out: bool) {
+    while is_out(&metadata.map(), id) != expect_out {
         sleep(OUT_POLL_INTERVAL.scaled()).await;
     }
 }
@@ -404,7 +407,7 @@ async fn heartbeat_loop(
         node,
         targets,
         registration,
-        timeout,
+        missing_disk_timeout: timeout,
     }: &mut RunningNode<'_>,
     tasks: &BackgroundTasks,
     readiness: &Readiness,
@@ -432,14 +435,16 @@ async fn heartbeat_loop(
                 false => return Err(error).context("the node cannot continue"),
             },
         }
-        registration.renew(metadata, file, targets, node).await?;
-        let mut lost: Vec<TargetId> = poisoned.borrow_and_update().clone();
+        registration
+            .register_if_needed(metadata, file, targets, node)
+            .await?;
+        let mut lost_disks: Vec<TargetId> = poisoned.borrow_and_update().clone();
         // The restarted process reports the loss together with the replacement, so that the slots
         // move only once.
-        let replaced = targets
+        let disk_to_replace = targets
             .iter()
-            .find(|target| lost.contains(&target.id) && target.needs_replacement());
-        if let Some(target) = replaced {
+            .find(|target| lost_disks.contains(&target.id) && target.needs_replacement());
+        if let Some(target) = disk_to_replace {
             let dir = target.section.folder.display();
             bail!(
                 "the directory {dir} of disk {} is missing: after a restart it is initialised as \
@@ -462,7 +467,7 @@ async fn heartbeat_loop(
                     id.0
                 );
             }
-            lost.extend(unconfigured.lost(&map, &configured_ids(targets, node, &map)));
+            lost_disks.extend(unconfigured.lost(&map, &configured_ids(targets, node, &map)));
         }
         node.set_map(&map);
         node.set_level(metadata.level());
@@ -476,7 +481,7 @@ async fn heartbeat_loop(
         let heartbeat = Heartbeat {
             node: id,
             epoch: map.epoch,
-            poisoned: lost,
+            poisoned: lost_disks,
             repair,
             collect,
             scrub,
@@ -530,15 +535,21 @@ mod tests {
     #[tokio::test]
     async fn opening_heartbeats_start_after_delay_and_repeat() {
         let (started, after) = (Instant::now(), Duration::from_millis(300));
-        let (beats, done) = (Mutex::new(Vec::new()), Notify::new());
+        let (heartbeat_times, done) = (Mutex::new(Vec::new()), Notify::new());
         let send_heartbeat = async || {
-            let mut beats = beats.lock().unwrap();
-            beats.push(started.elapsed());
-            if beats.len() == 2 {
+            let mut heartbeat_times = heartbeat_times.lock().unwrap();
+            heartbeat_times.push(started.elapsed());
+            if heartbeat_times.len() == 2 {
                 done.notify_one();
             }
         };
         heartbeat_until(after, send_heartbeat, done.notified()).await;
-        assert!(beats.into_inner().unwrap().iter().all(|at| *at >= after));
+        assert!(
+            heartbeat_times
+                .into_inner()
+                .unwrap()
+                .iter()
+                .all(|elapsed| *elapsed >= after)
+        );
     }
 }

@@ -14,8 +14,8 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::ClusterDone;
 use tenfour_node::Node;
 use tenfour_placement::ClusterMap;
-use tenfour_rdma::{Advertised, Endpoint, reachable_addresses};
-use tenfour_types::level::HOST_NAMES;
+use tenfour_rdma::{AdvertisedEndpoint, Endpoint, reachable_addresses};
+use tenfour_types::level::HOST_NAMES_LEVEL;
 use tenfour_types::{Epoch, Level, NodeId, TargetId};
 
 /// The node's most recent registration.
@@ -32,7 +32,7 @@ impl Registration {
     }
 
     /// Registers the node if it is not registered yet, or has opened a new target.
-    pub(super) async fn renew(
+    pub(super) async fn register_if_needed(
         &mut self,
         metadata: &Metadata,
         file: &NodeFile,
@@ -44,11 +44,11 @@ impl Registration {
             map.targets.contains_key(&target.id) || node.target(target.id).is_some()
         };
         let existing: Vec<&ConfiguredTarget<'_>> = targets.iter().filter(exists).collect();
-        let is_known = self.epoch.is_some()
+        let is_up_to_date = self.epoch.is_some()
             && existing
                 .iter()
                 .all(|target| self.targets.contains(&target.id));
-        if is_known || node.is_opening() {
+        if is_up_to_date || node.is_opening() {
             return Ok(());
         }
         let command = ClusterCommand::RegisterNode {
@@ -76,7 +76,7 @@ impl Registration {
 async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>> {
     let mut advertised = Vec::new();
     for endpoint in endpoints {
-        let supported = if level < HOST_NAMES {
+        let supported = if level < HOST_NAMES_LEVEL {
             numeric_endpoints(endpoint).await?
         } else {
             vec![endpoint.clone()]
@@ -84,7 +84,7 @@ async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>>
         advertised.extend(
             supported
                 .into_iter()
-                .map(|endpoint| Advertised::local(endpoint).to_string()),
+                .map(|endpoint| AdvertisedEndpoint::local(endpoint).to_string()),
         );
     }
     Ok(advertised)
@@ -116,8 +116,11 @@ mod tests {
         let endpoints =
             ["shm:/run/tenfour/node.sock", "tcp:localhost:9201"].map(|text| text.parse().unwrap());
         let advertised_at = async |level| advertised(&endpoints, level).await.unwrap();
-        assert_eq!(advertised_at(HOST_NAMES).await[1], "tcp:localhost:9201");
-        let numeric = advertised_at(Level(HOST_NAMES.0 - 1)).await;
+        assert_eq!(
+            advertised_at(HOST_NAMES_LEVEL).await[1],
+            "tcp:localhost:9201"
+        );
+        let numeric = advertised_at(Level(HOST_NAMES_LEVEL.0 - 1)).await;
         assert!(
             numeric[0].ends_with(":/run/tenfour/node.sock")
                 && numeric.contains(&"tcp:127.0.0.1:9201".to_owned())

@@ -23,13 +23,13 @@ pub(super) async fn record_addresses(
     mut replicas: watch::Receiver<Replicas>,
 ) {
     loop {
-        let known = replicas
+        let addresses = replicas
             .borrow_and_update()
             .addresses
             .values()
             .cloned()
             .collect();
-        write(&config, &cluster, known).await;
+        save_addresses(&config, &cluster, addresses).await;
         if replicas.changed().await.is_err() {
             return;
         }
@@ -42,20 +42,21 @@ pub(super) async fn record_addresses_from_server(
     config: &Path,
     cluster: &str,
 ) -> Infallible {
-    let mut known = Vec::new();
+    let mut addresses = Vec::new();
     loop {
-        known = server.wait_for_replica_change(&known).await;
-        write(config, cluster, known.clone()).await;
+        addresses = server.wait_for_replica_change(&addresses).await;
+        save_addresses(config, cluster, addresses.clone()).await;
     }
 }
 
-async fn write(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
+async fn save_addresses(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
     if replicas.is_empty() {
         return;
     }
     let (config, cluster) = (config.to_owned(), cluster.to_owned());
-    let saved = tokio::task::spawn_blocking(move || save_replicas(&config, &cluster, &replicas));
-    if let Ok(Err(error)) = saved.await {
+    let save_task =
+        tokio::task::spawn_blocking(move || save_replicas(&config, &cluster, &replicas));
+    if let Ok(Err(error)) = save_task.await {
         tracing::info!(
             "failed to save the metadata replicas' addresses; the configured ones will be used: \
              {error:#}"
@@ -65,21 +66,25 @@ async fn write(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
 
 /// Makes this process's replica, at `address`, a voter in place of `old`. Does nothing if `old` has
 /// already left.
-pub(super) async fn replace_with_retries(cluster: ClusterSection, address: HostPort, old: u64) {
+pub(super) async fn replace_with_retries(
+    cluster: ClusterSection,
+    address: HostPort,
+    old_replica: u64,
+) {
     let mut log_limiter = LogLimiter::default();
-    while let Err(error) = replace(&cluster, &address, old).await {
+    while let Err(error) = replace(&cluster, &address, old_replica).await {
         let reason = format!("{error:#}");
-        if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
+        if let Some(suppressed) = log_limiter.admit(&reason, Instant::now().into_std()) {
             tracing::warn!(
-                left_out,
-                "failed to replace replica {old} as a voter; will retry: {reason}"
+                left_out = suppressed,
+                "failed to replace replica {old_replica} as a voter; will retry: {reason}"
             );
         }
         sleep(RETRY_INTERVAL.scaled()).await;
     }
 }
 
-async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Result<()> {
+async fn replace(cluster: &ClusterSection, address: &HostPort, old_replica: u64) -> Result<()> {
     let metadata = connect(cluster).await?;
     let status = metadata.status().await?;
     // Only a group's leader knows its current voters.
@@ -92,13 +97,16 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Resu
     // If groups can move, `old` may be a learner that only hosts moved groups.
     let has_locations = metadata.locations().await?.is_some();
     let has_old = |group: &GroupStatus| {
-        group.voters.contains(&old) || (has_locations && group.learners.contains(&old))
+        group.voters.contains(&old_replica)
+            || (has_locations && group.learners.contains(&old_replica))
     };
     if !status.groups().any(has_old) {
         return Ok(());
     }
-    let new = metadata.replica_at(address.clone()).await?;
-    metadata.replace_replica(old, new, address.clone()).await?;
-    tracing::info!("replica {new} has replaced replica {old} as a voter");
+    let new_replica = metadata.replica_at(address.clone()).await?;
+    metadata
+        .replace_replica(old_replica, new_replica, address.clone())
+        .await?;
+    tracing::info!("replica {new_replica} has replaced replica {old_replica} as a voter");
     Ok(())
 }

@@ -7,7 +7,7 @@
 //! moved aside.
 
 use crate::config::{NodeFile, TargetSection};
-use crate::files::size_bytes;
+use crate::files::filesystem_size_bytes;
 use crate::mounts::require_mounted;
 use anyhow::{Context, Result, bail};
 use std::ffi::OsString;
@@ -71,26 +71,26 @@ pub async fn configured_targets<'a>(
     if file.targets.is_empty() {
         bail!("the node has no [[target]]");
     }
-    let (mut targets, mut unmounted) = (Vec::with_capacity(file.targets.len()), None);
+    let (mut targets, mut unmounted_error) = (Vec::with_capacity(file.targets.len()), None);
     for section in &file.targets {
         let target = resolve(file, section, map, metadata).await?;
         if !map.targets.contains_key(&target.id)
-            && let Err(error) = check_new(section)
+            && let Err(error) = check_new_disk(section)
         {
             tracing::error!(target_id = %target.id, "failed to create a new disk: {error:#}");
-            unmounted = Some(error);
+            unmounted_error = Some(error);
             continue;
         }
         targets.push(target);
     }
-    match unmounted {
+    match unmounted_error {
         Some(error) if targets.is_empty() => Err(error),
         _ => Ok(targets),
     }
 }
 
 /// Fails if a new target's disk appears not to be mounted.
-fn check_new(section: &TargetSection) -> Result<()> {
+fn check_new_disk(section: &TargetSection) -> Result<()> {
     if !section.folder.join(SUPERBLOCK).exists() {
         require_mounted(&section.folder)?;
     }
@@ -107,7 +107,7 @@ fn check_new(section: &TargetSection) -> Result<()> {
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     let Some(size) = dir
         .ancestors()
-        .find_map(|ancestor| size_bytes(ancestor).ok())
+        .find_map(|ancestor| filesystem_size_bytes(ancestor).ok())
     else {
         return Ok(());
     };
@@ -130,14 +130,14 @@ async fn resolve<'a>(
     map: &ClusterMap,
     metadata: &Metadata,
 ) -> Result<ConfiguredTarget<'a>> {
-    let (node, configured) = (NodeId(file.id), TargetId(section.id));
+    let (node, configured_id) = (NodeId(file.id), TargetId(section.id));
     let target = |id| ConfiguredTarget {
         section,
         id,
         is_blocked: false,
     };
     if !section.replace_lost {
-        return Ok(target(configured));
+        return Ok(target(configured_id));
     }
     let dir = section.folder.display();
     match superblock_of(&section.folder) {
@@ -148,14 +148,14 @@ async fn resolve<'a>(
         }
         // An unmounted disk is waited for, not replaced.
         Ok(None)
-            if map.targets.contains_key(&configured)
+            if map.targets.contains_key(&configured_id)
                 && require_mounted(&section.folder).is_ok() => {}
         // Any problem is reported when the target is opened.
-        _ => return Ok(target(configured)),
+        _ => return Ok(target(configured_id)),
     }
     let command = ClusterCommand::ReplaceTarget {
         node,
-        target: configured,
+        target: configured_id,
     };
     match metadata
         .cluster(command)
@@ -165,7 +165,7 @@ async fn resolve<'a>(
         Ok(ClusterDone::Target(id)) => match move_aside(&section.folder) {
             Ok(()) => {
                 tracing::warn!(
-                    %configured,
+                    configured = %configured_id,
                     %id,
                     folder = %dir,
                     "the directory's contents were lost; initialising it as a new disk"
@@ -179,21 +179,21 @@ async fn resolve<'a>(
                 ) =>
             {
                 tracing::error!(
-                    %configured, folder = %dir, %error,
+                    configured = %configured_id, folder = %dir, %error,
                     "the disk is lost, and stays out of service until the leftovers in its \
                      directory, a mount point, are moved away or deleted"
                 );
                 Ok(ConfiguredTarget {
                     is_blocked: true,
-                    ..target(configured)
+                    ..target(configured_id)
                 })
             }
             Err(error) => {
                 Err(error).with_context(|| format!("failed to move the leftovers in {dir} aside"))
             }
         },
-        Ok(other) => bail!("unexpected response {other:?} to the replacement of {configured}"),
-        Err(rejection) => bail!("failed to replace disk {configured} in {dir}: {rejection}"),
+        Ok(other) => bail!("unexpected response {other:?} to the replacement of {configured_id}"),
+        Err(rejection) => bail!("failed to replace disk {configured_id} in {dir}: {rejection}"),
     }
 }
 
@@ -219,14 +219,14 @@ fn move_aside(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    let mut aside = dir.with_file_name(format!("{name}.lost"));
+    let mut destination = dir.with_file_name(format!("{name}.lost"));
     for number in 2.. {
-        if !aside.try_exists()? {
+        if !destination.try_exists()? {
             break;
         }
-        aside = dir.with_file_name(format!("{name}.lost-{number}"));
+        destination = dir.with_file_name(format!("{name}.lost-{number}"));
     }
-    fs::rename(dir, aside)
+    fs::rename(dir, destination)
 }
 
 #[cfg(test)]

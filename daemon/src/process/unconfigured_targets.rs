@@ -72,7 +72,7 @@ impl UnconfiguredTargets {
                 && !configured.contains(id)
         };
         let mut is_lost = |id: &TargetId| {
-            let since = missing_since.entry(*id).or_insert_with(|| {
+            let first_noticed = missing_since.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
                     after = ?timeout.scaled(),
@@ -83,7 +83,7 @@ impl UnconfiguredTargets {
                 );
                 Instant::now()
             });
-            since.elapsed() >= timeout.scaled()
+            first_noticed.elapsed() >= timeout.scaled()
         };
         map.targets
             .iter()
@@ -159,10 +159,10 @@ mod tests {
             UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_ids),
             [TargetId(1)]
         );
-        let all = map.targets.keys().copied().collect();
+        let all_ids = map.targets.keys().copied().collect();
         assert_eq!(
             (
-                unconfigured.lost(&map, &all),
+                unconfigured.lost(&map, &all_ids),
                 unconfigured.statuses().count()
             ),
             (vec![], 0),

@@ -26,8 +26,11 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
         match connect().await {
             Err(error) if is_transient(&error) => {
                 let reason = format!("{error:#}");
-                if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
-                    tracing::warn!(left_out, "waiting for the metadata service: {reason}");
+                if let Some(suppressed) = log_limiter.admit(&reason, Instant::now().into_std()) {
+                    tracing::warn!(
+                        left_out = suppressed,
+                        "waiting for the metadata service: {reason}"
+                    );
                 }
             }
             outcome => return outcome,
@@ -48,10 +51,10 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
     loop {
         match request().await {
             Err(error) if error.is_retryable() => {
-                if let Some(left_out) =
+                if let Some(suppressed) =
                     log_limiter.admit(&error.to_string(), Instant::now().into_std())
                 {
-                    tracing::warn!(%error, left_out, "metadata request failed; retrying");
+                    tracing::warn!(%error, left_out = suppressed, "metadata request failed; retrying");
                 }
             }
             response => return response,
@@ -61,10 +64,10 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
 }
 
 fn is_transient(error: &anyhow::Error) -> bool {
-    let metadata = error.downcast_ref::<MetadataError>();
+    let metadata_error = error.downcast_ref::<MetadataError>();
     error.is::<NotBootstrapped>()
         || matches!(
-            metadata,
+            metadata_error,
             Some(MetadataError::Unavailable(_) | MetadataError::OutcomeUnknown)
         )
 }

@@ -29,7 +29,7 @@ pub(super) async fn serve_backups_until<T>(
     loop {
         let started = async {
             sleep(BACKUPS_ONLY_DELAY.scaled()).await;
-            start(file, fabric).await
+            start_backup_only_node(file, fabric).await
         };
         let started = tokio::select! {
             connected = metadata.as_mut() => return connected,
@@ -48,9 +48,9 @@ pub(super) async fn serve_backups_until<T>(
             }
             Err(error) => {
                 let reason = format!("{error:#}");
-                if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
+                if let Some(suppressed) = log_limiter.admit(&reason, Instant::now().into_std()) {
                     tracing::warn!(
-                        left_out,
+                        left_out = suppressed,
                         "failed to serve the backups of the metadata: {reason}"
                     );
                 }
@@ -61,7 +61,10 @@ pub(super) async fn serve_backups_until<T>(
 
 /// Opens the disks that are present, trusting the id in each superblock; this is safe because no
 /// shard is stored. Returns `None` if there are none, as on a new host.
-async fn start(file: &NodeFile, fabric: &[ListenEndpoint]) -> Result<Option<Node>> {
+async fn start_backup_only_node(
+    file: &NodeFile,
+    fabric: &[ListenEndpoint],
+) -> Result<Option<Node>> {
     let (cluster, id) = (file.cluster.cluster_id()?, NodeId(file.id));
     let target = |section: &TargetSection| {
         let superblock = superblock_of(&section.folder).ok().flatten();

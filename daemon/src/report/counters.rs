@@ -22,7 +22,7 @@ pub type Counters = BTreeMap<String, u64>;
 /// Returns the counters summed over all gateways that respond, or `None` if none does.
 pub async fn sums(sockets: &[PathBuf]) -> Option<Counters> {
     let mut sums: Option<Counters> = None;
-    for (_, counters) in by_socket(sockets).await {
+    for (_, counters) in read_per_gateway(sockets).await {
         let sums = sums.get_or_insert_default();
         counters
             .into_iter()
@@ -32,7 +32,7 @@ pub async fn sums(sockets: &[PathBuf]) -> Option<Counters> {
 }
 
 /// Returns the counters of each gateway that responds, with its socket's name.
-pub async fn by_socket(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
+pub async fn read_per_gateway(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
     read_all(sockets.to_vec()).await
 }
 
@@ -65,7 +65,7 @@ async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)
 }
 
 async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let reading = async {
+    let read_future = async {
         let mut text = Vec::new();
         UnixStream::connect(path)
             .await?
@@ -75,7 +75,7 @@ async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
         io::Result::Ok(text)
     };
     Ok(serde_json::from_slice(
-        &timeout(READ_TIMEOUT.scaled(), reading).await??,
+        &timeout(READ_TIMEOUT.scaled(), read_future).await??,
     )?)
 }
 
@@ -84,7 +84,7 @@ async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
 pub struct StageUsage {
     pub name: &'static str,
     /// Number of completed runs.
-    pub times: u64,
+    pub count: u64,
     /// Time spent running, excluding waits.
     pub busy_seconds: f64,
     /// Wall-clock time.
@@ -104,14 +104,14 @@ pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     };
     let stage = |name: &'static str| StageUsage {
         name,
-        times: increase(format!("{name}_times")),
+        count: increase(format!("{name}_times")),
         busy_seconds: increase(format!("{name}_busy_nanos")) as f64 / 1e9,
         wall_seconds: increase(format!("{name}_wall_nanos")) as f64 / 1e9,
     };
     STAGES
         .into_iter()
         .map(stage)
-        .filter(|stage| stage.times > 0)
+        .filter(|stage| stage.count > 0)
         .collect()
 }
 
@@ -142,7 +142,7 @@ mod tests {
         let [encode] = stages(&before, &after)[..] else {
             panic!("expected exactly one stage")
         };
-        assert_eq!((encode.name, encode.times), ("encode", 2));
+        assert_eq!((encode.name, encode.count), ("encode", 2));
         assert!(
             (encode.busy_seconds - 2.0).abs() < 1e-9 && (encode.wall_seconds - 3.0).abs() < 1e-9
         );

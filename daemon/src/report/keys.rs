@@ -1,17 +1,17 @@
 //! Reports on the cluster's encryption keys, and on gateways that cannot use them.
 
 use super::counters::Counters;
-use tenfour_kms::id_of;
+use tenfour_kms::key_id_from_name;
 use tenfour_kms::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::encryption::bucket_default::Rule;
 
 /// Returns the buckets whose default encryption uses this key.
-pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
+pub fn buckets_using_key(config: &Config, id: &str) -> Vec<String> {
     let uses_key = |bucket: &&Bucket| {
         let rule = Rule::from_settings(&config.settings_of(bucket.id));
-        rule.is_some_and(|rule| rule.key_id.as_deref().map_or(DEFAULT_KEY, id_of) == id)
+        rule.is_some_and(|rule| rule.key_id.as_deref().map_or(DEFAULT_KEY, key_id_from_name) == id)
     };
     config
         .buckets
@@ -24,21 +24,25 @@ pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
 /// Returns the lines for `tenfour status`; none if there are no keys and no gateway has a master
 /// key problem.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
-    let ring = Keyring::from_config(config);
+    let keyring = Keyring::from_config(config);
     let (total, pending_deletion) = (
-        ring.keys().count(),
-        ring.keys().filter(is_pending_deletion).count(),
+        keyring.keys().count(),
+        keyring.keys().filter(is_pending_deletion).count(),
     );
     let mut lines = Vec::new();
     if total > 0 {
-        let masters = ring.masters().into_iter().collect::<Vec<_>>().join(" and ");
+        let master_key_ids = keyring
+            .master_key_names()
+            .into_iter()
+            .collect::<Vec<_>>()
+            .join(" and ");
         let pending_deletion = if pending_deletion > 0 {
             format!("; {pending_deletion} pending deletion")
         } else {
             String::new()
         };
         lines.push(format!(
-            "encryption keys: {total}, wrapped by the master key {masters}{pending_deletion}"
+            "encryption keys: {total}, wrapped by the master key {master_key_ids}{pending_deletion}"
         ));
     }
     let count = |name: &str| {
@@ -65,16 +69,20 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
 /// Describes the keys restored from a backup: which master key wraps them, and whether it is
 /// available.
 pub fn describe_restored(config: &Config, available: Option<&MasterKeys>) -> Option<String> {
-    let ring = Keyring::from_config(config);
-    let count = ring.keys().count();
-    let masters = ring.masters();
+    let keyring = Keyring::from_config(config);
+    let count = keyring.keys().count();
+    let master_key_ids = keyring.master_key_names();
     let missing = available.map(|keys| {
-        masters
+        master_key_ids
             .iter()
             .filter(|name| keys.find(name).is_none())
             .count()
     });
-    let needed = masters.iter().copied().collect::<Vec<_>>().join(" and ");
+    let needed = master_key_ids
+        .iter()
+        .copied()
+        .collect::<Vec<_>>()
+        .join(" and ");
     let text = match (count, missing) {
         (0, _) => return None,
         (_, Some(0)) => format!("restored {count} encryption keys; the master key can unwrap them"),

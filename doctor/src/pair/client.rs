@@ -32,12 +32,12 @@ const SKEW_WARNING: Duration = Duration::from_secs(1);
 const SKEW_MAX: Duration = Duration::from_mins(15);
 
 /// Measures the path to a host.
-pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Result<Vec<Finding>> {
-    let (key, address) = (cluster_key(configured)?, parse_address(peer)?);
+pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Result<Vec<Finding>> {
+    let (key, address) = (cluster_key(host_config)?, parse_address(peer)?);
     let connect_timeout = CONNECT_TIMEOUT.scaled();
-    let connected = timeout(connect_timeout, connect_stream(&address, connect_timeout)).await;
-    let connected = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
-    let stream = connected.with_context(|| {
+    let connect_result = timeout(connect_timeout, connect_stream(&address, connect_timeout)).await;
+    let connect_result = connect_result.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
+    let stream = connect_result.with_context(|| {
         format!(
             "failed to connect to {address}: run `tenfour doctor --serve` there, and allow TCP \
              and UDP to that port"
@@ -57,7 +57,7 @@ pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Resu
     let peer_info = peer_info
         .with_context(|| format!("{address} closed the connection: see its log for the reason"))?;
     let mut findings = check_clocks(&mut session, peer.ip()).await?;
-    findings.extend(check_mtu(root, local, peer, &peer_info, configured.needs_rdma).await?);
+    findings.extend(check_mtu(root, local, peer, &peer_info, host_config.needs_rdma).await?);
     findings.push(check_roce_port(local, peer.ip(), &peer_info).await?);
     if peer_info.offers.is_empty() {
         let text = format!(
@@ -105,15 +105,15 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
     }
     samples.sort_unstable();
     // The sample with the shortest round trip gives the most accurate skew.
-    let (best, skew) = samples.first().copied().unwrap_or_default();
+    let (min_round_trip, skew) = samples.first().copied().unwrap_or_default();
     let median = samples
         .get(CLOCK_SAMPLES / 2)
-        .map_or(best, |(round_trip, _)| *round_trip);
+        .map_or(min_round_trip, |(round_trip, _)| *round_trip);
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let text = format!(
         "round trip to {peer}: {:.3} ms median, {:.3} ms best",
         ms(median),
-        ms(best)
+        ms(min_round_trip)
     );
     let latency = match median {
         _ if median > LATENCY_WARNING.scaled() => Finding::warning(
@@ -126,19 +126,19 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
     };
     Ok(vec![
         latency,
-        skew_finding(Duration::from_micros(skew), best, peer),
+        skew_finding(Duration::from_micros(skew), min_round_trip, peer),
     ])
 }
 
 /// Rates the clock skew. `best`, the shortest round trip, bounds the measurement error.
-fn skew_finding(skew: Duration, best: Duration, peer: IpAddr) -> Finding {
+fn skew_finding(skew: Duration, min_round_trip: Duration, peer: IpAddr) -> Finding {
     let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
     let with_fix = |finding: Finding| {
         finding
             .with_fix("chronyc makestep")
             .with_fix(format!("ssh {peer} chronyc makestep"))
     };
-    match skew.saturating_sub(best) {
+    match skew.saturating_sub(min_round_trip) {
         skew if skew >= SKEW_MAX => with_fix(Finding::fatal(
             TOPIC,
             format!("{text}: requests are rejected"),
@@ -204,11 +204,11 @@ fn mtu_findings(
             false => finding.with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {local_mtu}")),
         });
     }
-    let shown = path_max.min(usize::from(u16::MAX));
+    let probe_limit = path_max.min(usize::from(u16::MAX));
     findings.push(match largest {
-        Some(largest) if largest >= shown => Finding::ok(
+        Some(largest) if largest >= probe_limit => Finding::ok(
             TOPIC,
-            format!("packets of {shown} bytes pass unfragmented in both directions"),
+            format!("packets of {probe_limit} bytes pass unfragmented in both directions"),
         ),
         Some(largest) => {
             let text = format!(
@@ -238,10 +238,10 @@ async fn check_roce_port(local: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> R
         );
         return Ok(Finding::unchecked(TOPIC, text).with_fix(format!("rping -c -v -C 3 -a {peer}")));
     }
-    let to = SocketAddr::new(peer, ROCE_PORT);
-    let small = super::datagrams::PACKET_BYTES_MIN;
+    let destination = SocketAddr::new(peer, ROCE_PORT);
+    let probe_bytes = super::datagrams::PACKET_BYTES_MIN;
     Ok(
-        match probe_path_mtu(local, to, peer_info.token, small).await? {
+        match probe_path_mtu(local, destination, peer_info.token, probe_bytes).await? {
             Some(_) => Finding::ok(
                 TOPIC,
                 format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer}"),
@@ -260,8 +260,8 @@ async fn check_roce_port(local: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> R
 }
 
 async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Finding {
-    let connected = timeout(PORT_PROBE_TIMEOUT.scaled(), TcpStream::connect(address)).await;
-    let reason = match connected {
+    let connect_result = timeout(PORT_PROBE_TIMEOUT.scaled(), TcpStream::connect(address)).await;
+    let reason = match connect_result {
         Ok(Ok(_)) => return Finding::ok(TOPIC, format!("the {role} at {address} is reachable")),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "timed out".to_owned(),
@@ -298,21 +298,25 @@ mod tests {
     #[test]
     fn dropped_large_packets_are_fatal() {
         let peer: IpAddr = "10.0.0.5".parse().unwrap();
-        let switch = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
-        let lost = find_by_prefix(&switch, "packets larger than 1500 bytes are dropped");
+        let switch_findings = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
+        let dropped_finding = find_by_prefix(
+            &switch_findings,
+            "packets larger than 1500 bytes are dropped",
+        );
         assert_eq!(
-            (lost.verdict, &*lost.commands[0]),
+            (dropped_finding.verdict, &*dropped_finding.commands[0]),
             (Severity::Stops, "ip link set dev eth1 mtu 1500")
         );
         for (needs_rdma, verdict) in [(false, Severity::Warning), (true, Severity::Stops)] {
-            let uneven = mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
-            let mismatch = find_by_prefix(&uneven, "this host has an MTU of 1500");
+            let mismatch_findings =
+                mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
+            let mismatch = find_by_prefix(&mismatch_findings, "this host has an MTU of 1500");
             assert_eq!(
                 (mismatch.verdict, &*mismatch.commands[0]),
                 (verdict, "ip link set dev eth1 mtu 9000")
             );
             assert_eq!(
-                find_by_prefix(&uneven, "packets of 1500 bytes pass").verdict,
+                find_by_prefix(&mismatch_findings, "packets of 1500 bytes pass").verdict,
                 Severity::Well
             );
         }
@@ -324,8 +328,9 @@ mod tests {
 
     #[test]
     fn clocks_are_compared() {
-        let (peer, quick) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
-        let severity = |seconds| skew_finding(Duration::from_secs(seconds), quick, peer).verdict;
+        let (peer, round_trip) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
+        let severity =
+            |seconds| skew_finding(Duration::from_secs(seconds), round_trip, peer).verdict;
         assert_eq!(
             (severity(0), severity(5), severity(1000)),
             (Severity::Well, Severity::Warning, Severity::Stops)

@@ -73,24 +73,24 @@ pub async fn probe_path_mtu(
 ) -> io::Result<Option<usize>> {
     let socket = bind_no_fragment(SocketAddr::new(from, 0)).await?;
     socket.connect(to).await?;
-    let headers = if to.is_ipv4() { HEADERS_V4 } else { HEADERS_V6 };
+    let header_bytes = if to.is_ipv4() { HEADERS_V4 } else { HEADERS_V6 };
     let max_bytes = max_bytes.min(PACKET_BYTES_MAX);
-    if !is_echoed(&socket, token, PACKET_BYTES_MIN - headers).await {
+    if !is_echoed(&socket, token, PACKET_BYTES_MIN - header_bytes).await {
         return Ok(None);
     }
-    if is_echoed(&socket, token, max_bytes.saturating_sub(headers)).await {
+    if is_echoed(&socket, token, max_bytes.saturating_sub(header_bytes)).await {
         return Ok(Some(max_bytes));
     }
-    let (mut passed, mut lost) = (PACKET_BYTES_MIN, max_bytes);
-    while lost - passed > 1 {
-        let middle = passed.midpoint(lost);
-        if is_echoed(&socket, token, middle - headers).await {
-            passed = middle;
+    let (mut largest_echoed, mut smallest_lost) = (PACKET_BYTES_MIN, max_bytes);
+    while smallest_lost - largest_echoed > 1 {
+        let middle = largest_echoed.midpoint(smallest_lost);
+        if is_echoed(&socket, token, middle - header_bytes).await {
+            largest_echoed = middle;
         } else {
-            lost = middle;
+            smallest_lost = middle;
         }
     }
-    Ok(Some(passed))
+    Ok(Some(largest_echoed))
 }
 
 async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
@@ -102,9 +102,9 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
         {
             return false;
         }
-        let end = Instant::now() + ECHO_TIMEOUT.scaled();
+        let deadline = Instant::now() + ECHO_TIMEOUT.scaled();
         // Late echoes of earlier probes are recognised by their length.
-        while let Ok(received) = timeout_at(end, socket.recv(&mut response)).await {
+        while let Ok(received) = timeout_at(deadline, socket.recv(&mut response)).await {
             match received {
                 Ok(received) if received == datagram.len() => return true,
                 Ok(_) => {}
@@ -121,15 +121,18 @@ pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<Stri
         return Some("lo".to_owned());
     }
     let IpAddr::V4(peer) = peer else { return None };
-    let table = root.text("proc/net/route")?;
-    let number = |digits: &str| {
+    let table = root.read_text("proc/net/route")?;
+    let parse_hex_ipv4 = |digits: &str| {
         Some(Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes()).to_bits())
     };
     let routes = table.lines().skip(1).filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let (to, mask) = (number(words.get(1)?)?, number(words.get(7)?)?);
+        let (destination, mask) = (
+            parse_hex_ipv4(words.get(1)?)?,
+            parse_hex_ipv4(words.get(7)?)?,
+        );
         let interface = (*words.first()?).to_owned();
-        (peer.to_bits() & mask == to).then_some((mask, interface))
+        (peer.to_bits() & mask == destination).then_some((mask, interface))
     });
     routes
         .max_by_key(|(mask, _)| *mask)
@@ -137,7 +140,7 @@ pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<Stri
 }
 
 pub fn interface_mtu(root: &HostRoot, interface: Option<&str>) -> Option<usize> {
-    root.number(format!("sys/class/net/{}/mtu", interface?))?
+    root.read_number(format!("sys/class/net/{}/mtu", interface?))?
         .try_into()
         .ok()
 }
@@ -152,7 +155,7 @@ mod tests {
     #[tokio::test]
     async fn path_mtu_is_detected() {
         let lossy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let at = lossy.local_addr().unwrap();
+        let address = lossy.local_addr().unwrap();
         tokio::spawn(async move {
             let mut datagram = vec![0; PACKET_BYTES_MAX];
             while let Ok((bytes, from)) = lossy.recv_from(&mut datagram).await {
@@ -162,11 +165,15 @@ mod tests {
             }
         });
         assert_eq!(
-            probe_path_mtu(at.ip(), at, [1; 16], 1600).await.unwrap(),
+            probe_path_mtu(address.ip(), address, [1; 16], 1600)
+                .await
+                .unwrap(),
             Some(1500)
         );
         assert_eq!(
-            probe_path_mtu(at.ip(), at, [1; 16], 1400).await.unwrap(),
+            probe_path_mtu(address.ip(), address, [1; 16], 1400)
+                .await
+                .unwrap(),
             Some(1400)
         );
     }
@@ -175,15 +182,15 @@ mod tests {
     async fn echo_requires_the_token() {
         let local: IpAddr = "127.0.0.1".parse().unwrap();
         let socket = bind_no_fragment((local, 0).into()).await.unwrap();
-        let at = socket.local_addr().unwrap();
+        let address = socket.local_addr().unwrap();
         let server =
             tokio::spawn(async move { echo_datagrams(Some(&socket), [1; 16], local).await });
         assert_eq!(
-            probe_path_mtu(local, at, [2; 16], 9000).await.unwrap(),
+            probe_path_mtu(local, address, [2; 16], 9000).await.unwrap(),
             None
         );
         assert_eq!(
-            probe_path_mtu(local, at, [1; 16], 9000).await.unwrap(),
+            probe_path_mtu(local, address, [1; 16], 9000).await.unwrap(),
             Some(9000)
         );
         server.abort();
@@ -200,13 +207,16 @@ mod tests {
             ),
             ("sys/class/net/eth1/mtu", "9000"),
         ]);
-        let to =
+        let route_to =
             |peer: &str| interface_to(&root, "10.0.0.4".parse().unwrap(), peer.parse().unwrap());
         assert_eq!(
-            (to("10.0.0.5").as_deref(), to("192.0.2.9").as_deref()),
+            (
+                route_to("10.0.0.5").as_deref(),
+                route_to("192.0.2.9").as_deref()
+            ),
             (Some("eth1"), Some("eth0"))
         );
-        assert_eq!(to("10.0.0.4").as_deref(), Some("lo"));
+        assert_eq!(route_to("10.0.0.4").as_deref(), Some("lo"));
         assert_eq!(interface_mtu(&root, Some("eth1")), Some(9000));
     }
 }

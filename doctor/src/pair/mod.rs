@@ -20,8 +20,8 @@ const PORT: u16 = 9301;
 const ROCE_PORT: u16 = 4791;
 
 /// Returns the cluster key, with which both hosts authenticate.
-fn cluster_key(configured: &HostConfig) -> Result<ClusterKey> {
-    let cluster = configured.cluster.as_ref();
+fn cluster_key(host_config: &HostConfig) -> Result<ClusterKey> {
+    let cluster = host_config.cluster.as_ref();
     let cluster = cluster.context(
         "both hosts need the cluster key to authenticate: pass a configuration file with --config",
     )?;
@@ -59,7 +59,7 @@ mod tests {
         }
     }
 
-    async fn run_checks(own_key: u8) -> Result<Vec<Finding>> {
+    async fn run_checks(client_key: u8) -> Result<Vec<Finding>> {
         let dir = tempfile::tempdir()?;
         let root = Arc::new(HostRoot::new("/"));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -78,7 +78,7 @@ mod tests {
             )
             .await
         });
-        let findings = check(&root, &configured(own_key, &dir, &[]), &peer).await;
+        let findings = check(&root, &configured(client_key, &dir, &[]), &peer).await;
         server.abort();
         findings
     }
@@ -99,11 +99,11 @@ mod tests {
             find_by_prefix(&findings, "packets of ").verdict,
             Severity::Well
         );
-        let reached = findings
+        let reachable_count = findings
             .iter()
             .filter(|finding| finding.text.contains("is reachable"))
             .count();
-        assert_eq!(reached, 2, "{findings:#?}");
+        assert_eq!(reachable_count, 2, "{findings:#?}");
     }
 
     #[tokio::test]

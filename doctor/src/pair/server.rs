@@ -23,8 +23,8 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Serves other hosts until a shutdown signal arrives.
-pub async fn serve(root: &HostRoot, configured: &HostConfig, address: SocketAddr) -> Result<()> {
-    let key = cluster_key(configured)?;
+pub async fn serve(root: &HostRoot, host_config: &HostConfig, address: SocketAddr) -> Result<()> {
+    let key = cluster_key(host_config)?;
     let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("failed to listen on {address}"))?;
@@ -33,7 +33,7 @@ pub async fn serve(root: &HostRoot, configured: &HostConfig, address: SocketAddr
          Press Ctrl-C to stop"
     ));
     tokio::select! {
-        ended = accept_loop(root, configured, &key, &listener) => ended,
+        ended = accept_loop(root, host_config, &key, &listener) => ended,
         result = shutdown_signal(false) => result,
     }
 }
@@ -41,24 +41,30 @@ pub async fn serve(root: &HostRoot, configured: &HostConfig, address: SocketAddr
 /// Serves peers one at a time.
 pub(super) async fn accept_loop(
     root: &HostRoot,
-    configured: &HostConfig,
+    host_config: &HostConfig,
     key: &ClusterKey,
     listener: &TcpListener,
 ) -> Result<()> {
     loop {
-        let Ok((stream, from)) = listener.accept().await else {
+        let Ok((stream, peer_address)) = listener.accept().await else {
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         let result = timeout(
             SESSION_TIMEOUT.scaled(),
-            serve_peer(root, configured, key, stream, from),
+            serve_peer(root, host_config, key, stream, peer_address),
         )
         .await;
         match result.context("timed out").and_then(|result| result) {
-            Ok(()) => notice(&format!("{} finished measuring the path", from.ip())),
+            Ok(()) => notice(&format!(
+                "{} finished measuring the path",
+                peer_address.ip()
+            )),
             Err(error) => {
-                report_error(&format!("the session with {} failed: {error:#}", from.ip()));
+                report_error(&format!(
+                    "the session with {} failed: {error:#}",
+                    peer_address.ip()
+                ));
             }
         }
     }
@@ -66,15 +72,15 @@ pub(super) async fn accept_loop(
 
 async fn serve_peer(
     root: &HostRoot,
-    configured: &HostConfig,
+    host_config: &HostConfig,
     key: &ClusterKey,
     stream: TcpStream,
-    from: SocketAddr,
+    peer_address: SocketAddr,
 ) -> Result<()> {
     let local = stream.local_addr()?;
     let (ip, peer, token) = (
         local.ip().to_canonical(),
-        from.ip().to_canonical(),
+        peer_address.ip().to_canonical(),
         rand::random(),
     );
     let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
@@ -85,7 +91,7 @@ async fn serve_peer(
         true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
         false => None,
     };
-    let (test_ports, _listeners) = open_test_ports(configured, ip).await;
+    let (test_ports, _listeners) = open_test_ports(host_config, ip).await;
     let mtu = interface_mtu(root, interface_to(root, ip, peer).as_deref());
     session
         .send(&PeerInfo {
@@ -110,9 +116,12 @@ async fn serve_peer(
 
 /// Returns the TCP addresses of this host's processes, and listeners on those that are not in use
 /// yet.
-async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>, Vec<TcpListener>) {
+async fn open_test_ports(
+    host_config: &HostConfig,
+    ip: IpAddr,
+) -> (Vec<TestPort>, Vec<TcpListener>) {
     let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
-    for role in &configured.roles {
+    for role in &host_config.roles {
         for endpoint in role.endpoints.iter().filter(|endpoint| endpoint.is_tcp) {
             let at = match &endpoint.address {
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,

@@ -108,7 +108,10 @@ impl DoctorSession {
                 bail!("the peer's message is too long");
             }
             let stream = &self.stream;
-            match self.opener.read(&mut chunk, |into| stream.try_read(into)) {
+            match self
+                .opener
+                .read(&mut chunk, |buffer| stream.try_read(buffer))
+            {
                 Ok(0) => return Ok(None),
                 Ok(bytes) => self
                     .buffer

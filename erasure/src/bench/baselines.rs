@@ -15,22 +15,22 @@ use crate::plan::Plan;
 pub(super) const REFERENCE: &str = "reed-solomon-erasure";
 pub(super) const ISA_L: &str = "isa-l";
 pub(super) const ISA_L_AVX2: &str = "isa-l-avx2";
-pub(super) const BOUND: &str = "bound";
+pub(super) const MEMORY_BOUND: &str = "bound";
 
 /// Returns all baselines, the reference first. There are several memory bandwidth variants, all
-/// named [`BOUND`], of which the fastest counts.
+/// named [`MEMORY_BOUND`], of which the fastest counts.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference()?)];
     if let Some(path) = &options.isa_l {
-        let failed = |error: IsaLLoadError| BenchError::IsaL(error.to_string());
+        let load_error = |error: IsaLLoadError| BenchError::IsaL(error.to_string());
         candidates.push(Box::new(IsaLCandidate::new(
             ISA_L,
-            IsaL::best(path).map_err(failed)?,
+            IsaL::best(path).map_err(load_error)?,
         )));
         if cfg!(target_arch = "x86_64") {
             candidates.push(Box::new(IsaLCandidate::new(
                 ISA_L_AVX2,
-                IsaL::avx2(path).map_err(failed)?,
+                IsaL::avx2(path).map_err(load_error)?,
             )));
         }
     }
@@ -76,7 +76,7 @@ impl Candidate for Reference {
                 debug_assert!(result.is_ok(), "the stripe is well formed");
             }
             Operation::Reconstruct1 | Operation::Reconstruct4 => {
-                let written = operation.written();
+                let written = operation.output_indices();
                 let mut index = 0;
                 let mut shards = shards.each_mut().map(|shard| {
                     index += 1;
@@ -109,7 +109,7 @@ impl IsaLCandidate {
         let reconstruct = [Operation::Reconstruct1, Operation::Reconstruct4].map(|operation| {
             let plan = plan(operation);
             (
-                library.tables(&plan.rows[..operation.written().len()]),
+                library.tables(&plan.rows[..operation.output_indices().len()]),
                 plan,
             )
         });
@@ -142,7 +142,7 @@ impl Candidate for IsaLCandidate {
             Operation::Reconstruct4 => &mut self.reconstruct[1],
         };
         let (sources, mut outputs) =
-            sources_and_outputs(shards, &plan.sources, operation.written());
+            sources_and_outputs(shards, &plan.sources, operation.output_indices());
         self.library.product(tables, &sources, &mut outputs);
     }
 }
@@ -159,7 +159,7 @@ struct MemoryBus {
 #[cfg(target_arch = "x86_64")]
 impl Candidate for MemoryBus {
     fn name(&self) -> &str {
-        BOUND
+        MEMORY_BOUND
     }
 
     fn supports(&self, _operation: Operation) -> bool {
@@ -173,7 +173,7 @@ impl Candidate for MemoryBus {
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
         if operation == Operation::Reconstruct1 {
             let (sources, mut outputs) =
-                sources_and_outputs(shards, &self.plan.sources, operation.written());
+                sources_and_outputs(shards, &self.plan.sources, operation.output_indices());
             self.traffic.run(&sources, &mut outputs, self.non_temporal);
         } else {
             let (data, mut parity) = split(shards);

@@ -56,26 +56,26 @@ pub(super) fn split<'a>(
 pub(super) fn sources_and_outputs<'a>(
     shards: &'a mut Shards<'_>,
     sources: &[usize; DATA_SHARDS],
-    written: &[usize],
+    output_indices: &[usize],
 ) -> ([&'a [u8]; DATA_SHARDS], Vec<&'a mut [u8]>) {
-    let mut read: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
-    let mut outputs = Vec::with_capacity(written.len());
+    let mut inputs: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
+    let mut outputs = Vec::with_capacity(output_indices.len());
     for (index, shard) in shards.iter_mut().enumerate() {
-        if written.contains(&index) {
+        if output_indices.contains(&index) {
             outputs.push(&mut **shard);
         } else if let Some(slot) = sources.iter().position(|source| *source == index) {
-            read[slot] = shard;
+            inputs[slot] = shard;
         }
     }
-    (read, outputs)
+    (inputs, outputs)
 }
 
 /// Returns the plan that computes the operation's output shards from the others.
 pub(super) fn plan(operation: Operation) -> Plan {
-    let written = operation.written();
+    let output_indices = operation.output_indices();
     Plan::new(
-        std::array::from_fn(|index| !written.contains(&index)),
-        written,
+        std::array::from_fn(|index| !output_indices.contains(&index)),
+        output_indices,
     )
 }
 
@@ -107,11 +107,11 @@ impl BuiltinCodec {
         })
     }
 
-    fn reconstruct(&self, written: &[usize], shards: &mut Shards<'_>) -> bool {
+    fn reconstruct(&self, output_indices: &[usize], shards: &mut Shards<'_>) -> bool {
         let mut present: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
-        let mut rebuild = Vec::with_capacity(written.len());
+        let mut rebuild = Vec::with_capacity(output_indices.len());
         for (index, (shard, slot)) in shards.iter_mut().zip(&mut present).enumerate() {
-            if written.contains(&index) {
+            if output_indices.contains(&index) {
                 rebuild.push((index, &mut **shard));
             } else {
                 *slot = Some(shard);
@@ -131,17 +131,17 @@ impl Candidate for BuiltinCodec {
     }
 
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
-        let done = match operation {
+        let succeeded = match operation {
             Operation::Encode => {
                 let (data, mut parity) = split(shards);
                 self.codec.encode(&data, &mut parity, None).is_ok()
             }
             Operation::EncodeAndSum => self.encode_and_sum(shards),
             Operation::Reconstruct1 | Operation::Reconstruct4 => {
-                self.reconstruct(operation.written(), shards)
+                self.reconstruct(operation.output_indices(), shards)
             }
         };
-        debug_assert!(done, "the stripe is well formed");
+        debug_assert!(succeeded, "the stripe is well formed");
     }
 }
 
@@ -170,7 +170,7 @@ impl Candidate for MatrixProduct {
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
         let plan = plan(operation);
         let (sources, mut outputs) =
-            sources_and_outputs(shards, &plan.sources, operation.written());
+            sources_and_outputs(shards, &plan.sources, operation.output_indices());
         self.kernel
             .product(&sources, &plan.rows, &mut outputs, false);
     }

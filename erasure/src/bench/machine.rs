@@ -23,15 +23,15 @@ pub fn machine() -> String {
     };
     let load = read("/proc/loadavg");
     let load = load.split(' ').next().unwrap_or("?");
-    let pages = read("/sys/kernel/mm/transparent_hugepage/enabled");
-    let pages = if pages.is_empty() || pages.contains("[never]") {
+    let huge_pages = read("/sys/kernel/mm/transparent_hugepage/enabled");
+    let huge_pages = if huge_pages.is_empty() || huge_pages.contains("[never]") {
         "without"
     } else {
         "with"
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     format!(
-        "{model}, {cores} cores, L1 {} L2 {} L3 {}, load {load}, {pages} huge pages",
+        "{model}, {cores} cores, L1 {} L2 {} L3 {}, load {load}, {huge_pages} huge pages",
         cache(0),
         cache(2),
         cache(3)

@@ -81,7 +81,7 @@ impl Operation {
     }
 
     /// Returns the indices of the shards that the operation computes.
-    const fn written(self) -> &'static [usize] {
+    const fn output_indices(self) -> &'static [usize] {
         match self {
             Self::Encode | Self::EncodeAndSum => &[10, 11, 12, 13],
             Self::Reconstruct1 => &[3],

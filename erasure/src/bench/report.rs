@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::bench::baselines::{BOUND, ISA_L, ISA_L_AVX2, REFERENCE};
+use crate::bench::baselines::{ISA_L, ISA_L_AVX2, MEMORY_BOUND, REFERENCE};
 use crate::bench::samples::{Entry, Samples, median};
 use crate::bench::{Operation, Residency};
 
@@ -54,7 +54,7 @@ impl Row {
             shard_bytes,
             residency,
             gb_per_s: median(entry.rates.clone()),
-            to_bound: baseline(BOUND),
+            to_bound: baseline(MEMORY_BOUND),
             to_reference: baseline(REFERENCE),
             to_isa_l: baseline(ISA_L),
         }
@@ -87,8 +87,8 @@ static GOALS: [Goal; 7] = {
     use Residency::{Cold, Warm};
     const BEST: &str = "tenfour-gfni512";
     [
-        Goal { subject: (BEST, Encode), to: (BOUND, Encode), shard_bytes: KIB_64, residency: Warm, least: 0.90 },
-        Goal { subject: (BEST, Encode), to: (BOUND, Encode), shard_bytes: MIB, residency: Cold, least: 0.85 },
+        Goal { subject: (BEST, Encode), to: (MEMORY_BOUND, Encode), shard_bytes: KIB_64, residency: Warm, least: 0.90 },
+        Goal { subject: (BEST, Encode), to: (MEMORY_BOUND, Encode), shard_bytes: MIB, residency: Cold, least: 0.85 },
         Goal { subject: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: KIB_64, residency: Warm, least: 5.0 },
         Goal { subject: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: MIB, residency: Cold, least: 2.8 },
         Goal { subject: (BEST, EncodeAndSum), to: (BEST, Encode), shard_bytes: MIB, residency: Cold, least: 0.95 },
@@ -126,7 +126,7 @@ impl fmt::Display for Report {
                 .iter()
                 .filter(|row| row.operation == operation)
                 .collect();
-            table(out, operation, &rows)?;
+            write_table(out, operation, &rows)?;
         }
         if !self.goal_results.is_empty() {
             writeln!(
@@ -137,13 +137,21 @@ impl fmt::Display for Report {
         }
         for GoalResult { goal, ratio } in &self.goal_results {
             let (subject, baseline) = (goal.subject, goal.to);
-            let case = format!("{} {}", size(goal.shard_bytes), goal.residency.name());
-            let against = if subject.0 == baseline.0 {
+            let case = format!(
+                "{} {}",
+                format_size(goal.shard_bytes),
+                goal.residency.name()
+            );
+            let baseline_name = if subject.0 == baseline.0 {
                 baseline.1.name()
             } else {
                 baseline.0
             };
-            let text = format!("{} {}, {case}, vs {against}", subject.0, subject.1.name());
+            let text = format!(
+                "{} {}, {case}, vs {baseline_name}",
+                subject.0,
+                subject.1.name()
+            );
             let mark = if *ratio < goal.least { "  missed" } else { "" };
             writeln!(out, "{text:<66}{ratio:>8.2}{:>10.2}{mark}", goal.least)?;
         }
@@ -153,7 +161,7 @@ impl fmt::Display for Report {
 
 /// Writes the table for one operation: a row per kernel, a column per shard size and residency, and
 /// then the first kernel's ratios.
-fn table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> fmt::Result {
+fn write_table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
     let mut kernels: Vec<&str> = Vec::new();
     for row in rows {
@@ -170,7 +178,7 @@ fn table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> f
         write!(
             out,
             "{:>13}",
-            format!("{} {}", size(*shard_bytes), residency.name())
+            format!("{} {}", format_size(*shard_bytes), residency.name())
         )?;
     }
     writeln!(out)?;
@@ -197,7 +205,12 @@ fn table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> f
     let Some(first) = kernels.first() else {
         return Ok(());
     };
-    line(&format!("{first} / {BOUND}"), first, &|row| row.to_bound, 2)?;
+    line(
+        &format!("{first} / {MEMORY_BOUND}"),
+        first,
+        &|row| row.to_bound,
+        2,
+    )?;
     line(
         "        / reed-solomon-erasure",
         first,
@@ -210,7 +223,7 @@ fn table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> f
     Ok(())
 }
 
-fn size(bytes: usize) -> String {
+fn format_size(bytes: usize) -> String {
     match bytes {
         bytes if bytes >= MIB && bytes.is_multiple_of(MIB) => format!("{} MiB", bytes / MIB),
         bytes if bytes.is_multiple_of(1024) => format!("{} KiB", bytes / 1024),

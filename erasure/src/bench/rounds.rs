@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tenfour_types::limits::DATA_SHARDS;
 
-use crate::bench::baselines::{BOUND, REFERENCE, baselines};
+use crate::bench::baselines::{MEMORY_BOUND, REFERENCE, baselines};
 use crate::bench::candidate::{Candidate, builtin_candidates};
 use crate::bench::machine::machine;
 use crate::bench::report::{Report, Row, evaluate_goals};
@@ -32,7 +32,7 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
     for shard_bytes in options.shard_bytes.iter().copied() {
         progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
         let mut stripes = region.stripes(shard_bytes);
-        compare(&mut candidates, &mut stripes)?;
+        verify_candidates(&mut candidates, &mut stripes)?;
         for residency in [Residency::Warm, Residency::Cold] {
             progress(&format!("{shard_bytes}-byte shards, {}", residency.name()));
             let count = if residency == Residency::Warm {
@@ -69,7 +69,7 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
 
 /// Encodes all stripes with the reference, and verifies every candidate's output on the first
 /// stripe.
-fn compare(
+fn verify_candidates(
     candidates: &mut [Box<dyn Candidate>],
     stripes: &mut [Shards<'_>],
 ) -> Result<(), BenchError> {
@@ -93,14 +93,14 @@ fn compare(
                 continue;
             }
             operation
-                .written()
+                .output_indices()
                 .iter()
                 .for_each(|index| stripe[*index].fill(0xee));
             candidate.run(operation, stripe);
             if stripe
                 .iter()
                 .zip(&expected)
-                .any(|(found, expected)| **found != expected[..])
+                .any(|(actual, expected)| **actual != expected[..])
             {
                 return Err(BenchError::OtherBytes {
                     kernel: candidate.name().to_owned(),
@@ -160,11 +160,11 @@ fn merge_bus_entries(entries: Vec<Entry>) -> Vec<Entry> {
     let mut merged: Vec<Entry> = Vec::new();
     for entry in entries {
         let is_same =
-            |other: &&mut Entry| other.kernel == BOUND && other.operation == entry.operation;
+            |other: &&mut Entry| other.kernel == MEMORY_BOUND && other.operation == entry.operation;
         match merged
             .iter_mut()
             .find(is_same)
-            .filter(|_| entry.kernel == BOUND)
+            .filter(|_| entry.kernel == MEMORY_BOUND)
         {
             Some(best) => {
                 best.rates
@@ -186,17 +186,19 @@ fn measure_rate(
     options: &Options,
 ) -> f64 {
     let shard_bytes = stripes.first().map_or(0, |stripe| stripe[0].len());
-    let per_clock_read = (BYTES_PER_CLOCK_READ / (shard_bytes * DATA_SHARDS)).max(1);
-    let (mut done, started) = (0_usize, thread_cpu_time());
+    let stripes_per_clock_read = (BYTES_PER_CLOCK_READ / (shard_bytes * DATA_SHARDS)).max(1);
+    let (mut stripes_processed, started) = (0_usize, thread_cpu_time());
     loop {
-        for _ in 0..per_clock_read {
+        for _ in 0..stripes_per_clock_read {
             *next_stripe = (*next_stripe + 1) % stripes.len();
             candidate.run(operation, &mut stripes[*next_stripe]);
         }
-        done += per_clock_read;
+        stripes_processed += stripes_per_clock_read;
         let elapsed = thread_cpu_time().saturating_sub(started);
         if elapsed >= options.slice {
-            return (done * shard_bytes * DATA_SHARDS) as f64 / elapsed.as_secs_f64() / 1e9;
+            return (stripes_processed * shard_bytes * DATA_SHARDS) as f64
+                / elapsed.as_secs_f64()
+                / 1e9;
         }
     }
 }

@@ -57,15 +57,17 @@ pub(super) fn reconstruct(
         }
         check_length(index, shard_bytes, found_bytes)?;
     }
-    let found = shards().count();
-    if found < DATA_SHARDS {
-        return Err(CodecError::TooFewShards { present: found });
+    let present_count = shards().count();
+    if present_count < DATA_SHARDS {
+        return Err(CodecError::TooFewShards {
+            present: present_count,
+        });
     }
     Ok(shard_bytes)
 }
 
 /// Like `reconstruct`, for shards with block checksums.
-pub(super) fn verified(
+pub(super) fn reconstruct_verified(
     present: &[Option<Source<'_>>; TOTAL_SHARDS],
     rebuild: &[Rebuilt<'_>],
 ) -> Result<usize, CodecError> {

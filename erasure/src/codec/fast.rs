@@ -15,7 +15,7 @@ use crate::kernel::{Kernel, private_cache_bytes};
 use crate::plan::Plan;
 
 /// Minimum number of rebuilt shards at which the syndrome form beats a plain matrix product.
-const SYNDROME_FROM_ROWS: usize = 2;
+const SYNDROME_ROWS_MIN: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct KernelCodec {
@@ -35,8 +35,8 @@ impl KernelCodec {
     }
 
     /// Whether a call that reads ten shards and writes `written` should use non-temporal stores.
-    fn non_temporal(&self, shard_bytes: usize, written: usize) -> bool {
-        shard_bytes.saturating_mul(DATA_SHARDS + written) > self.non_temporal_above_bytes
+    fn non_temporal(&self, shard_bytes: usize, output_count: usize) -> bool {
+        shard_bytes.saturating_mul(DATA_SHARDS + output_count) > self.non_temporal_above_bytes
     }
 }
 
@@ -85,7 +85,7 @@ impl Codec for KernelCodec {
         }
         let plan = Plan::new(present.each_ref().map(Option::is_some), outputs.requested());
         let non_temporal = self.non_temporal(shard_bytes, outputs.count);
-        if outputs.count < SYNDROME_FROM_ROWS {
+        if outputs.count < SYNDROME_ROWS_MIN {
             let sources = plan.sources.map(|index| present[index].unwrap_or_default());
             self.kernel
                 .product(&sources, &plan.rows, outputs.buffers(), non_temporal);
@@ -117,7 +117,7 @@ impl Codec for KernelCodec {
         present: &[Option<Source<'_>>; TOTAL_SHARDS],
         rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
-        let shard_bytes = check::verified(present, rebuild)?;
+        let shard_bytes = check::reconstruct_verified(present, rebuild)?;
         let (mut outputs, mut sums) = (Outputs::default(), [const { None }; PARITY_SHARDS]);
         for (slot, Rebuilt { index, bytes, sums }) in sums.iter_mut().zip(rebuild) {
             outputs.add(*index, bytes);

@@ -68,7 +68,7 @@ pub trait Codec: Send + Sync + Debug {
         present: &[Option<Source<'_>>; TOTAL_SHARDS],
         rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
-        check::verified(present, rebuild)?;
+        check::reconstruct_verified(present, rebuild)?;
         let requested: Vec<usize> = rebuild.iter().map(|shard| shard.index).collect();
         if requested.is_empty() {
             return Ok(());

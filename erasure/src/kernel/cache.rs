@@ -44,9 +44,9 @@ fn is_intel() -> bool {
 fn prefetch(_from: *const u8) {}
 
 /// Prefetch distance for pairs of lines.
-const AHEAD_BYTES: usize = 256;
+const PREFETCH_DISTANCE_BYTES: usize = 256;
 /// Prefetch distance when every line is prefetched from memory.
-const FAR_AHEAD_BYTES: usize = 1536;
+const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 
 /// Prefetches pairs of lines (one request fetches both): for the even streams at the first line of
 /// a pair, and for the odd streams at the second. While it computes checksums, the processor does
@@ -55,11 +55,11 @@ const FAR_AHEAD_BYTES: usize = 1536;
 #[inline(always)]
 pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
-        prefetch_lines::<0, 2>(streams, offset.wrapping_add(AHEAD_BYTES));
+        prefetch_lines::<0, 2>(streams, offset.wrapping_add(PREFETCH_DISTANCE_BYTES));
     } else if offset.is_multiple_of(SHARD_ALIGN_BYTES) {
         prefetch_lines::<1, 2>(
             streams,
-            offset.wrapping_add(AHEAD_BYTES - SHARD_ALIGN_BYTES),
+            offset.wrapping_add(PREFETCH_DISTANCE_BYTES - SHARD_ALIGN_BYTES),
         );
     }
 }
@@ -71,9 +71,9 @@ pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     streams: &[*const u8; DATA_SHARDS],
     offset: usize,
 ) {
-    let begins_line = V::BYTES == SHARD_ALIGN_BYTES || offset.is_multiple_of(SHARD_ALIGN_BYTES);
-    if STREAM && begins_line {
-        prefetch_lines::<0, 1>(streams, offset.wrapping_add(FAR_AHEAD_BYTES));
+    let is_line_start = V::BYTES == SHARD_ALIGN_BYTES || offset.is_multiple_of(SHARD_ALIGN_BYTES);
+    if STREAM && is_line_start {
+        prefetch_lines::<0, 1>(streams, offset.wrapping_add(FAR_PREFETCH_DISTANCE_BYTES));
     }
 }
 

@@ -60,7 +60,7 @@ impl<V: Vector> Constants<V> {
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
-pub(super) unsafe fn parity_of<V: Vector>(
+pub(super) unsafe fn compute_parity<V: Vector>(
     constants: &Constants<V>,
     data: &[V; DATA_SHARDS],
 ) -> [V; PARITY_SHARDS] {
@@ -96,10 +96,10 @@ unsafe fn fold<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
     unsafe {
         let x01 = x0.add(x1);
         let x04 = x0.add(x4);
-        let all = x01.add(x2.add(x3));
+        let total = x01.add(x2.add(x3));
         [
-            x04.add(x1).add(all.multiply(constants.by_22)),
-            x04.add(x2).add(all.multiply(constants.by_104)),
+            x04.add(x1).add(total.multiply(constants.by_22)),
+            x04.add(x2).add(total.multiply(constants.by_104)),
         ]
     }
 }
@@ -141,23 +141,23 @@ unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, co
     // range.
     unsafe {
         let constants = Constants::<V>::new();
-        let sum = S::new();
-        let mut states = [sum.start(); TOTAL_SHARDS];
+        let checksum = S::new();
+        let mut states = [checksum.start(); TOTAL_SHARDS];
         let mut offset = range.start;
         while offset < range.end {
             let values = load_all::<V>(data, offset);
-            let parities = parity_of(&constants, &values);
+            let parities = compute_parity(&constants, &values);
             store_all::<V, PARITY_SHARDS, STREAM>(&parities, parity, offset);
             if FAR {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             } else if S::NEEDS_PREFETCH {
                 prefetch_ahead(data, offset);
             }
-            fold_all(sum, &mut states, 0, &values);
-            fold_all(sum, &mut states, DATA_SHARDS, &parities);
+            fold_all(checksum, &mut states, 0, &values);
+            fold_all(checksum, &mut states, DATA_SHARDS, &parities);
             offset += V::BYTES;
         }
-        finish_all(sum, &states)
+        finish_all(checksum, &states)
     }
 }
 
@@ -177,13 +177,13 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     // range.
     unsafe {
         let factors = factors::<V, DATA_SHARDS, ROWS>(rows);
-        let sum = S::new();
-        let mut states = [sum.start(); TOTAL_SHARDS];
-        let far = STREAM && benefits_from_far_prefetch();
+        let checksum = S::new();
+        let mut states = [checksum.start(); TOTAL_SHARDS];
+        let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = range.start;
         while offset < range.end {
             let first = V::load(sources[0].add(offset));
-            states[0] = sum.fold(states[0], first);
+            states[0] = checksum.fold(states[0], first);
             let mut products = [first; ROWS];
             let mut row = 0;
             while row < ROWS {
@@ -193,7 +193,7 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
             let mut source = 1;
             while source < DATA_SHARDS {
                 let value = V::load(sources[source].add(offset));
-                states[source] = sum.fold(states[source], value);
+                states[source] = checksum.fold(states[source], value);
                 let mut row = 0;
                 while row < ROWS {
                     products[row] = products[row].add(value.multiply(factors[row][source]));
@@ -201,14 +201,14 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
                 }
                 source += 1;
             }
-            fold_all(sum, &mut states, DATA_SHARDS, &products);
+            fold_all(checksum, &mut states, DATA_SHARDS, &products);
             store_all::<V, ROWS, STREAM>(&products, outputs, offset);
-            if far {
+            if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
             offset += V::BYTES;
         }
-        finish_all(sum, &states)
+        finish_all(checksum, &states)
     }
 }
 
@@ -235,10 +235,10 @@ pub(super) unsafe fn syndrome<
     unsafe {
         let constants = Constants::<V>::new();
         let factors = factors::<V, PARITY_SHARDS, ROWS>(combine);
-        let far = STREAM && benefits_from_far_prefetch();
+        let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
         while offset < bytes {
-            let mut syndromes = parity_of(&constants, &load_all::<V>(data, offset));
+            let mut syndromes = compute_parity(&constants, &load_all::<V>(data, offset));
             let mut values = [syndromes[0]; ROWS];
             let mut column = 0;
             while column < COLUMNS {
@@ -259,7 +259,7 @@ pub(super) unsafe fn syndrome<
                 row += 1;
             }
             store_all::<V, ROWS, STREAM>(&values, outputs, offset);
-            if far {
+            if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             }
             offset += V::BYTES;
@@ -285,7 +285,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     unsafe {
         let third = [V::factor(third[0]), V::factor(third[1])];
         let factors = factors::<V, TERMS, PARITY_SHARDS>(rows);
-        let far = STREAM && benefits_from_far_prefetch();
+        let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
         while offset < bytes {
             let [a, b, c, a_first, b_first, c_first, w, x, y, z] = load_all::<V>(sources, offset);
@@ -320,7 +320,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
                 row += 1;
             }
             store_all::<V, PARITY_SHARDS, STREAM>(&values, outputs, offset);
-            if far {
+            if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
             offset += V::BYTES;
@@ -347,12 +347,12 @@ pub(super) unsafe fn update<V: Vector>(
             factors::<V, 1, PARITY_SHARDS>(&[[column[0]], [column[1]], [column[2]], [column[3]]]);
         let mut offset = 0;
         while offset < bytes {
-            let change = V::load(old.add(offset)).add(V::load(new.add(offset)));
+            let delta = V::load(old.add(offset)).add(V::load(new.add(offset)));
             let mut row = 0;
             while row < PARITY_SHARDS {
                 let pointer = parity[row].add(offset);
                 V::load(pointer)
-                    .add(change.multiply(factors[row][0]))
+                    .add(delta.multiply(factors[row][0]))
                     .store(pointer);
                 row += 1;
             }
@@ -387,7 +387,7 @@ unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 /// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
-    sum: S,
+    checksum: S,
     states: &mut [S::State; TOTAL_SHARDS],
     first: usize,
     values: &[V; COUNT],
@@ -395,7 +395,7 @@ unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
     let mut index = 0;
     while index < COUNT {
         // SAFETY: guaranteed by the caller.
-        states[first + index] = unsafe { sum.fold(states[first + index], values[index]) };
+        states[first + index] = unsafe { checksum.fold(states[first + index], values[index]) };
         index += 1;
     }
 }
@@ -404,14 +404,14 @@ unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
 /// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn finish_all<V: Vector, S: Checksum<V>>(
-    sum: S,
+    checksum: S,
     states: &[S::State; TOTAL_SHARDS],
 ) -> [u64; TOTAL_SHARDS] {
     let mut sums = [0; TOTAL_SHARDS];
     let mut shard = 0;
     while shard < TOTAL_SHARDS {
         // SAFETY: guaranteed by the caller.
-        sums[shard] = unsafe { sum.finish(states[shard]) };
+        sums[shard] = unsafe { checksum.finish(states[shard]) };
         shard += 1;
     }
     sums

@@ -145,7 +145,7 @@ fn encode_then_sum<K: Kernel + ?Sized>(
     let data = data.map(|shard| &shard[block.clone()]);
     let mut parity = parity.each_mut().map(|shard| &mut shard[block.clone()]);
     kernel.encode(&data, &mut parity, false);
-    sums_of(&data, &parity)
+    checksum_slices(&data, &parity)
 }
 
 fn product_then_sum<K: Kernel + ?Sized>(
@@ -163,11 +163,11 @@ fn product_then_sum<K: Kernel + ?Sized>(
         .zip(outputs)
         .for_each(|(part, output)| *part = &mut output[block.clone()]);
     kernel.product(&sources, rows, &mut parts[..count], false);
-    sums_of(&sources, &parts[..count])
+    checksum_slices(&sources, &parts[..count])
 }
 
 /// Returns the checksums of the inputs, then of the outputs, padded with zeros.
-fn sums_of(inputs: &[&[u8]; DATA_SHARDS], outputs: &[&mut [u8]]) -> [u64; TOTAL_SHARDS] {
+fn checksum_slices(inputs: &[&[u8]; DATA_SHARDS], outputs: &[&mut [u8]]) -> [u64; TOTAL_SHARDS] {
     let mut sums = [0; TOTAL_SHARDS];
     let slices = inputs
         .iter()

@@ -41,7 +41,7 @@ struct Shared<P> {
     counters: Arc<Counters>,
     table: Mutex<Table<P>>,
     /// Signalled when a batch may be due.
-    work: Condvar,
+    work_available: Condvar,
 }
 
 struct Table<P> {
@@ -64,7 +64,7 @@ struct Checksums {
 
 struct StreamState<P> {
     /// `None` while a thread is hashing the stream.
-    sums: Option<Checksums>,
+    checksums: Option<Checksums>,
     /// Queued runs, by number.
     runs: BTreeMap<usize, Run<P>>,
     /// Number of runs hashed so far.
@@ -77,13 +77,13 @@ struct Run<P> {
     chunks: VecDeque<P>,
     /// Bytes of the first chunk that are already hashed.
     offset: usize,
-    done: oneshot::Sender<()>,
+    completion: oneshot::Sender<()>,
 }
 
 /// A stream that a thread has taken for hashing.
 struct ActiveStream<P> {
     stream: u64,
-    sums: Checksums,
+    checksums: Checksums,
     run: Run<P>,
 }
 
@@ -113,18 +113,18 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
             lanes,
             counters,
             table: Mutex::new(table),
-            work: Condvar::new(),
+            work_available: Condvar::new(),
         });
-        let mut started = Self {
+        let mut pool = Self {
             shared: shared.clone(),
             threads: Vec::with_capacity(threads),
         };
         for number in 1..=threads {
             let shared = shared.clone();
             let thread = std::thread::Builder::new().name(format!("md5-{number}"));
-            started.threads.push(thread.spawn(move || shared.run())?);
+            pool.threads.push(thread.spawn(move || shared.run())?);
         }
-        Ok(started)
+        Ok(pool)
     }
 
     /// Opens an empty stream. When a stream is hashed alone, the CRC-64/NVME is computed with the
@@ -133,12 +133,12 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         let mut table = self.shared.table.lock();
         let id = table.next_id;
         table.next_id += 1;
-        let sums = Checksums {
+        let checksums = Checksums {
             md5: Md5::new(),
             crc64: with_crc64.then_some(0),
         };
         let state = StreamState {
-            sums: Some(sums),
+            checksums: Some(checksums),
             runs: BTreeMap::new(),
             hashed_runs: 0,
             awaited_runs: 0,
@@ -154,7 +154,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
 impl<P> Drop for Md5Threads<P> {
     fn drop(&mut self) {
         self.shared.table.lock().stopped = true;
-        self.shared.work.notify_all();
+        self.shared.work_available.notify_all();
         for thread in self.threads.drain(..) {
             // A thread that panicked has already reported it.
             let _ = thread.join();
@@ -180,7 +180,7 @@ impl<P> Stream<P> {
     /// not been hashed yet.
     pub(crate) fn finish(self) -> Option<([u8; 16], Option<u64>)> {
         let state = self.shared.table.lock().remove(self.id)?;
-        let Checksums { md5, crc64 } = state.sums.filter(|_| state.runs.is_empty())?;
+        let Checksums { md5, crc64 } = state.checksums.filter(|_| state.runs.is_empty())?;
         Some((md5.finish(), crc64))
     }
 }
@@ -213,7 +213,7 @@ impl<P> Clone for RunSubmitter<P> {
 
 impl<P> RunSubmitter<P> {
     /// Returns the number of open streams, including this one.
-    pub(crate) fn streams(&self) -> usize {
+    pub(crate) fn stream_count(&self) -> usize {
         self.shared.table.lock().streams.len().max(1)
     }
 
@@ -223,7 +223,7 @@ impl<P> RunSubmitter<P> {
         number: usize,
         chunks: impl IntoIterator<Item = P>,
     ) -> PendingHash<P> {
-        let (done, receiver) = oneshot::channel();
+        let (completion, receiver) = oneshot::channel();
         let mut table = self.shared.table.lock();
         if let Some(state) = table.streams.get_mut(&self.stream) {
             state.runs.insert(
@@ -231,7 +231,7 @@ impl<P> RunSubmitter<P> {
                 Run {
                     chunks: chunks.into_iter().collect(),
                     offset: 0,
-                    done,
+                    completion,
                 },
             );
             table.update_ready(self.stream);
@@ -241,7 +241,7 @@ impl<P> RunSubmitter<P> {
             shared: self.shared.clone(),
             stream: self.stream,
             number,
-            done: receiver,
+            completion: receiver,
         }
     }
 }
@@ -251,14 +251,14 @@ pub(crate) struct PendingHash<P> {
     shared: Arc<Shared<P>>,
     stream: u64,
     number: usize,
-    done: oneshot::Receiver<()>,
+    completion: oneshot::Receiver<()>,
 }
 
 impl<P> PendingHash<P> {
     /// Waits until this run and all earlier ones are hashed. Returns false if that will never
     /// happen.
-    pub(crate) async fn done(mut self) -> bool {
-        match self.done.try_recv() {
+    pub(crate) async fn completion(mut self) -> bool {
+        match self.completion.try_recv() {
             Ok(()) => return true,
             Err(oneshot::error::TryRecvError::Closed) => return false,
             Err(oneshot::error::TryRecvError::Empty) => {}
@@ -268,7 +268,7 @@ impl<P> PendingHash<P> {
             table.mark_awaited(self.stream, self.number + 1);
             self.shared.wake_if_due(&table);
         }
-        self.done.await.is_ok()
+        self.completion.await.is_ok()
     }
 }
 
@@ -280,15 +280,15 @@ impl<P> Table<P> {
         };
         self.ready.remove(&(true, stream));
         self.ready.remove(&(false, stream));
-        if state.sums.is_some() && state.runs.contains_key(&state.hashed_runs) {
+        if state.checksums.is_some() && state.runs.contains_key(&state.hashed_runs) {
             self.ready
                 .insert((state.awaited_runs <= state.hashed_runs, stream));
         }
     }
 
-    fn mark_awaited(&mut self, stream: u64, below: usize) {
+    fn mark_awaited(&mut self, stream: u64, run_count: usize) {
         if let Some(state) = self.streams.get_mut(&stream) {
-            state.awaited_runs = state.awaited_runs.max(below);
+            state.awaited_runs = state.awaited_runs.max(run_count);
             self.update_ready(stream);
         }
     }
@@ -319,9 +319,13 @@ impl<P> Table<P> {
                 continue;
             };
             if let Some(run) = state.runs.remove(&state.hashed_runs)
-                && let Some(sums) = state.sums.take()
+                && let Some(checksums) = state.checksums.take()
             {
-                active.push(ActiveStream { stream, sums, run });
+                active.push(ActiveStream {
+                    stream,
+                    checksums,
+                    run,
+                });
             }
         }
         self.running += active.len();
@@ -331,30 +335,35 @@ impl<P> Table<P> {
     /// Returns streams to the table after hashing. Yields the completion senders of the runs that
     /// finished.
     fn put_back(&mut self, active: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
-        let mut hashed = Vec::new();
+        let mut completions = Vec::new();
         self.running -= active.len();
-        for ActiveStream { stream, sums, run } in active {
+        for ActiveStream {
+            stream,
+            checksums,
+            run,
+        } in active
+        {
             // The stream may have been dropped in the meantime.
             let Some(state) = self.streams.get_mut(&stream) else {
                 continue;
             };
-            state.sums = Some(sums);
+            state.checksums = Some(checksums);
             if run.chunks.is_empty() {
                 state.hashed_runs += 1;
-                hashed.push(run.done);
+                completions.push(run.completion);
             } else {
                 state.runs.insert(state.hashed_runs, run);
             }
             self.update_ready(stream);
         }
-        hashed
+        completions
     }
 }
 
 impl<P> Shared<P> {
     fn wake_if_due(&self, table: &Table<P>) {
         if table.is_due(self.lanes.lanes()) {
-            self.work.notify_one();
+            self.work_available.notify_one();
         }
     }
 }
@@ -364,7 +373,7 @@ impl<P: AsRef<[u8]>> Shared<P> {
         let mut table = self.table.lock();
         while !table.stopped {
             if !table.is_due(self.lanes.lanes()) {
-                self.work.wait(&mut table);
+                self.work_available.wait(&mut table);
                 continue;
             }
             let mut active = table.take_ready(self.lanes.lanes());
@@ -375,9 +384,9 @@ impl<P: AsRef<[u8]>> Shared<P> {
             if !hashed.is_empty() {
                 // Release the lock before notifying, because the waiters will take it at once.
                 MutexGuard::unlocked(&mut table, || {
-                    for done in hashed {
+                    for completion in hashed {
                         // The waiter may have been dropped.
-                        let _ = done.send(());
+                        let _ = completion.send(());
                     }
                 });
             }
@@ -387,10 +396,12 @@ impl<P: AsRef<[u8]>> Shared<P> {
     /// Advances each stream by [`SLICE_BYTES`], or until one of the runs ends.
     fn hash_slice(&self, active: &mut [ActiveStream<P>]) {
         let started = Instant::now();
-        let (mut bytes, mut steps) = (0, 0);
-        while steps < SLICE_BYTES && active.iter().all(|active| !active.run.chunks.is_empty()) {
-            let (step, hashed) = self.step(active, SLICE_BYTES - steps);
-            (bytes, steps) = (bytes + hashed, steps + step);
+        let (mut bytes, mut bytes_per_stream) = (0, 0);
+        while bytes_per_stream < SLICE_BYTES
+            && active.iter().all(|active| !active.run.chunks.is_empty())
+        {
+            let (step, hashed) = self.step(active, SLICE_BYTES - bytes_per_stream);
+            (bytes, bytes_per_stream) = (bytes + hashed, bytes_per_stream + step);
         }
         let nanos = started.elapsed().as_nanos() as u64;
         self.counters.hash.add(nanos, nanos);
@@ -399,7 +410,7 @@ impl<P: AsRef<[u8]>> Shared<P> {
             .fetch_add(bytes as u64, Ordering::Relaxed);
         self.counters
             .hash_step_bytes
-            .fetch_add(steps as u64, Ordering::Relaxed);
+            .fetch_add(bytes_per_stream as u64, Ordering::Relaxed);
     }
 
     /// Hashes as many whole blocks as all streams have in their current chunks. A chunk with less
@@ -417,7 +428,7 @@ impl<P: AsRef<[u8]>> Shared<P> {
             * BLOCK_BYTES;
         if let [
             ActiveStream {
-                sums:
+                checksums:
                     Checksums {
                         md5,
                         crc64: Some(crc64),
@@ -427,18 +438,18 @@ impl<P: AsRef<[u8]>> Shared<P> {
             },
         ] = active
         {
-            *crc64 = md5.update_summed(run.next(step), *crc64);
+            *crc64 = md5.update_summed(run.peek(step), *crc64);
         } else {
             let mut lanes: Vec<(&mut Md5, &[u8])> = active
                 .iter_mut()
-                .map(|active| (&mut active.sums.md5, active.run.next(step)))
+                .map(|active| (&mut active.checksums.md5, active.run.peek(step)))
                 .collect();
             self.lanes.update(&mut lanes);
-            for ActiveStream { sums, run, .. } in active.iter_mut() {
-                let bytes = run.next(step);
-                sums.crc64 = sums
-                    .crc64
-                    .map(|before| crc64_combine(before, crc64(bytes), bytes.len() as u64));
+            for ActiveStream { checksums, run, .. } in active.iter_mut() {
+                let bytes = run.peek(step);
+                checksums.crc64 = checksums.crc64.map(|previous_crc| {
+                    crc64_combine(previous_crc, crc64(bytes), bytes.len() as u64)
+                });
             }
         }
         let bytes = active
@@ -459,21 +470,21 @@ impl<P: AsRef<[u8]>> Run<P> {
     }
 
     /// Returns up to `bytes` unhashed bytes of the first chunk.
-    fn next(&self, bytes: usize) -> &[u8] {
+    fn peek(&self, bytes: usize) -> &[u8] {
         let rest = self.remaining();
         rest.get(..bytes).unwrap_or(rest)
     }
 
     /// Marks up to `bytes` bytes of the first chunk as hashed, and returns the actual count.
     fn advance(&mut self, bytes: usize) -> usize {
-        let left = self.remaining().len();
-        if bytes < left {
+        let remaining = self.remaining().len();
+        if bytes < remaining {
             self.offset += bytes;
             return bytes;
         }
         self.chunks.pop_front();
         self.offset = 0;
-        left
+        remaining
     }
 }
 
@@ -484,11 +495,11 @@ mod tests {
 
     fn bytes(length: usize, seed: usize) -> Vec<u8> {
         (0..length)
-            .map(|at| (at.wrapping_add(seed).wrapping_mul(2_654_435_761) >> 11) as u8)
+            .map(|offset| (offset.wrapping_add(seed).wrapping_mul(2_654_435_761) >> 11) as u8)
             .collect()
     }
 
-    fn sums(bytes: &[u8]) -> ([u8; 16], Option<u64>) {
+    fn checksums(bytes: &[u8]) -> ([u8; 16], Option<u64>) {
         use ::md5::Digest as _;
         (::md5::Md5::digest(bytes).into(), Some(crc64(bytes)))
     }
@@ -525,9 +536,9 @@ mod tests {
         let object = bytes(300_007, 1);
         let pending_hash = stream.submitter().submit(0, [object.clone()]);
         wait_until_hashed(&threads, object.len()).await;
-        assert!(pending_hash.done().await);
-        assert_eq!(stream.finish(), Some(sums(&object)));
-        assert_eq!(threads.open(true).finish(), Some(sums(b"")));
+        assert!(pending_hash.completion().await);
+        assert_eq!(stream.finish(), Some(checksums(&object)));
+        assert_eq!(threads.open(true).finish(), Some(checksums(b"")));
     }
 
     #[tokio::test]
@@ -547,7 +558,7 @@ mod tests {
             "hashing should wait for the fourth stream"
         );
         let mut pending_hashes = pending_hashes.into_iter();
-        assert!(pending_hashes.next().unwrap().done().await);
+        assert!(pending_hashes.next().unwrap().completion().await);
         wait_until_hashed(&threads, 3 << 20).await;
         let steps = threads
             .shared
@@ -560,10 +571,10 @@ mod tests {
             "the three streams should be hashed in one batch"
         );
         for pending_hash in pending_hashes {
-            assert!(pending_hash.done().await);
+            assert!(pending_hash.completion().await);
         }
         for (stream, object) in streams.into_iter().zip(&objects) {
-            assert_eq!(stream.finish(), Some(sums(object)));
+            assert_eq!(stream.finish(), Some(checksums(object)));
         }
     }
 
@@ -584,7 +595,7 @@ mod tests {
         drop(streams.pop());
         streams.drain(..4);
         wait_until_hashed(&threads, 5 * object.len()).await;
-        assert!(fifth.done().await);
+        assert!(fifth.completion().await);
     }
 
     #[tokio::test]
@@ -594,14 +605,14 @@ mod tests {
         let pending_hash = stream.submitter().submit(0, [bytes(1000, 1)]);
         let submitter = stream.submitter();
         assert!(stream.finish().is_none(), "nothing was hashed");
-        assert!(!pending_hash.done().await);
-        assert!(!submitter.submit(1, [bytes(10, 1)]).done().await);
+        assert!(!pending_hash.completion().await);
+        assert!(!submitter.submit(1, [bytes(10, 1)]).completion().await);
         assert!(threads.shared.table.lock().ready.is_empty());
         drop(other);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn many_streams_of_all_lengths_and_any_order_of_runs() {
+    async fn concurrent_streams_accept_runs_in_any_order() {
         for kernel in 0..Md5Lanes::all().len() {
             for threads in [1, 3] {
                 let kernel = Md5Lanes::all().swap_remove(kernel);
@@ -614,13 +625,13 @@ mod tests {
                             let lengths: Vec<usize> = (0..seed % 5)
                                 .map(|run| seed * 977 * (run + 1) % 150_000)
                                 .collect();
-                            let whole = bytes(lengths.iter().sum(), seed);
+                            let object = bytes(lengths.iter().sum(), seed);
                             let stream = threads.open(true);
-                            let mut at = 0;
+                            let mut offset = 0;
                             let mut runs: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
                             for (number, length) in lengths.iter().enumerate() {
-                                let run = &whole[at..at + length];
-                                at += length;
+                                let run = &object[offset..offset + length];
+                                offset += length;
                                 let (first, second) =
                                     run.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
                                 runs.push((number, vec![first.to_vec(), second.to_vec()]));
@@ -634,9 +645,9 @@ mod tests {
                                 tokio::task::yield_now().await;
                             }
                             for pending_hash in pending_hashes {
-                                assert!(pending_hash.done().await);
+                                assert!(pending_hash.completion().await);
                             }
-                            assert_eq!(stream.finish(), Some(sums(&whole)), "{seed}");
+                            assert_eq!(stream.finish(), Some(checksums(&object)), "{seed}");
                         })
                     })
                     .collect();

@@ -44,7 +44,7 @@ pub enum EtagKind {
 /// Creates ETag hashers, and owns the gateway's MD5 threads.
 pub(crate) struct EtagFactory {
     kind: EtagKind,
-    lanes: lanes::Md5Threads<Chunk>,
+    md5_threads: lanes::Md5Threads<Chunk>,
 }
 
 /// The digests to compute for one object.
@@ -76,14 +76,14 @@ pub(crate) enum Chunk {
     /// Data in a stripe's send buffer.
     Stripe(Frozen),
     /// Plaintext of an encrypted object.
-    Plain(PooledBuffer),
+    Plaintext(PooledBuffer),
 }
 
 impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Stripe(bytes) => bytes.as_ref(),
-            Self::Plain(bytes) => bytes.filled(),
+            Self::Plaintext(bytes) => bytes.filled(),
         }
     }
 }
@@ -92,11 +92,11 @@ impl AsRef<[u8]> for Chunk {
 pub(crate) struct EtagHasher {
     /// Running CRC-64/NVME. `None` if it is not needed, or is computed together with the MD5.
     crc64: Option<u64>,
-    fast: Option<Box<blake3::Hasher>>,
+    fast_hasher: Option<Box<blake3::Hasher>>,
     /// `None` if no MD5 is needed.
     md5: Option<lanes::Stream<Chunk>>,
     is_random: bool,
-    plain: PlaintextQueue,
+    plaintext_queue: PlaintextQueue,
 }
 
 /// Handle to one stripe's queued MD5 work.
@@ -111,7 +111,7 @@ impl EtagFactory {
     pub(crate) fn start(kind: EtagKind, counters: Arc<Counters>) -> std::io::Result<Self> {
         Ok(Self {
             kind,
-            lanes: lanes::Md5Threads::start(counters)?,
+            md5_threads: lanes::Md5Threads::start(counters)?,
         })
     }
 
@@ -127,13 +127,13 @@ impl EtagFactory {
         let fast = is_fast.then(|| Box::new(fast_hasher(bytes)));
         let has_md5 = md5 || !(is_fast || is_random);
         let crc_with_md5 = is_encrypted && has_md5 && !is_fast;
-        let md5 = has_md5.then(|| self.lanes.open(crc64 && crc_with_md5));
+        let md5 = has_md5.then(|| self.md5_threads.open(crc64 && crc_with_md5));
         EtagHasher {
             crc64: (crc64 && !crc_with_md5).then_some(0),
-            fast,
+            fast_hasher: fast,
             md5,
             is_random,
-            plain: PlaintextQueue::default(),
+            plaintext_queue: PlaintextQueue::default(),
         }
     }
 
@@ -178,10 +178,12 @@ impl EtagHasher {
     /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter with which
     /// to queue the stripe for it.
     pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
-        self.crc64 = self.crc64.map(|before| stripe.object_crc64(before));
-        if let Some(hasher) = &mut self.fast {
-            stripe.data_sums().for_each(|sum| {
-                hasher.update(&sum.to_le_bytes());
+        self.crc64 = self
+            .crc64
+            .map(|previous_crc| stripe.object_crc64(previous_crc));
+        if let Some(hasher) = &mut self.fast_hasher {
+            stripe.data_block_checksums().for_each(|crc| {
+                hasher.update(&crc.to_le_bytes());
             });
         }
         self.submitter()
@@ -190,17 +192,17 @@ impl EtagHasher {
     /// Adds the plaintext of an encrypted object's next package. Waits while too many packages are
     /// queued for hashing.
     pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
-        if self.crc64.is_some() || self.fast.is_some() {
-            let sum = crc64(package.filled());
-            self.crc64 = self
-                .crc64
-                .map(|before| crc64_combine(before, sum, package.filled().len() as u64));
-            if let Some(hasher) = &mut self.fast {
-                hasher.update(&sum.to_le_bytes());
+        if self.crc64.is_some() || self.fast_hasher.is_some() {
+            let crc = crc64(package.filled());
+            self.crc64 = self.crc64.map(|previous_crc| {
+                crc64_combine(previous_crc, crc, package.filled().len() as u64)
+            });
+            if let Some(hasher) = &mut self.fast_hasher {
+                hasher.update(&crc.to_le_bytes());
             }
         }
         match self.submitter() {
-            Some(submitter) => self.plain.hash(package, &submitter).await,
+            Some(submitter) => self.plaintext_queue.push(package, &submitter).await,
             None => Ok(()),
         }
     }
@@ -214,14 +216,14 @@ impl EtagHasher {
     /// Returns the digests. All submitted stripes must have been hashed.
     pub(crate) async fn finish(mut self) -> Result<ComputedDigests, HashError> {
         if let Some(submitter) = self.submitter() {
-            self.plain.finish(&submitter).await?;
+            self.plaintext_queue.finish(&submitter).await?;
         }
-        let hashed = self
+        let stream_digests = self
             .md5
             .map(|stream| stream.finish().ok_or(HashError))
             .transpose()?;
-        let (md5, crc64) = hashed.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
-        let fast = self.fast.map(|hasher| fast_etag(&hasher));
+        let (md5, crc64) = stream_digests.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
+        let fast = self.fast_hasher.map(|hasher| fast_etag(&hasher));
         let etag = self
             .is_random
             .then(random_etag)
@@ -269,8 +271,8 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
                 .unwrap_or_default()
                 .to_vec();
             padded.resize(geometry.shard_bytes, 0);
-            block_sums(&padded).iter().for_each(|sum| {
-                hasher.update(&sum.to_le_bytes());
+            block_sums(&padded).iter().for_each(|crc| {
+                hasher.update(&crc.to_le_bytes());
             });
         }
     }
@@ -309,7 +311,9 @@ mod tests {
     async fn encrypted_object_has_plaintext_or_random_etag() {
         let counters = Arc::<Counters>::default();
         let etags = EtagFactory::start(EtagKind::Md5, counters.clone()).unwrap();
-        let bytes: Vec<u8> = (0..5_000_000).map(|at| (at * 7 % 251) as u8).collect();
+        let bytes: Vec<u8> = (0..5_000_000)
+            .map(|index| (index * 7 % 251) as u8)
+            .collect();
         let expected = etags.digest_bytes(&bytes, WITH_MD5, &counters);
         let (mut seen, memory) = (Vec::new(), BufferPool::new(65_508));
         for (md5, crc64, is_random) in [
@@ -330,8 +334,8 @@ mod tests {
                 package.space(chunk.len()).copy_from_slice(chunk);
                 package.advance(chunk.len());
                 etag.add_plaintext(package).await.unwrap();
-                let held = etag.plain.pending_packages();
-                assert!(held <= 136, "{held} packages");
+                let pending = etag.plaintext_queue.pending_packages();
+                assert!(pending <= 136, "{pending} packages");
             }
             let digests = etag.finish().await.unwrap();
             assert_eq!(digests.crc64, expected.crc64.filter(|_| crc64));
@@ -371,12 +375,12 @@ mod tests {
         for kind in [EtagKind::Md5, EtagKind::Fast] {
             let etags = EtagFactory::start(kind, counters.clone()).unwrap();
             for length in [1_usize, 3904, 3905, 39_040, 39_041, 64 << 10] {
-                let bytes: Vec<u8> = (0..length).map(|at| (at * 7 % 251) as u8).collect();
+                let bytes: Vec<u8> = (0..length).map(|index| (index * 7 % 251) as u8).collect();
                 let geometry = StripeGeometry::new(length).unwrap();
                 let memory =
                     buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
                 let mut builder = StripeBuilder::new(memory.into(), geometry).unwrap();
-                builder.put(&bytes);
+                builder.append(&bytes);
                 assert!(builder.is_full());
                 let mut etag = etags.begin(length as u64, WITH_MD5);
                 let encoded = builder.encode(id, &*tenfour_erasure::best()).unwrap();
@@ -384,9 +388,9 @@ mod tests {
                 let stripe = encoded
                     .address(&[TargetId(1); TOTAL_SHARDS], Epoch(1))
                     .unwrap();
-                assert!(submitter.submit(0, &stripe).done().await);
-                let whole = etags.digest_bytes(&bytes, WITH_MD5, &counters);
-                assert_eq!(whole, etag.finish().await.unwrap(), "{length}");
+                assert!(submitter.submit(0, &stripe).completion().await);
+                let buffered_digests = etags.digest_bytes(&bytes, WITH_MD5, &counters);
+                assert_eq!(buffered_digests, etag.finish().await.unwrap(), "{length}");
             }
         }
     }

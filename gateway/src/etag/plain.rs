@@ -21,23 +21,25 @@ const PENDING_RUNS_TOTAL: usize = 16;
 /// One object's plaintext packages that await hashing.
 #[derive(Default)]
 pub(super) struct PlaintextQueue {
-    run: Vec<Chunk>,
+    current_run: Vec<Chunk>,
     /// Number of runs submitted so far.
-    runs: usize,
+    submitted_runs: usize,
     pending: VecDeque<PendingHash>,
 }
 
 impl PlaintextQueue {
     /// Queues the next package, and waits if too many runs are pending.
-    pub(super) async fn hash(
+    pub(super) async fn push(
         &mut self,
         package: PooledBuffer,
         submitter: &StripeSubmitter,
     ) -> Result<(), HashError> {
-        self.run.push(Chunk::Plain(package.for_other_thread()));
-        if self.run.len() == RUN_PACKAGES {
+        self.current_run
+            .push(Chunk::Plaintext(package.for_other_thread()));
+        if self.current_run.len() == RUN_PACKAGES {
             self.submit_run(submitter);
-            let limit = (PENDING_RUNS_TOTAL / submitter.0.streams()).max(PENDING_RUNS_PER_STREAM);
+            let limit =
+                (PENDING_RUNS_TOTAL / submitter.0.stream_count()).max(PENDING_RUNS_PER_STREAM);
             if self.pending.len() > limit {
                 self.wait(limit / 2).await?;
             }
@@ -47,16 +49,19 @@ impl PlaintextQueue {
 
     /// Submits the last run, and waits until all packages are hashed.
     pub(super) async fn finish(&mut self, submitter: &StripeSubmitter) -> Result<(), HashError> {
-        if !self.run.is_empty() {
+        if !self.current_run.is_empty() {
             self.submit_run(submitter);
         }
         self.wait(0).await
     }
 
     fn submit_run(&mut self, submitter: &StripeSubmitter) {
-        self.pending
-            .push_back(submitter.0.submit(self.runs, self.run.drain(..)));
-        self.runs += 1;
+        self.pending.push_back(
+            submitter
+                .0
+                .submit(self.submitted_runs, self.current_run.drain(..)),
+        );
+        self.submitted_runs += 1;
     }
 
     /// Waits until at most `max_pending` runs are pending. Runs are hashed in order, so awaiting
@@ -69,12 +74,12 @@ impl PlaintextQueue {
         else {
             return Ok(());
         };
-        last.done().await.then_some(()).ok_or(HashError)
+        last.completion().await.then_some(()).ok_or(HashError)
     }
 
     /// Returns an upper bound on the number of packages not yet hashed.
     #[cfg(test)]
     pub(super) fn pending_packages(&self) -> usize {
-        self.pending.len() * RUN_PACKAGES + self.run.len()
+        self.pending.len() * RUN_PACKAGES + self.current_run.len()
     }
 }

@@ -18,8 +18,8 @@ const LISTED_DISKS_MAX: usize = 8;
 /// The targets that a write should currently avoid.
 pub(super) struct UnavailableTargets<'a> {
     map: &'a ClusterMap,
-    rejecting: BTreeMap<TargetId, RejectReason>,
-    view: HealthView,
+    reject_reasons: BTreeMap<TargetId, RejectReason>,
+    health: HealthView,
     /// Also avoid targets that are slow, or that reject writes for a reason other than being full.
     strict: bool,
     /// Upper bound of [`Self::min_tolerance`].
@@ -50,8 +50,8 @@ impl<'a> UnavailableTargets<'a> {
         };
         Self {
             map,
-            rejecting: nodes.rejecting_targets(),
-            view,
+            reject_reasons: nodes.rejecting_targets(),
+            health: view,
             strict,
             min_tolerance_cap,
         }
@@ -69,7 +69,7 @@ impl<'a> UnavailableTargets<'a> {
     }
 
     pub(super) fn is_full(&self, target: TargetId) -> bool {
-        self.rejecting.get(&target) == Some(&RejectReason::Full)
+        self.reject_reasons.get(&target) == Some(&RejectReason::Full)
     }
 
     fn is_responsive(&self, target: TargetId) -> bool {
@@ -81,21 +81,21 @@ impl<'a> UnavailableTargets<'a> {
             return false;
         };
         if self.strict {
-            self.view.is_ready(node, target) && !self.is_out(target)
+            self.health.is_ready(node, target) && !self.is_out(target)
         } else {
-            self.view.is_connected(node)
+            self.health.is_connected(node)
         }
     }
 
     /// Returns whether this gateway knows of any full disk.
     pub(super) fn any_full(&self) -> bool {
-        self.rejecting
+        self.reject_reasons
             .values()
             .any(|reason| *reason == RejectReason::Full)
     }
 
     fn is_out(&self, target: TargetId) -> bool {
-        self.rejecting.get(&target) == Some(&RejectReason::Out)
+        self.reject_reasons.get(&target) == Some(&RejectReason::Out)
     }
 
     /// Returns the losses that the stripe must survive when disks are full. A slow disk on a
@@ -104,12 +104,12 @@ impl<'a> UnavailableTargets<'a> {
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disks = self.disks_per_node(|target| self.is_responsive(target));
         if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {
-            let responds = |target| {
+            let is_on_responsive_node = |target| {
                 self.map
                     .node_of(target)
                     .is_some_and(|node| disks.contains_key(&node))
             };
-            disks = self.disks_per_node(responds);
+            disks = self.disks_per_node(is_on_responsive_node);
         }
         Tolerance::for_layout(&disks.into_values().collect::<Vec<_>>())
             .floor()
@@ -142,17 +142,17 @@ impl<'a> UnavailableTargets<'a> {
 
     /// Whether enough nodes and disks have free space for another stripe.
     pub(super) fn has_enough_space(&self) -> bool {
-        let with_space = || {
+        let disks_with_space = || {
             self.disks_per_node(|target| !self.contains(target))
                 .into_values()
                 .collect::<Vec<_>>()
         };
-        !self.any_full() || self.min_tolerance().fits(&with_space())
+        !self.any_full() || self.min_tolerance().fits(&disks_with_space())
     }
 
     /// Returns whether these targets meet the minimum tolerance. Each undecided shard is assumed to
     /// get a node of its own.
-    pub(super) fn allows(&self, targets: &[Option<TargetId>; TOTAL_SHARDS]) -> bool {
+    pub(super) fn meets_min_tolerance(&self, targets: &[Option<TargetId>; TOTAL_SHARDS]) -> bool {
         if !self.any_full() {
             return true;
         }
@@ -216,7 +216,7 @@ mod tests {
     use tenfour_placement::{Node, NodeState, Target, TargetState};
 
     #[test]
-    fn stripe_started_without_a_node_is_accepted_after_it_returns() {
+    fn returning_node_does_not_reject_write_in_progress() {
         let mut map = ClusterMap::default();
         for id in 0..7 {
             let node = Node {
@@ -236,8 +236,8 @@ mod tests {
         }
         let with_nodes = |nodes: u32| UnavailableTargets {
             map: &map,
-            rejecting: [(TargetId(0), RejectReason::Full)].into(),
-            view: HealthView::all_connected(nodes),
+            reject_reasons: [(TargetId(0), RejectReason::Full)].into(),
+            health: HealthView::all_connected(nodes),
             strict: nodes < 7,
             min_tolerance_cap: Tolerance::MAX,
         };
@@ -247,15 +247,15 @@ mod tests {
             .collect();
         let targets = targets.try_into().unwrap();
         let started = with_nodes(6);
-        assert!(started.allows(&targets) && started.has_enough_space());
+        assert!(started.meets_min_tolerance(&targets) && started.has_enough_space());
         assert!(
-            !with_nodes(7).allows(&targets),
+            !with_nodes(7).meets_min_tolerance(&targets),
             "a new stripe must be spread over all seven nodes"
         );
         assert!(
             with_nodes(7)
                 .cap_tolerance(started.min_tolerance())
-                .allows(&targets)
+                .meets_min_tolerance(&targets)
         );
     }
 }

@@ -84,17 +84,17 @@ impl Placement {
         loop {
             for strict in [true, false] {
                 let unavailable = UnavailableTargets::current(stripe, map, &shared.nodes, strict);
-                let (fill, per_disk) = (shared.nodes.fill(), unavailable.shards_per_disk());
+                let (fill, max_per_disk) = (shared.nodes.fill(), unavailable.shards_per_disk());
                 let placement = Self::best_candidate(
                     map,
                     |target| unavailable.contains(target),
                     &fill,
-                    per_disk,
+                    max_per_disk,
                     seed,
                 );
-                if let Some(placement) =
-                    placement.filter(|placement| unavailable.allows(&placement.initial.map(Some)))
-                {
+                if let Some(placement) = placement.filter(|placement| {
+                    unavailable.meets_min_tolerance(&placement.initial.map(Some))
+                }) {
                     return Ok((placement, unavailable.min_tolerance()));
                 }
             }
@@ -117,7 +117,7 @@ impl Placement {
         map: &ClusterMap,
         is_unavailable: impl Fn(TargetId) -> bool,
         fill: &DiskFill,
-        per_disk: usize,
+        max_per_disk: usize,
         seed: u64,
     ) -> Option<Self> {
         let mut best: Option<(GroupId, Vec<ShardIndex>, u64)> = None;
@@ -136,9 +136,12 @@ impl Placement {
                 .collect();
             let excess = row.slots.iter().map(|slot| fill.excess(slot.target)).sum();
             let is_best = unavailable.is_empty() && excess == 0;
-            if best.as_ref().is_none_or(|(_, fewest, best_excess)| {
-                (unavailable.len(), excess) < (fewest.len(), *best_excess)
-            }) {
+            if best
+                .as_ref()
+                .is_none_or(|(_, best_unavailable, best_excess)| {
+                    (unavailable.len(), excess) < (best_unavailable.len(), *best_excess)
+                })
+            {
                 best = Some((group, unavailable, excess));
             }
             if is_best {
@@ -156,7 +159,7 @@ impl Placement {
         );
         let mut placed: Vec<TargetId> = Vec::with_capacity(TOTAL_SHARDS);
         let is_at_limit = |placed: &[TargetId], target| {
-            placed.iter().filter(|other| **other == target).count() >= per_disk
+            placed.iter().filter(|other| **other == target).count() >= max_per_disk
         };
         for (index, target) in ShardIndex::all().zip(home) {
             match unavailable.contains(&index) {
@@ -202,7 +205,7 @@ impl Placement {
             let node = map.node_of(*target)?;
             let earlier_shards = requested.iter().filter(|other| **other == node).count();
             // Usually this is the node's first shard, which needs no lookup of the slot count.
-            *has_slot = earlier_shards == 0 || earlier_shards < credits.slots_of(node);
+            *has_slot = earlier_shards == 0 || earlier_shards < credits.slot_count(node);
             if *has_slot {
                 requested.push(node);
             }
@@ -263,7 +266,7 @@ mod tests {
         for number in 0.. {
             let is_full = |target: TargetId| used[&target] >= capacity(target);
             let placement =
-                Placement::best_candidate(map, is_full, &fill, TOTAL_SHARDS, hash_of(number))
+                Placement::best_candidate(map, is_full, &fill, TOTAL_SHARDS, hash_number(number))
                     .unwrap();
             let nodes: BTreeSet<_> = placement
                 .initial
@@ -288,7 +291,7 @@ mod tests {
         unreachable!("some disk must eventually fill up")
     }
 
-    fn hash_of(number: u64) -> u64 {
+    fn hash_number(number: u64) -> u64 {
         number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
@@ -326,12 +329,12 @@ mod tests {
         // Both sizes have the same weight in the placement groups.
         let capacity = |target: TargetId| if target.0 < 10 { 1000 } else { 1900 };
         let free: Vec<u64> = map.targets.keys().map(|target| capacity(*target)).collect();
-        let best = free_capacity(&free).widest_bytes / TOTAL_SHARDS as u64;
+        let optimum = free_capacity(&free).full_tolerance_bytes / TOTAL_SHARDS as u64;
         let [untracked, tracked] =
             [false, true].map(|tracks_fill| count_wide_stripes(&map, capacity, tracks_fill));
         assert!(
-            tracked > best * 9 / 10 && tracked <= best,
-            "{tracked} of {best} wide stripes with fill tracking, {untracked} without"
+            tracked > optimum * 9 / 10 && tracked <= optimum,
+            "{tracked} of {optimum} wide stripes with fill tracking, {untracked} without"
         );
     }
 

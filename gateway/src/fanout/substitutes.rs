@@ -12,11 +12,14 @@ impl Fanout<'_> {
             .cap_tolerance(self.min_tolerance)
     }
 
-    /// Returns the home target of a shard in `moved`, if that target is available. Each entry is
+    /// Returns the home target of a shard in `retry_at_home`, if that target is available. Each entry is
     /// used only once.
-    pub(super) fn new_home(&mut self, index: ShardIndex) -> Option<TargetId> {
-        let at = self.moved.iter().position(|moved| *moved == index)?;
-        self.moved.swap_remove(at);
+    pub(super) fn take_home_target(&mut self, index: ShardIndex) -> Option<TargetId> {
+        let position = self
+            .retry_at_home
+            .iter()
+            .position(|moved| *moved == index)?;
+        self.retry_at_home.swap_remove(position);
         let home = self.placement.home[index.get()];
         if self.unavailable_targets(true).contains(home) {
             return None;
@@ -28,9 +31,9 @@ impl Fanout<'_> {
     /// Picks a substitute that keeps the stripe as widely spread as possible. Prefers a responsive
     /// target not yet tried for this shard, then any responsive target, then a slow one. Returns
     /// `None` if full disks would leave the stripe too narrow.
-    pub(super) fn substitute(&self, index: ShardIndex) -> Option<TargetId> {
+    pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<TargetId> {
         let nodes = &self.shared.nodes;
-        let late = UnavailableTargets::with_view(
+        let slow_or_unavailable = UnavailableTargets::with_view(
             self.stripe.id(),
             &self.map,
             nodes,
@@ -43,30 +46,34 @@ impl Fanout<'_> {
             .iter()
             .filter(|attempt| attempt.index == index);
         let tried: Vec<TargetId> = tried.map(|attempt| attempt.target).collect();
-        let (others, fill, seed) = (
+        let (other_targets, fill, seed) = (
             self.other_shard_targets(index, &unavailable),
             nodes.fill(),
             rand::random(),
         );
         let mut targets = self.expected_targets();
         targets[index.get()] = None;
-        let per_disk = unavailable.shards_per_disk();
+        let max_per_disk = unavailable.shards_per_disk();
         let is_at_limit = move |target| {
             targets
                 .iter()
                 .filter(|other| **other == Some(target))
                 .count()
-                >= per_disk
+                >= max_per_disk
         };
-        let levels = [(&late, &tried[..]), (&late, &[]), (&unavailable, &[])];
-        levels
+        let fallback_tiers = [
+            (&slow_or_unavailable, &tried[..]),
+            (&slow_or_unavailable, &[]),
+            (&unavailable, &[]),
+        ];
+        fallback_tiers
             .into_iter()
             .filter(|_| unavailable.has_enough_space())
             .find_map(|(excluded, tried)| {
                 let is_rejected = |target| {
                     excluded.contains(target)
                         || tried.contains(&target)
-                        || self.failed.contains(&target)
+                        || self.failed_targets.contains(&target)
                 };
                 let free_space = |target| {
                     if is_rejected(target) || is_at_limit(target) {
@@ -77,11 +84,11 @@ impl Fanout<'_> {
                 };
                 let (_, chosen) = self
                     .map
-                    .substitutes(&others, &[index], free_space, seed)?
+                    .substitutes(&other_targets, &[index], free_space, seed)?
                     .first()
                     .copied()?;
                 targets[index.get()] = Some(chosen);
-                unavailable.allows(&targets).then_some(chosen)
+                unavailable.meets_min_tolerance(&targets).then_some(chosen)
             })
     }
 
@@ -112,7 +119,7 @@ impl Fanout<'_> {
             .iter()
             .filter(|attempt| !attempt.finished && is_pending(&attempt.index));
         let failed = self
-            .failed
+            .failed_targets
             .iter()
             .copied()
             .filter(|target| !unavailable.is_full(*target));
@@ -150,7 +157,7 @@ impl Fanout<'_> {
             return Ok(());
         }
         let unavailable = self.unavailable_targets(false);
-        if unavailable.allows(&self.expected_targets()) {
+        if unavailable.meets_min_tolerance(&self.expected_targets()) {
             return Ok(());
         }
         if !unavailable.has_enough_space() {
@@ -161,7 +168,7 @@ impl Fanout<'_> {
         ))
     }
 
-    pub(super) fn out_of_targets(&self) -> FanoutError {
+    pub(super) fn no_targets_error(&self) -> FanoutError {
         let unavailable = self.unavailable_targets(false);
         if unavailable.has_enough_space() {
             self.timeout_error()

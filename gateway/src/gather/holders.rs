@@ -30,7 +30,7 @@ pub(super) struct FailedHolder {
 impl FailedHolder {
     /// Returns whether the holder has no good copy. Otherwise it was busy or disconnected, and may
     /// be retried.
-    fn is_final(&self) -> bool {
+    fn is_permanent(&self) -> bool {
         !matches!(
             self.reason,
             NodeError::Disconnected | NodeError::Busy | NodeError::Rejected(ShardError::Overloaded)
@@ -50,7 +50,7 @@ impl Gather {
     /// Updates which shards have a usable holder, and which of those are already late.
     pub(super) fn refresh_holders(&mut self) {
         for index in ShardIndex::all() {
-            let holder = self.holder(index);
+            let holder = self.next_holder(index);
             let shard = &mut self.shards[index.get()];
             shard.failed = holder.is_none();
             shard.late |= holder.is_some_and(|(_, is_ready)| !is_ready);
@@ -58,7 +58,7 @@ impl Gather {
     }
 
     /// Returns the next target to fetch a shard from, and whether it is ready.
-    pub(super) fn holder(&self, index: ShardIndex) -> Option<(TargetId, bool)> {
+    pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(TargetId, bool)> {
         if self.excluded_parity.contains(&index) {
             return None;
         }
@@ -72,10 +72,10 @@ impl Gather {
                 let node = self
                     .map
                     .node_of(target)
-                    .filter(|node| self.view.is_connected(*node))?;
+                    .filter(|node| self.health_view.is_connected(*node))?;
                 Some((
                     target,
-                    self.view.is_ready(node, target) && !self.map.is_lost(target),
+                    self.health_view.is_ready(node, target) && !self.map.is_lost(target),
                 ))
             })
     }
@@ -93,7 +93,7 @@ impl Gather {
     fn lacks_copy(&self, index: ShardIndex, target: TargetId) -> bool {
         self.failed_holders
             .iter()
-            .any(|failed| (failed.index, failed.target) == (index, target) && failed.is_final())
+            .any(|failed| (failed.index, failed.target) == (index, target) && failed.is_permanent())
     }
 
     fn has_failed(&self, index: ShardIndex, target: TargetId) -> bool {
@@ -136,8 +136,8 @@ impl Gather {
     /// Prepares a retry by re-evaluating the holders. Returns false if the retry timeout has
     /// passed, or too few shards can become available.
     pub(super) async fn retry_holders(&mut self) -> bool {
-        let until = (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.deadline());
-        let until = *self.retry.deadline.get_or_insert(until);
+        let retry_deadline = (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.deadline());
+        let retry_deadline = *self.retry.deadline.get_or_insert(retry_deadline);
         let backoff = self.retry.backoff;
         if backoff.is_zero() {
             if let Ok(map) = self.shared.metadata.refresh_map().await {
@@ -147,7 +147,7 @@ impl Gather {
             let reachable_shards = ShardIndex::all()
                 .filter(|index| !self.shards[index.get()].failed || self.may_recover(*index))
                 .count();
-            if reachable_shards < DATA_SHARDS || Instant::now() >= until {
+            if reachable_shards < DATA_SHARDS || Instant::now() >= retry_deadline {
                 return false;
             }
             // Responses that arrive during the backoff may be enough. A rejection does not end the
@@ -173,8 +173,8 @@ impl Gather {
     /// Makes busy and disconnected holders eligible again. Also called while waiting for late
     /// shards, which may never arrive over a silent link, whereas the others may have recovered.
     pub(super) fn recheck_connections(&mut self) {
-        self.view = self.shared.nodes.view_for_reading();
-        self.failed_holders.retain(FailedHolder::is_final);
+        self.health_view = self.shared.nodes.view_for_reading();
+        self.failed_holders.retain(FailedHolder::is_permanent);
         self.refresh_holders();
     }
 
@@ -203,7 +203,7 @@ impl Gather {
     }
 
     /// Logs why each shard is missing, and returns the error for an unreadable stripe.
-    pub(super) fn unavailable(&self) -> GatherError {
+    pub(super) fn unavailable_error(&self) -> GatherError {
         let reasons: Vec<String> = ShardIndex::all()
             .filter_map(|index| Some(format!("{index}: {}", self.missing_reason(index)?)))
             .collect();
@@ -239,7 +239,12 @@ impl Gather {
         ))
     }
 
-    pub(super) fn fetch_failed(&mut self, index: ShardIndex, target: TargetId, failure: NodeError) {
+    pub(super) fn handle_fetch_failure(
+        &mut self,
+        index: ShardIndex,
+        target: TargetId,
+        failure: NodeError,
+    ) {
         if let NodeError::Rejected(
             error @ (ShardError::Damaged | ShardError::NotFound | ShardError::UnknownTarget),
         ) = failure
@@ -265,7 +270,7 @@ impl Gather {
     pub(super) fn mark_failed(&mut self, failed: FailedHolder) {
         let index = failed.index;
         self.failed_holders.push(failed);
-        let holder = self.holder(index);
+        let holder = self.next_holder(index);
         let shard = &mut self.shards[index.get()];
         shard.failed = holder.is_none();
         shard.late = holder.is_some_and(|(_, is_ready)| !is_ready);

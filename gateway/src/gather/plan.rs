@@ -11,7 +11,7 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 pub(super) struct ShardRange {
     pub(super) index: ShardIndex,
     /// The requested range within the shard's payload.
-    pub(super) within: Range<usize>,
+    pub(super) payload_range: Range<usize>,
     /// The enclosing whole blocks. If all the shard's data is requested, this includes the padding,
     /// so that the shard can be checked against its digest.
     pub(super) blocks: Range<usize>,
@@ -21,7 +21,7 @@ pub(super) struct ShardRange {
 #[derive(Clone, Default, Debug)]
 pub(super) struct ShardState {
     /// Ranges of verified blocks, one per completed fetch.
-    pub(super) held: Vec<Range<usize>>,
+    pub(super) received: Vec<Range<usize>>,
     /// Blocks that were requested and have not arrived.
     pub(super) in_flight: Option<Range<usize>>,
     /// The shard is missing or damaged, or has no reachable holder.
@@ -33,15 +33,15 @@ pub(super) struct ShardState {
 impl ShardState {
     /// Forgets the held and in-flight blocks, but keeps the `failed` and `late` flags.
     pub(super) fn clear_blocks(&mut self) {
-        self.held.clear();
+        self.received.clear();
         self.in_flight = None;
     }
 
     pub(super) fn holds(&self, range: &Range<usize>) -> bool {
-        self.held.iter().any(|held| covers(held, range))
+        self.received.iter().any(|held| covers(held, range))
     }
 
-    fn expects(&self, range: &Range<usize>) -> bool {
+    fn is_in_flight(&self, range: &Range<usize>) -> bool {
         self.in_flight
             .as_ref()
             .is_some_and(|expected| covers(expected, range))
@@ -62,7 +62,7 @@ pub(super) enum FetchPlan {
 
 /// Maps a range of a stripe's data to ranges of its data shards.
 pub(super) fn needs(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
-    let part = |touched: tenfour_erasure::geometry::ShardRange| {
+    let to_shard_range = |touched: tenfour_erasure::geometry::ShardRange| {
         let is_whole = touched.within == (0..geometry.shard_data(touched.shard).len());
         let covered = if is_whole {
             0..geometry.shard_bytes
@@ -72,11 +72,11 @@ pub(super) fn needs(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardR
         let blocks = whole_blocks(covered, geometry.shard_bytes);
         Some(ShardRange {
             index: ShardIndex::new(touched.shard)?,
-            within: touched.within,
+            payload_range: touched.within,
             blocks,
         })
     };
-    geometry.touched(range).filter_map(part).collect()
+    geometry.touched(range).filter_map(to_shard_range).collect()
 }
 
 pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
@@ -84,7 +84,7 @@ pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
 }
 
 /// Returns whether all needed blocks are held or can be reconstructed from those held.
-pub(super) fn is_enough(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> bool {
+pub(super) fn has_enough_shards(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> bool {
     match blocks_to_rebuild(needs, shards) {
         None => true,
         Some((range, _)) => {
@@ -109,13 +109,13 @@ pub(super) fn blocks_to_rebuild(
 fn covering_range<'a>(
     needs: impl Iterator<Item = &'a ShardRange>,
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
-    let mut found: Option<(Range<usize>, Vec<ShardIndex>)> = None;
+    let mut combined: Option<(Range<usize>, Vec<ShardIndex>)> = None;
     for need in needs {
-        let (range, indexes) = found.get_or_insert_with(|| (need.blocks.clone(), Vec::new()));
+        let (range, indexes) = combined.get_or_insert_with(|| (need.blocks.clone(), Vec::new()));
         *range = union(range, &need.blocks);
         indexes.push(need.index);
     }
-    found
+    combined
 }
 
 fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
@@ -124,14 +124,14 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 
 /// Plans the next fetches. If no needed shard is lost, fetches only the needed blocks. Otherwise
 /// fetches the lost range from ten shards, reusing shards that are needed anyway.
-pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> FetchPlan {
+pub(super) fn plan_fetches(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> FetchPlan {
     let missing = || {
         needs
             .iter()
             .filter(|need| !shards[need.index.get()].holds(&need.blocks))
     };
     let needs_request = |need: &&ShardRange| {
-        !shards[need.index.get()].is_lost() && !shards[need.index.get()].expects(&need.blocks)
+        !shards[need.index.get()].is_lost() && !shards[need.index.get()].is_in_flight(&need.blocks)
     };
     let Some((range, lost)) =
         covering_range(missing().filter(|need| shards[need.index.get()].is_lost()))
@@ -143,37 +143,37 @@ pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) ->
                 .collect(),
         );
     };
-    let need_of = |index: ShardIndex| missing().find(|need| need.index == index);
+    let need_for = |index: ShardIndex| missing().find(|need| need.index == index);
     let mut fetches = Vec::new();
-    let mut sources = 0;
+    let mut source_count = 0;
     // Prefer shards that are needed anyway, then data over parity, which takes less computation.
-    let needed_first = ShardIndex::all().filter(|index| need_of(*index).is_some());
-    let others = ShardIndex::all().filter(|index| need_of(*index).is_none());
+    let needed_first = ShardIndex::all().filter(|index| need_for(*index).is_some());
+    let others = ShardIndex::all().filter(|index| need_for(*index).is_none());
     for index in needed_first.chain(others) {
         let shard = &shards[index.get()];
         if shard.holds(&range) {
-            sources += 1;
+            source_count += 1;
             continue;
         }
         if shard.is_lost() {
             continue;
         }
-        let is_expected = shard.expects(&range);
-        match need_of(index) {
-            _ if is_expected => sources += 1,
-            Some(need) if sources < DATA_SHARDS => {
+        let is_expected = shard.is_in_flight(&range);
+        match need_for(index) {
+            _ if is_expected => source_count += 1,
+            Some(need) if source_count < DATA_SHARDS => {
                 fetches.push((index, union(&need.blocks, &range)));
-                sources += 1;
+                source_count += 1;
             }
             Some(need) if needs_request(&need) => fetches.push((index, need.blocks.clone())),
-            None if sources < DATA_SHARDS => {
+            None if source_count < DATA_SHARDS => {
                 fetches.push((index, range.clone()));
-                sources += 1;
+                source_count += 1;
             }
             _ => {}
         }
     }
-    if sources >= DATA_SHARDS {
+    if source_count >= DATA_SHARDS {
         return FetchPlan::Fetch(fetches);
     }
     // Too few sources without the late shards, so request all of those and wait for them.
@@ -182,15 +182,15 @@ pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) ->
         if shard.failed || !shard.late || shard.holds(&range) {
             continue;
         }
-        sources += 1;
-        if !shard.expects(&range) {
+        source_count += 1;
+        if !shard.is_in_flight(&range) {
             let requested =
-                need_of(index).map_or_else(|| range.clone(), |need| union(&need.blocks, &range));
+                need_for(index).map_or_else(|| range.clone(), |need| union(&need.blocks, &range));
             fetches.push((index, requested));
         }
     }
     let may_arrive = lost.iter().all(|index| !shards[index.get()].failed);
-    if sources >= DATA_SHARDS || may_arrive {
+    if source_count >= DATA_SHARDS || may_arrive {
         FetchPlan::Fetch(fetches)
     } else {
         FetchPlan::Impossible
@@ -203,7 +203,7 @@ mod tests {
     use proptest::prelude::*;
     use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
 
-    const FULL: Range<usize> = 0..SHARD_BYTES_MAX;
+    const FULL_SHARD: Range<usize> = 0..SHARD_BYTES_MAX;
 
     fn shards() -> [ShardState; TOTAL_SHARDS] {
         std::array::from_fn(|_| ShardState::default())
@@ -213,8 +213,8 @@ mod tests {
         needs(StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap(), range)
     }
 
-    fn fetches(step: FetchPlan) -> Vec<(usize, Range<usize>)> {
-        match step {
+    fn fetches(plan: FetchPlan) -> Vec<(usize, Range<usize>)> {
+        match plan {
             FetchPlan::Fetch(fetches) => fetches
                 .into_iter()
                 .map(|(index, range)| (index.get(), range))
@@ -227,7 +227,7 @@ mod tests {
     fn small_range_fetches_one_block() {
         let needs = full_stripe(SHARD_BYTES_MAX + 20_000..SHARD_BYTES_MAX + 20_001);
         assert_eq!(
-            fetches(next(&needs, &shards())),
+            fetches(plan_fetches(&needs, &shards())),
             [(1, CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES)]
         );
     }
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn single_shard_object_needs_one_fetch() {
         let needs = needs(StripeGeometry::new(3904).unwrap(), 0..3904);
-        assert_eq!(fetches(next(&needs, &shards())), [(0, 0..3904)]);
+        assert_eq!(fetches(plan_fetches(&needs, &shards())), [(0, 0..3904)]);
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
         let mut shards = shards();
         shards[0].failed = true;
         shards[3].late = true;
-        let requested = fetches(next(&needs, &shards));
+        let requested = fetches(plan_fetches(&needs, &shards));
         let indexes: Vec<_> = requested.iter().map(|(index, _)| *index).collect();
         assert_eq!(indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
         assert!(
@@ -266,11 +266,11 @@ mod tests {
         for (index, range) in requested {
             shards[index].in_flight = Some(range);
         }
-        assert_eq!(fetches(next(&needs, &shards)), []);
+        assert_eq!(fetches(plan_fetches(&needs, &shards)), []);
         for shard in &mut shards {
-            shard.held.extend(shard.in_flight.take());
+            shard.received.extend(shard.in_flight.take());
         }
-        assert!(is_enough(&needs, &shards));
+        assert!(has_enough_shards(&needs, &shards));
     }
 
     #[test]
@@ -280,15 +280,15 @@ mod tests {
         for lost in [0, 4, 7, 12] {
             shards[lost].failed = true;
         }
-        let requested = fetches(next(&needs, &shards));
+        let requested = fetches(plan_fetches(&needs, &shards));
         assert_eq!(requested.len(), DATA_SHARDS);
         assert!(
             requested
                 .iter()
-                .all(|(index, range)| *range == FULL && ![0, 4, 7, 12].contains(index))
+                .all(|(index, range)| *range == FULL_SHARD && ![0, 4, 7, 12].contains(index))
         );
         shards[13].failed = true;
-        assert_eq!(next(&needs, &shards), FetchPlan::Impossible);
+        assert_eq!(plan_fetches(&needs, &shards), FetchPlan::Impossible);
     }
 
     #[test]
@@ -296,19 +296,19 @@ mod tests {
         let needs = full_stripe(0..STRIPE_DATA_BYTES_MAX);
         let mut shards = shards();
         for (index, shard) in shards.iter_mut().enumerate().take(DATA_SHARDS) {
-            shard.held.extend((index != 2).then_some(FULL));
-            shard.in_flight = (index == 2).then_some(FULL);
+            shard.received.extend((index != 2).then_some(FULL_SHARD));
+            shard.in_flight = (index == 2).then_some(FULL_SHARD);
         }
-        assert_eq!(fetches(next(&needs, &shards)), []);
+        assert_eq!(fetches(plan_fetches(&needs, &shards)), []);
         shards[2].late = true;
-        assert_eq!(fetches(next(&needs, &shards)), [(10, FULL)]);
-        shards[10].held.push(FULL);
+        assert_eq!(fetches(plan_fetches(&needs, &shards)), [(10, FULL_SHARD)]);
+        shards[10].received.push(FULL_SHARD);
         assert_eq!(
             blocks_to_rebuild(&needs, &shards).unwrap().1,
             [ShardIndex::new(2).unwrap()]
         );
-        assert!(is_enough(&needs, &shards));
-        shards[2].held.push(FULL);
+        assert!(has_enough_shards(&needs, &shards));
+        shards[2].received.push(FULL_SHARD);
         assert!(
             blocks_to_rebuild(&needs, &shards).is_none(),
             "the late shard arrived, so nothing needs rebuilding"
@@ -322,19 +322,19 @@ mod tests {
         for shard in &mut shards[0..5] {
             shard.late = true;
         }
-        let requested = fetches(next(&needs, &shards));
+        let requested = fetches(plan_fetches(&needs, &shards));
         assert_eq!(requested.len(), TOTAL_SHARDS);
         for shard in &mut shards {
             shard.failed = true;
         }
         shards[0].failed = false;
         assert_ne!(
-            next(&needs, &shards),
+            plan_fetches(&needs, &shards),
             FetchPlan::Impossible,
             "the needed shard may still arrive"
         );
         shards[0].failed = true;
-        assert_eq!(next(&needs, &shards), FetchPlan::Impossible);
+        assert_eq!(plan_fetches(&needs, &shards), FetchPlan::Impossible);
     }
 
     #[test]
@@ -342,13 +342,13 @@ mod tests {
         // The end of shard 2, all of shard 3 and the start of shard 4.
         let needs = full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
         let mut shards = shards();
-        assert_eq!(fetches(next(&needs, &shards)).len(), 3);
+        assert_eq!(fetches(plan_fetches(&needs, &shards)).len(), 3);
         shards[4].failed = true;
-        let requested = fetches(next(&needs, &shards));
+        let requested = fetches(plan_fetches(&needs, &shards));
         assert_eq!(requested.len(), DATA_SHARDS);
         assert!(
-            requested.contains(&(3, FULL))
-                && requested.contains(&(2, FULL))
+            requested.contains(&(3, FULL_SHARD))
+                && requested.contains(&(2, FULL_SHARD))
                 && requested.contains(&(0, 0..CRC_BLOCK_BYTES))
         );
     }
@@ -375,15 +375,15 @@ mod tests {
             for shard in &lost {
                 (shards[*shard].failed, shards[*shard].late) = (!is_late, is_late);
             }
-            let asked = fetches(next(&needs, &shards));
+            let asked = fetches(plan_fetches(&needs, &shards));
             prop_assert!(asked.len() <= DATA_SHARDS && asked.iter().all(|(index, _)| !lost.contains(index)));
             let is_degraded = needs.iter().any(|need| lost.contains(&need.index.get()));
             prop_assert_eq!(asked.len(), if is_degraded { DATA_SHARDS } else { needs.len() });
             for (index, range) in asked {
-                prop_assert!(shards[index].held.is_empty(), "asked twice");
-                shards[index].held.push(range);
+                prop_assert!(shards[index].received.is_empty(), "asked twice");
+                shards[index].received.push(range);
             }
-            prop_assert!(is_enough(&needs, &shards));
+            prop_assert!(has_enough_shards(&needs, &shards));
         }
 
         /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always
@@ -398,8 +398,8 @@ mod tests {
             let mut shards = shards();
             let mut asked = Vec::new();
             let mut order = order.iter().cycle();
-            while !is_enough(&needs, &shards) {
-                for (index, range) in fetches(next(&needs, &shards)) {
+            while !has_enough_shards(&needs, &shards) {
+                for (index, range) in fetches(plan_fetches(&needs, &shards)) {
                     shards[index].in_flight = Some(range.clone());
                     asked.push((index, range));
                 }
@@ -410,7 +410,7 @@ mod tests {
                 if lost.contains(&index) {
                     (shard.failed, shard.late) = (!is_late, is_late);
                 } else {
-                    shard.held.push(range);
+                    shard.received.push(range);
                 }
             }
         }

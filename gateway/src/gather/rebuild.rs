@@ -26,7 +26,8 @@ impl Gather {
     /// Reconstructs the missing blocks. Returns `None` if the result failed verification and other
     /// shards must be fetched.
     pub(super) fn rebuild(&mut self) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
-        let Some((range, missing)) = plan::blocks_to_rebuild(&self.needs, &self.shards) else {
+        let Some((range, missing)) = plan::blocks_to_rebuild(&self.needed_ranges, &self.shards)
+        else {
             return Ok(Some(Vec::new()));
         };
         let mut present: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
@@ -35,8 +36,8 @@ impl Gather {
             .iter()
             .filter(|chunk| plan::covers(&chunk.range, &range))
         {
-            let within = range.start - chunk.range.start..range.end - chunk.range.start;
-            present[chunk.index.get()] = chunk.bytes.get(within);
+            let range_in_chunk = range.start - chunk.range.start..range.end - chunk.range.start;
+            present[chunk.index.get()] = chunk.bytes.get(range_in_chunk);
         }
         let mut buffers: Vec<(usize, Vec<u8>)> = missing
             .iter()
@@ -51,7 +52,7 @@ impl Gather {
             .reconstruct(&present, &mut outputs)
             .map_err(|error| {
                 tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
-                self.unavailable()
+                self.unavailable_error()
             })?;
         self.shared
             .counters
@@ -87,21 +88,21 @@ impl Gather {
     fn exclude_next_parity(
         &mut self,
         range: &Range<usize>,
-        mismatched: ShardIndex,
+        mismatched_index: ShardIndex,
     ) -> Result<(), GatherError> {
-        let last = self.excluded_parity.last().copied();
+        let last_excluded = self.excluded_parity.last().copied();
         let mut parity = ShardIndex::all()
             .skip(DATA_SHARDS)
-            .filter(|index| Some(*index) > last);
+            .filter(|index| Some(*index) > last_excluded);
         let suspect = parity.find(|index| self.shards[index.get()].holds(range));
         let stripe = self.row.id;
         tracing::error!(
             %stripe,
-            index = %mismatched,
+            index = %mismatched_index,
             ?suspect,
             "reconstructed shard does not match its digest; retrying with other shards"
         );
-        let suspect = suspect.ok_or_else(|| self.unavailable())?;
+        let suspect = suspect.ok_or_else(|| self.unavailable_error())?;
         self.fetched.retain(|chunk| chunk.index != suspect);
         self.shards[suspect.get()].clear_blocks();
         self.excluded_parity.push(suspect);

@@ -14,7 +14,7 @@ use tenfour_types::Extent;
 
 /// Limits `remaining_bytes`, a range within an extent, to about `max_bytes`. Returns the limited range
 /// and the packages that cover it.
-pub(super) fn whole_packages(
+pub(super) fn limit_to_packages(
     requested: Range<usize>,
     max_bytes: usize,
     extent: &Extent,
@@ -43,9 +43,9 @@ pub(super) enum KeyState {
 pub(super) struct EncryptedPackages {
     extent: Extent,
     /// Number of the next package to decrypt.
-    next: u32,
+    next_package: u32,
     /// Plaintext bytes to skip at the start of the next package.
-    skipped: usize,
+    skip_bytes: usize,
     remaining_bytes: usize,
     stored: VecDeque<Bytes>,
     /// Created when the first package is decrypted.
@@ -62,8 +62,8 @@ impl EncryptedPackages {
         let PackageRange { first, skipped, .. } = *covering;
         Self {
             extent,
-            next: first,
-            skipped,
+            next_package: first,
+            skip_bytes: skipped,
             remaining_bytes: requested,
             stored: stored.into(),
             opener: None,
@@ -101,23 +101,24 @@ impl EncryptedPackages {
         packages: usize,
         memory: &BufferPool,
     ) -> Result<Bytes, DecryptError> {
-        let end = self.skipped + self.remaining_bytes;
+        let end = self.skip_bytes + self.remaining_bytes;
         let packages = packages.min(end.div_ceil(PLAIN_BYTES));
         let mut plain = memory.take(self.bytes().min(packages * PLAIN_BYTES));
         for _ in 0..packages {
             let package = self.take_package();
             let opener = self.opener.get_or_insert_with(|| key.opener(&self.extent));
-            let opened = opener.open(self.next, &package, plain.space(PLAIN_BYTES))?;
-            plain.advance(opened);
-            self.next += 1;
+            let plaintext_len =
+                opener.open(self.next_package, &package, plain.space(PLAIN_BYTES))?;
+            plain.advance(plaintext_len);
+            self.next_package += 1;
         }
         let plain = Bytes::from_owner(plain);
-        let requested = self.skipped..end.min(plain.len());
+        let requested = self.skip_bytes..end.min(plain.len());
         if requested.is_empty() {
             return Err(DecryptError);
         }
         self.remaining_bytes -= requested.len();
-        self.skipped = 0;
+        self.skip_bytes = 0;
         // Copy small results, so that a slow client does not pin whole packages.
         let is_small = requested.len() < plain.len() / 2;
         Ok(if is_small {
@@ -180,7 +181,7 @@ mod tests {
         let memory = BufferPool::new(2 * PLAIN_BYTES);
         while read.len() < range.len() {
             let rest = range.start + read.len()..range.end;
-            let (requested, covering) = whole_packages(rest.clone(), max_bytes, extent);
+            let (requested, covering) = limit_to_packages(rest.clone(), max_bytes, extent);
             assert!(
                 requested.start == rest.start
                     && (requested.len() >= max_bytes || requested.end == rest.end)

@@ -60,7 +60,7 @@ async fn renew_while_current(gateway: Gateway, object: ObjectVersion, mut ticket
     loop {
         sleep(gateway.shared.read_renewal_interval).await;
         match renew(&gateway, &object).await {
-            Ok(Some(newer)) => ticket = newer,
+            Ok(Some(new_ticket)) => ticket = new_ticket,
             Ok(None) => break,
             Err(error) => tracing::debug!(%error, "failed to renew a read ticket; will retry"),
         }

@@ -66,15 +66,15 @@ mod tests {
             headers: Headers::default(),
             body: Body::Extents(Vec::new()),
         };
-        let whole = ObjectView {
+        let view = ObjectView {
             manifest,
             parts: None,
             segments: Vec::new(),
             attributes: Attributes::default(),
         };
-        assert_eq!(resolve_range(ReadRange::Part(1), &whole).unwrap(), (0, 10));
+        assert_eq!(resolve_range(ReadRange::Part(1), &view).unwrap(), (0, 10));
         assert!(matches!(
-            resolve_range(ReadRange::Part(2), &whole),
+            resolve_range(ReadRange::Part(2), &view),
             Err(ReadError::NoSuchPart)
         ));
     }

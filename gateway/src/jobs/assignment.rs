@@ -35,12 +35,13 @@ pub(crate) fn unexpected_response() -> MetadataError {
 /// Returns the leases of the live gateways, sorted.
 fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     let is_alive = |lease: &LeaseId| {
-        let silent = status
+        let since_last_heartbeat = status
             .holders_silent_ms
             .get(lease)
             .copied()
             .map(Duration::from_millis);
-        silent.is_none_or(|silent| silent < LIVENESS_TIMEOUT.scaled())
+        since_last_heartbeat
+            .is_none_or(|since_last_heartbeat| since_last_heartbeat < LIVENESS_TIMEOUT.scaled())
     };
     let mut live: Vec<LeaseId> = status
         .gateways()

@@ -90,8 +90,8 @@ impl Gateway {
 
     /// Allocates a unique backup number; rejected if another backup has been started in the
     /// meantime. A crash leaves the number unused.
-    async fn begin_backup(&self, begin: ClusterCommand) -> Result<u64, BackupError> {
-        match self.metadata().cluster(begin).await?? {
+    async fn begin_backup(&self, command: ClusterCommand) -> Result<u64, BackupError> {
+        match self.metadata().cluster(command).await?? {
             ClusterDone::Backup(number) => Ok(number),
             _ => Err(MetadataError::Rejected(
                 "unexpected response type from the metadata service".to_owned(),
@@ -107,7 +107,7 @@ impl Gateway {
         &self,
         series: &Series,
     ) -> Result<Option<BackupInfo>, BackupError> {
-        let Some((newest, since)) = series.increment_base() else {
+        let Some((newest, base_positions)) = series.increment_base() else {
             return Ok(None);
         };
         let number = self
@@ -116,7 +116,7 @@ impl Gateway {
             })
             .await?;
         hold::acquire(self).await?;
-        let Some(exports) = self.metadata().export_since(&since).await? else {
+        let Some(exports) = self.metadata().export_since(&base_positions).await? else {
             return Ok(None);
         };
         let (id, retention) = (series.state.full.series, series.retention);
@@ -124,7 +124,7 @@ impl Gateway {
             number,
             series: id,
             base: newest.number,
-            lost: None,
+            lost_disks: None,
             retention,
         };
         let backup = self.store_backup(backup, exports, None).await?;
@@ -154,7 +154,7 @@ impl Gateway {
                 number,
                 series: 0,
                 base: 0,
-                lost: None,
+                lost_disks: None,
                 retention,
             };
             return self
@@ -177,7 +177,7 @@ impl Gateway {
             number,
             series,
             base: 0,
-            lost: Some(lost),
+            lost_disks: Some(lost),
             retention,
         };
         self.store_backup(backup, self.metadata().export_all().await?, rate_limit)
@@ -196,7 +196,7 @@ impl Gateway {
             number,
             series,
             base: after,
-            lost,
+            lost_disks: lost,
             retention,
         } = backup;
         let taken_ms = now_ms();
@@ -206,7 +206,7 @@ impl Gateway {
             gateway: self,
             sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
             number,
-            next: 1,
+            next_chunk: 1,
             rate_limit,
         };
         let since = exports
@@ -233,7 +233,7 @@ impl Gateway {
                 .map(|part| (part.group, part.applied))
                 .collect(),
         };
-        let (catalogue, finish) = if series == 0 {
+        let (catalogue, finish_command) = if series == 0 {
             (
                 catalogue.to_bytes(),
                 ClusterCommand::FinishBackup {
@@ -263,7 +263,7 @@ impl Gateway {
         writer.write(chunk_stripe_id(number, 0), catalogue).await?;
         // 2. The backup is now restorable, even before it is recorded: a crash leaves one that
         //    `status` does not show.
-        self.metadata().cluster(finish).await??;
+        self.metadata().cluster(finish_command).await??;
         tracing::info!(
             number,
             after,
@@ -282,7 +282,7 @@ struct PendingBackup {
     /// For an incremental backup: the number of its base.
     base: u64,
     /// For a full backup from level 3 on: the targets that are permanently out of service.
-    lost: Option<Vec<TargetId>>,
+    lost_disks: Option<Vec<TargetId>>,
     /// Older backups may be removed once this one completes.
     retention: Duration,
 }
@@ -303,7 +303,7 @@ struct Writer<'a> {
     sealer: Arc<Sealer>,
     number: u64,
     /// Number of the next chunk.
-    next: u64,
+    next_chunk: u64,
     /// Rate limit in bytes per second.
     rate_limit: Option<u64>,
 }
@@ -311,10 +311,10 @@ struct Writer<'a> {
 impl Writer<'_> {
     /// Writes one group's snapshot.
     async fn write_snapshot(&mut self, mut export: Export) -> Result<GroupSnapshot, BackupError> {
-        let mut part = GroupSnapshot {
+        let mut snapshot = GroupSnapshot {
             group: export.group,
             applied: export.applied,
-            first_chunk: self.next,
+            first_chunk: self.next_chunk,
             chunks: 0,
             bytes: 0,
         };
@@ -323,7 +323,7 @@ impl Writer<'_> {
             let chunk = export.next().await?;
             let is_end = chunk.is_none();
             let chunk = chunk.unwrap_or_default();
-            part.bytes += chunk.len() as u64;
+            snapshot.bytes += chunk.len() as u64;
             pending.extend_from_slice(&chunk);
             while pending.len() >= CHUNK_BYTES_MAX || (is_end && !pending.is_empty()) {
                 let rest = pending.split_off(pending.len().min(CHUNK_BYTES_MAX));
@@ -331,16 +331,16 @@ impl Writer<'_> {
                 let duration = self.rate_limit.map(|rate_limit| {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
                 });
-                let next = Instant::now() + duration.unwrap_or_default();
-                self.write(chunk_stripe_id(self.number, self.next), content)
+                let next_write_at = Instant::now() + duration.unwrap_or_default();
+                self.write(chunk_stripe_id(self.number, self.next_chunk), content)
                     .await?;
                 // Pace each chunk separately, so that delays are not made up for in a burst.
-                sleep_until(next).await;
-                self.next += 1;
-                part.chunks += 1;
+                sleep_until(next_write_at).await;
+                self.next_chunk += 1;
+                snapshot.chunks += 1;
             }
             if is_end {
-                return Ok(part);
+                return Ok(snapshot);
             }
         }
     }
@@ -359,7 +359,7 @@ impl Writer<'_> {
             .map_err(|error| store_error(&error))?;
         let mut builder = StripeBuilder::new(memory, geometry)
             .ok_or_else(|| BackupError::Store("no buffer is available".to_owned()))?;
-        builder.put(&sealed);
+        builder.append(&sealed);
         let encoded = builder.encode_yielding(stripe, &*shared.codec).await;
         let encoded = encoded.map_err(|error| store_error(&error))?;
         fan_out(shared, encoded, |_| {})

@@ -16,7 +16,7 @@ use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::encryption::bucket_default::Rule;
 use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange};
+use tenfour_ops::transfer::{AuthorizedBucket, ReadError, ReadRange};
 use tenfour_ops::{Backend as _, OpError, reading};
 use tenfour_types::level::ENCRYPT_IN_PLACE;
 use tenfour_types::limits::{LIST_KEYS_MAX, PUT_BYTES_MAX};
@@ -63,8 +63,8 @@ impl Gateway {
         scope: &Scope,
         mut report: impl FnMut(&Progress, &VersionEntry, Option<OpError>),
     ) -> Result<Progress, OpError> {
-        let allowed = self.metadata().require_level(ENCRYPT_IN_PLACE).await;
-        allowed.map_err(|error| OpError::LevelTooLow(error.to_string()))?;
+        let level_check = self.metadata().require_level(ENCRYPT_IN_PLACE).await;
+        level_check.map_err(|error| OpError::LevelTooLow(error.to_string()))?;
         let config = self.refresh_config().await?;
         let bucket = access.resolve_bucket(self).await?;
         let mode = Rule::from_settings(&config.settings_of(bucket.id))
@@ -130,7 +130,7 @@ impl Gateway {
         let (mut attempt, mut backoff) = (1, FIRST_BACKOFF.scaled());
         loop {
             match self.encrypt_version(access, mode, entry).await {
-                Err(error) if is_gone(&error) => return Ok(false),
+                Err(error) if is_replaced_or_deleted(&error) => return Ok(false),
                 Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => {
                     sleep(backoff).await;
                 }
@@ -173,13 +173,13 @@ impl Gateway {
         // Size and checksums of each part. Parts are written separately, since an extent cannot
         // span two of them.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
-        let (mut after, mut more) = (0, head.parts.is_some());
-        if !more {
+        let (mut after, mut has_more) = (0, head.parts.is_some());
+        if !has_more {
             parts.push((head.manifest.size, head.manifest.checksums.clone()));
         }
-        while more {
+        while has_more {
             let source_version = (source, head.attributes.id);
-            let page = reading::parts(
+            let page = reading::list_parts(
                 self,
                 access,
                 &key,
@@ -188,7 +188,7 @@ impl Gateway {
                 LIST_KEYS_MAX as u32,
             )
             .await?;
-            (after, more) = (
+            (after, has_more) = (
                 page.parts.last().map_or(after, |part| part.number),
                 page.has_more,
             );
@@ -212,17 +212,17 @@ impl Gateway {
         for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
             let range = ReadRange::From(offset, Some(offset + size));
             offset += size;
-            let reading = self.get_version(access, &key, Some(version), range).await?;
-            if reading.manifest.version != source {
+            let opened_object = self.get_version(access, &key, Some(version), range).await?;
+            if opened_object.manifest.version != source {
                 return Err(OpError::PreconditionFailed);
             }
             let mut relay = Relay::new(
-                Box::new(reading.body),
+                Box::new(opened_object.body),
                 size,
-                checksums.iter().map(|sum| sum.kind).collect(),
+                checksums.iter().map(|checksum| checksum.kind).collect(),
             );
             let outcome = self
-                .write_stripes(group, &mut write_encryption.seal(&mut relay))
+                .write_stripes(group, &mut write_encryption.attach_key(&mut relay))
                 .await;
             let (summary, durable) = outcome.map_err(|error| relay.root_cause(error))?;
             // The plaintext is about to be released, and it is the only other copy.
@@ -244,7 +244,7 @@ impl Gateway {
             extents,
             stripes,
         };
-        let command = |_: &OpenBucket, _| IndexCommand::Encrypt {
+        let command = |_: &AuthorizedBucket, _| IndexCommand::Encrypt {
             bucket,
             key: key.clone(),
             version,
@@ -264,7 +264,7 @@ impl Gateway {
 }
 
 /// Whether a client replaced or deleted the version.
-fn is_gone(error: &OpError) -> bool {
+fn is_replaced_or_deleted(error: &OpError) -> bool {
     matches!(
         error,
         OpError::PreconditionFailed

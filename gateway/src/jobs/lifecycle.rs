@@ -145,25 +145,27 @@ impl LifecycleScanner {
         if now_ms == 0 {
             return Ok(());
         }
-        let (saved, midnight_ms) = (
+        let (saved_progress, midnight_ms) = (
             self.progress(group).await?,
             midnight_before(now_ms, self.day),
         );
-        if saved.is_done && saved.midnight_ms >= midnight_ms {
+        if saved_progress.is_done && saved_progress.midnight_ms >= midnight_ms {
             return Ok(());
         }
         let is_assigned = self.gateway.is_assigned(group).await?;
-        if !is_assigned && !stall.is_stalled(&saved, Instant::now(), self.takeover_timeout()) {
+        if !is_assigned
+            && !stall.is_stalled(&saved_progress, Instant::now(), self.takeover_timeout())
+        {
             return Ok(());
         }
-        let is_new_round = saved.is_done || saved.midnight_ms == 0;
+        let is_new_round = saved_progress.is_done || saved_progress.midnight_ms == 0;
         let progress = if is_new_round {
             LifecycleRound {
                 midnight_ms,
                 ..Default::default()
             }
         } else {
-            saved
+            saved_progress
         };
         Round::new(self, group, is_assigned, now_ms, progress)
             .run()
@@ -179,7 +181,7 @@ impl LifecycleScanner {
     /// Returns the first bucket with enabled rules whose id is at least `from`.
     fn next_bucket_with_rules(&self, from: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
-        let buckets = config.buckets_with(tenfour_ops::lifecycle::DOCUMENT);
+        let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT);
         buckets.range(from..).find_map(|(bucket, ())| {
             let settings = config.settings.get(bucket)?;
             let rules = self.rules_cache.get(*bucket, settings)?;
@@ -228,7 +230,9 @@ impl StallDetector {
     /// Returns whether the round's progress has been unchanged for `timeout`.
     fn is_stalled(&mut self, progress: &LifecycleRound, now: Instant, timeout: Duration) -> bool {
         match &self.0 {
-            Some((previous, since)) if previous == progress => now - *since >= timeout,
+            Some((previous, unchanged_since)) if previous == progress => {
+                now - *unchanged_since >= timeout
+            }
             _ => {
                 self.0 = Some((progress.clone(), now));
                 false
@@ -252,16 +256,16 @@ mod tests {
             midnight_ms: 1,
             ..LifecycleRound::default()
         };
-        let moved = LifecycleRound {
+        let advanced = LifecycleRound {
             rows: 7,
             ..round.clone()
         };
         for (progress, seconds, is_stalled) in [
             (&round, 0, false),
             (&round, 899, false),
-            (&moved, 900, false),
-            (&moved, 1799, false),
-            (&moved, 1800, true),
+            (&advanced, 900, false),
+            (&advanced, 1799, false),
+            (&advanced, 1800, true),
         ] {
             assert_eq!(
                 stall.is_stalled(progress, started + Duration::from_secs(seconds), timeout),

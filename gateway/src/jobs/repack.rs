@@ -26,7 +26,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_ops::counters::count;
 use tenfour_ops::transfer::{
-    AccessError, Authorize, OpenBucket, ReadError, ReadRange, Sink as _, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BodyStream as _, ReadError, ReadRange, WriteError,
 };
 use tenfour_types::level::REPACKING;
 use tenfour_types::{BucketId, ChecksumKind, MetaGroupId, VersionRef};
@@ -153,10 +153,10 @@ impl Gateway {
                 return Err(unexpected_response());
             };
             let RepackPage {
-                candidates: found,
-                after: next,
+                candidates,
+                after: next_marker,
             } = page;
-            for object in found {
+            for object in candidates {
                 // Batch by size class, so that no object is too large for its stripe.
                 let batch = batches
                     .entry(object.extent.bytes.next_power_of_two())
@@ -166,10 +166,10 @@ impl Gateway {
                     moved += self.repack_batch(group, batch).await;
                 }
             }
-            if next.is_none() {
+            if next_marker.is_none() {
                 return Ok(moved);
             }
-            after = next;
+            after = next_marker;
             sleep((started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
         }
     }
@@ -185,16 +185,17 @@ impl Gateway {
     /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects
     /// are skipped; if the rest no longer fill a stripe, they stay in `batch`.
     async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<Repackable>) -> usize {
-        let reading = std::mem::take(batch).into_iter().map(|object| async move {
-            let read = self.read_object(&object).await;
-            read.inspect_err(|error| log_skipped(&object, error))
+        let reads = std::mem::take(batch).into_iter().map(|object| async move {
+            let loaded_objects = self.read_object(&object).await;
+            loaded_objects
+                .inspect_err(|error| log_skipped(&object, error))
                 .ok()
                 .map(|small| (object, small))
         });
-        let reading = futures::stream::iter(reading).buffered(CONCURRENT_READS_MAX);
-        let read: Vec<(Repackable, SmallObject)> =
-            reading.filter_map(std::future::ready).collect().await;
-        let (objects, small): (Vec<_>, Vec<_>) = read.into_iter().unzip();
+        let reads = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
+        let loaded_objects: Vec<(Repackable, SmallObject)> =
+            reads.filter_map(std::future::ready).collect().await;
+        let (objects, small): (Vec<_>, Vec<_>) = loaded_objects.into_iter().unzip();
         if !is_full(small.iter().map(|small| small.bytes.len())) {
             *batch = objects;
             return 0;
@@ -218,7 +219,7 @@ impl Gateway {
 
     async fn read_object(&self, object: &Repackable) -> Result<SmallObject, RepackError> {
         let authorizer = InternalAccess(object.bucket);
-        let mut reading = self
+        let mut opened_object = self
             .get_version(
                 &authorizer,
                 &object.key,
@@ -226,7 +227,7 @@ impl Gateway {
                 ReadRange::All,
             )
             .await?;
-        let key = match reading.attributes.encryption.as_deref() {
+        let key = match opened_object.attributes.encryption.as_deref() {
             Some(encryption) => Some(
                 self.shared
                     .keys
@@ -236,34 +237,34 @@ impl Gateway {
             None => None,
         };
         if let Some(key) = &key {
-            reading.body.unlock(key.clone());
+            opened_object.body.unlock(key.clone());
         }
-        let size = reading.manifest.size;
+        let size = opened_object.manifest.size;
         let mut small = self
             .packer
             .reserve(size, key.as_ref())
             .await?
             .ok_or(WriteError::Overloaded)?;
         let mut rest = small.bytes.as_mut_slice();
-        while let Some(bytes) = reading.body.next().await.transpose()? {
-            let (destination, after) = std::mem::take(&mut rest)
+        while let Some(bytes) = opened_object.body.next().await.transpose()? {
+            let (destination, remainder) = std::mem::take(&mut rest)
                 .split_at_mut_checked(bytes.len())
                 .ok_or(RepackError::Changed)?;
             destination.copy_from_slice(&bytes);
-            rest = after;
+            rest = remainder;
         }
         if !rest.is_empty() {
             return Err(RepackError::Changed);
         }
         // Do not persist data that was corrupted in memory after it was verified.
-        let checksum = reading
+        let checksum = opened_object
             .manifest
             .checksums
             .iter()
             .find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
-        let is_same =
+        let checksum_matches =
             checksum.is_none_or(|checksum| checksum.value == crc64(&small.bytes).to_be_bytes());
-        if is_same {
+        if checksum_matches {
             Ok(small)
         } else {
             Err(RepackError::Changed)
@@ -278,10 +279,10 @@ impl Gateway {
             extent,
             batch: _held,
             ..
-        } = handle.done().await?;
+        } = handle.wait().await?;
         let authorizer = InternalAccess(object.bucket);
         let authorized = self.authorize(&authorizer).await?;
-        let command = |bucket: &OpenBucket, _| IndexCommand::Repack {
+        let command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
             key: object.key.clone(),
             version: version_of(object),

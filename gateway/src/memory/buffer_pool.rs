@@ -38,14 +38,23 @@ impl BufferPool {
     /// Returns an empty buffer for `bytes` bytes. Much smaller or larger requests get an exact,
     /// unpooled allocation, so that a small long-lived buffer wastes no memory.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
-        let fits = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
-        let idle = fits.then(|| self.idle.lock().pop_back()).flatten();
-        let memory =
-            idle.unwrap_or_else(|| vec![0; if fits { self.buffer_bytes } else { bytes }].into());
+        let is_poolable = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
+        let idle = is_poolable.then(|| self.idle.lock().pop_back()).flatten();
+        let memory = idle.unwrap_or_else(|| {
+            vec![
+                0;
+                if is_poolable {
+                    self.buffer_bytes
+                } else {
+                    bytes
+                }
+            ]
+            .into()
+        });
         PooledBuffer {
             memory,
             filled: 0,
-            pool: fits.then(|| self.clone()),
+            pool: is_poolable.then(|| self.clone()),
             is_cross_thread: false,
         }
     }

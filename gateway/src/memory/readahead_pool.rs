@@ -29,7 +29,7 @@ pub(crate) struct ReadaheadPool {
 
 #[derive(Default)]
 struct Entries {
-    next: u64,
+    next_sequence: u64,
     by_age: BTreeMap<Key, Arc<dyn Reclaim>>,
 }
 
@@ -41,13 +41,13 @@ trait Reclaim: Send + Sync {
 
 impl<T: Readahead> Reclaim for Mutex<Option<T>> {
     fn reclaim(&self) -> usize {
-        let taken = self.lock().take();
-        taken.map_or(0, |taken| taken.bytes())
+        let data = self.lock().take();
+        data.map_or(0, |data| data.bytes())
     }
 }
 
 /// A reader's handle to its entry. Dropping it removes the entry.
-pub(crate) struct Pooled<T> {
+pub(crate) struct ReadaheadHandle<T> {
     pool: Arc<ReadaheadPool>,
     key: Key,
     readahead: Arc<Mutex<Option<T>>>,
@@ -69,13 +69,13 @@ impl ReadaheadPool {
         self: &Arc<Self>,
         readahead: T,
         gathered_at: Instant,
-    ) -> Pooled<T> {
+    ) -> ReadaheadHandle<T> {
         let readahead = Arc::new(Mutex::new(Some(readahead)));
         let mut entries = self.entries.lock();
-        entries.next += 1;
-        let key = (gathered_at, entries.next);
+        entries.next_sequence += 1;
+        let key = (gathered_at, entries.next_sequence);
         entries.by_age.insert(key, readahead.clone());
-        Pooled {
+        ReadaheadHandle {
             pool: self.clone(),
             key,
             readahead,
@@ -93,14 +93,14 @@ impl ReadaheadPool {
     }
 }
 
-impl<T> Pooled<T> {
+impl<T> ReadaheadHandle<T> {
     /// Takes the data back, unless it has been evicted.
     pub(crate) fn take(self) -> Option<T> {
         self.readahead.lock().take()
     }
 }
 
-impl<T> Drop for Pooled<T> {
+impl<T> Drop for ReadaheadHandle<T> {
     fn drop(&mut self) {
         self.pool.entries.lock().by_age.remove(&self.key);
     }

@@ -46,8 +46,8 @@ enum LinkState {
 }
 
 impl LinkState {
-    fn is(&self, link: &Link) -> bool {
-        matches!(self, Self::Connected(known) if known.id() == link.id())
+    fn is_link(&self, link: &Link) -> bool {
+        matches!(self, Self::Connected(node_credits) if node_credits.id() == link.id())
     }
 }
 
@@ -73,8 +73,8 @@ impl Credits {
         self: &Arc<Self>,
         nodes: &[NodeId],
     ) -> Result<Vec<Credit>, NodeUnavailable> {
-        let (grant, granted) = oneshot::channel();
-        let (ticket, served) = {
+        let (sender, receiver) = oneshot::channel();
+        let (ticket, allocations) = {
             let mut table = self.table.lock();
             if nodes.iter().any(|node| !table.nodes.contains_key(node)) {
                 return Err(NodeUnavailable);
@@ -89,25 +89,25 @@ impl Credits {
                 }
             }
             (
-                table.queue.join(nodes, grant),
+                table.queue.join(nodes, sender),
                 table.serve(self, nodes.to_vec()),
             )
         };
-        deliver(served);
+        deliver(allocations);
         let _guard = QueueGuard {
             credits: self,
             ticket,
         };
-        granted.await.map_err(|_| NodeUnavailable)
+        receiver.await.map_err(|_| NodeUnavailable)
     }
 
     /// Returns the total number of slots that a node has granted.
-    pub(crate) fn slots_of(&self, node: NodeId) -> usize {
+    pub(crate) fn slot_count(&self, node: NodeId) -> usize {
         self.table
             .lock()
             .nodes
             .get(&node)
-            .map_or(0, |known| known.slots)
+            .map_or(0, |node_credits| node_credits.slots)
     }
 
     /// Registers a new connection and its slots.
@@ -117,7 +117,7 @@ impl Credits {
             .enumerate()
             .map(|(slot, remote)| (slot as u16, *remote))
             .collect();
-        let served = {
+        let allocations = {
             let mut table = self.table.lock();
             let node = link.node();
             table.nodes.insert(
@@ -130,7 +130,7 @@ impl Credits {
             );
             table.serve(self, vec![node])
         };
-        deliver(served);
+        deliver(allocations);
     }
 
     /// Marks a node as dormant until its slots are requested. Returns false, and changes nothing,
@@ -140,7 +140,10 @@ impl Credits {
         if table.queue.first(node).is_some() {
             return false;
         }
-        let slots: usize = table.nodes.get(&node).map_or(0, |known| known.slots);
+        let slots: usize = table
+            .nodes
+            .get(&node)
+            .map_or(0, |node_credits| node_credits.slots);
         let link_state = LinkState::Dormant(Arc::clone(dormancy));
         table.nodes.insert(
             node,
@@ -155,7 +158,7 @@ impl Credits {
 
     /// Handles a closed connection: fails the node's waiters, which may unblock those behind them.
     pub(super) fn close(self: &Arc<Self>, link: &Link) {
-        self.remove_node(link.node(), |state| state.is(link));
+        self.remove_node(link.node(), |state| state.is_link(link));
     }
 
     /// Handles a failure to reconnect a dormant node, like a closed connection.
@@ -164,44 +167,44 @@ impl Credits {
     }
 
     fn remove_node(self: &Arc<Self>, node: NodeId, matches: impl Fn(&LinkState) -> bool) {
-        let served = {
+        let allocations = {
             let mut table = self.table.lock();
             if !table
                 .nodes
                 .get(&node)
-                .is_some_and(|known| matches(&known.link_state))
+                .is_some_and(|node_credits| matches(&node_credits.link_state))
             {
                 return;
             }
             table.nodes.remove(&node);
-            let mut changed = Vec::new();
-            while let Some(waiting) = table
+            let mut changed_nodes = Vec::new();
+            while let Some(entry) = table
                 .queue
                 .first(node)
                 .and_then(|ticket| table.queue.leave(ticket))
             {
-                changed.extend(waiting.nodes);
+                changed_nodes.extend(entry.nodes);
             }
-            table.serve(self, changed)
+            table.serve(self, changed_nodes)
         };
-        deliver(served);
+        deliver(allocations);
     }
 
     /// Returns a slot to the free list.
     pub(super) fn put(self: &Arc<Self>, link: &Link, slot: u16, remote: Remote) {
-        let served = {
+        let allocations = {
             let mut table = self.table.lock();
             match table
                 .nodes
                 .get_mut(&link.node())
-                .filter(|known| known.link_state.is(link))
+                .filter(|node_credits| node_credits.link_state.is_link(link))
             {
-                Some(known) => known.free.push_back((slot, remote)),
+                Some(node_credits) => node_credits.free.push_back((slot, remote)),
                 None => return,
             }
             table.serve(self, vec![link.node()])
         };
-        deliver(served);
+        deliver(allocations);
     }
 
     /// Returns the number of free credits on all nodes.
@@ -210,7 +213,7 @@ impl Credits {
             .lock()
             .nodes
             .values()
-            .map(|known| known.free.len())
+            .map(|node_credits| node_credits.free.len())
             .sum()
     }
 }
@@ -223,31 +226,31 @@ struct QueueGuard<'a> {
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        let served = {
+        let allocations = {
             let mut table = self.credits.table.lock();
             let Some(cancelled) = table.queue.leave(self.ticket) else {
                 return;
             };
             table.serve(self.credits, cancelled.nodes)
         };
-        deliver(served);
+        deliver(allocations);
     }
 }
 
 /// Must be called outside the lock: if a waiter is gone, its credits are dropped, which takes the
 /// lock.
-fn deliver(served: Vec<Allocation>) {
-    for (grant, credits) in served {
-        drop(grant.send(credits));
+fn deliver(allocations: Vec<Allocation>) {
+    for (sender, credits) in allocations {
+        drop(sender.send(credits));
     }
 }
 
 impl Table {
     /// Serves waiters after credits were returned, or a waiter left, at the `changed` nodes. A
     /// waiter that can never be satisfied fails, so that it does not block others.
-    fn serve(&mut self, owner: &Arc<Credits>, mut changed: Vec<NodeId>) -> Vec<Allocation> {
-        let mut served = Vec::new();
-        while let Some(node) = changed.pop() {
+    fn serve(&mut self, owner: &Arc<Credits>, mut changed_nodes: Vec<NodeId>) -> Vec<Allocation> {
+        let mut allocations = Vec::new();
+        while let Some(node) = changed_nodes.pop() {
             let Some((ticket, nodes)) = self.queue.ready_at(node) else {
                 continue;
             };
@@ -255,12 +258,12 @@ impl Table {
             if credits.is_none() && self.has_slots_for(nodes) {
                 continue;
             }
-            if let Some(waiting) = self.queue.leave(ticket) {
-                served.extend(credits.map(|credits| (waiting.waiter, credits)));
-                changed.extend(waiting.nodes);
+            if let Some(entry) = self.queue.leave(ticket) {
+                allocations.extend(credits.map(|credits| (entry.waiter, credits)));
+                changed_nodes.extend(entry.nodes);
             }
         }
-        served
+        allocations
     }
 
     /// Returns whether each node has as many slots as requested, free or not. A new connection may
@@ -268,11 +271,11 @@ impl Table {
     fn has_slots_for(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
             let requested = nodes.iter().filter(|other| *other == node).count();
-            let known = self
+            let node_credits = self
                 .nodes
                 .get(node)
-                .filter(|known| matches!(known.link_state, LinkState::Connected(_)));
-            known.is_none_or(|known| requested <= known.slots)
+                .filter(|node_credits| matches!(node_credits.link_state, LinkState::Connected(_)));
+            node_credits.is_none_or(|node_credits| requested <= node_credits.slots)
         })
     }
 }
@@ -283,8 +286,8 @@ fn take(
     nodes: &[NodeId],
     owner: &Arc<Credits>,
 ) -> Option<Vec<Credit>> {
-    let enough = nodes.iter().enumerate().all(|(position, node)| {
-        let before = nodes
+    let has_enough = nodes.iter().enumerate().all(|(position, node)| {
+        let earlier_requests = nodes
             .get(..position)
             .unwrap_or_default()
             .iter()
@@ -292,19 +295,19 @@ fn take(
             .count();
         credits_by_node
             .get(node)
-            .is_some_and(|known| known.free.len() > before)
+            .is_some_and(|node_credits| node_credits.free.len() > earlier_requests)
     });
-    if !enough {
+    if !has_enough {
         return None;
     }
     nodes
         .iter()
         .map(|node| {
-            let known = credits_by_node.get_mut(node)?;
-            let LinkState::Connected(link) = &known.link_state else {
+            let node_credits = credits_by_node.get_mut(node)?;
+            let LinkState::Connected(link) = &node_credits.link_state else {
                 return None;
             };
-            let (slot, remote) = known.free.pop_front()?;
+            let (slot, remote) = node_credits.free.pop_front()?;
             Some(Credit {
                 link: link.clone(),
                 slot,
@@ -336,9 +339,9 @@ impl Credit {
         {
             // Nothing was posted, so the slot is unused, and dropping `self` returns it.
             Err(failure @ NodeError::Busy) => Err(failure),
-            posted => {
+            result => {
                 self.owner = None;
-                posted
+                result
             }
         }
     }
@@ -364,9 +367,9 @@ mod tests {
     async fn open(credits: &Arc<Credits>, node: u32, slots: usize) -> Arc<Link> {
         let config = DomainConfig::new(Provider::Tcp, "credits", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
-        let at: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
-        let mut listener = domain.listen(&at).await.unwrap();
-        let at = listener.local_endpoint();
+        let endpoint: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
+        let mut listener = domain.listen(&endpoint).await.unwrap();
+        let endpoint = listener.local_endpoint();
         let accepted = async {
             listener
                 .accept()
@@ -376,8 +379,10 @@ mod tests {
                 .await
                 .unwrap()
         };
-        let (connection, _) =
-            tokio::join!(domain.connect(&at, ConnectOptions::default()), accepted);
+        let (connection, _) = tokio::join!(
+            domain.connect(&endpoint, ConnectOptions::default()),
+            accepted
+        );
         let link = Arc::new(Link::new(NodeId(node), connection.unwrap(), slots));
         credits.open(
             link.clone(),
@@ -399,8 +404,8 @@ mod tests {
         open(&credits, 1, 3).await;
         let mut used = Vec::new();
         for _ in 0..6 {
-            let one = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-            used.extend(one.iter().map(|credit| credit.slot));
+            let one_slot_request = credits.acquire_all(&[NodeId(1)]).await.unwrap();
+            used.extend(one_slot_request.iter().map(|credit| credit.slot));
         }
         assert_eq!(used, [0, 1, 2, 0, 1, 2]);
     }
@@ -410,7 +415,7 @@ mod tests {
         let credits = Arc::new(Credits::default());
         let first_link = open(&credits, 1, 1).await;
         open(&credits, 2, 1).await;
-        let held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
+        let held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut first = pin!(credits.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut first).is_pending());
         {
@@ -419,7 +424,7 @@ mod tests {
                 poll!(&mut second).is_pending(),
                 "the second waiter overtook the first"
             );
-            drop(held);
+            drop(held_credits);
             assert!(poll!(&mut first).is_ready() && poll!(&mut second).is_ready());
         }
         assert_eq!(credits.free_count(), 2);
@@ -448,12 +453,17 @@ mod tests {
         let credits = Arc::new(Credits::default());
         open(&credits, 1, 2).await;
         let _held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut two = pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]));
-        let mut one = pin!(credits.acquire_all(&[NodeId(1)]));
-        assert!(poll!(&mut two).is_pending() && poll!(&mut one).is_pending());
+        let mut two_slot_request = pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]));
+        let mut one_slot_request = pin!(credits.acquire_all(&[NodeId(1)]));
+        assert!(
+            poll!(&mut two_slot_request).is_pending() && poll!(&mut one_slot_request).is_pending()
+        );
         open(&credits, 1, 1).await;
-        assert!(matches!(poll!(&mut two), Poll::Ready(Err(NodeUnavailable))));
-        assert!(matches!(poll!(&mut one), Poll::Ready(Ok(_))));
+        assert!(matches!(
+            poll!(&mut two_slot_request),
+            Poll::Ready(Err(NodeUnavailable))
+        ));
+        assert!(matches!(poll!(&mut one_slot_request), Poll::Ready(Ok(_))));
         // A new request that still assumes two slots fails as well.
         assert!(matches!(
             poll!(pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]))),
@@ -468,33 +478,36 @@ mod tests {
         open(&credits, 2, 1).await;
         dormancy.enter();
         assert!(credits.set_dormant(NodeId(1), &dormancy));
-        let mut both = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
-        assert!(poll!(&mut both).is_pending());
+        let mut two_node_request = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
+        assert!(poll!(&mut two_node_request).is_pending());
         assert!(
             poll!(pin!(dormancy.woken())).is_ready(),
             "the dormant node should be woken"
         );
         let link = open(&credits, 1, 1).await;
-        assert_eq!(both.await.unwrap().len(), 2);
+        assert_eq!(two_node_request.await.unwrap().len(), 2);
 
-        let held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
+        let held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut waiting = Box::pin(credits.acquire_all(&[NodeId(1)]));
         assert!(poll!(&mut waiting).is_pending());
         assert!(
             !credits.set_dormant(NodeId(1), &dormancy),
             "a node with a waiter must not become dormant"
         );
-        drop(held);
+        drop(held_credits);
         drop(waiting.await.unwrap());
         assert!(credits.set_dormant(NodeId(1), &dormancy));
-        assert_eq!(credits.slots_of(NodeId(1)), 1);
+        assert_eq!(credits.slot_count(NodeId(1)), 1);
         credits.close(&link);
-        let mut one = pin!(credits.acquire_all(&[NodeId(1)]));
+        let mut one_slot_request = pin!(credits.acquire_all(&[NodeId(1)]));
         assert!(
-            poll!(&mut one).is_pending(),
+            poll!(&mut one_slot_request).is_pending(),
             "closing the old connection should not affect the waiter"
         );
         credits.wake_failed(NodeId(1));
-        assert!(matches!(poll!(&mut one), Poll::Ready(Err(NodeUnavailable))));
+        assert!(matches!(
+            poll!(&mut one_slot_request),
+            Poll::Ready(Err(NodeUnavailable))
+        ));
     }
 }

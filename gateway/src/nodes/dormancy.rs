@@ -81,8 +81,8 @@ impl Dormancy {
     }
 
     /// Whether the node was woken more than `after` ago and is still not connected.
-    pub(super) fn is_late(&self, after: Duration) -> bool {
-        matches!(*self.state.lock(), State::Waking(since) if since.elapsed() > after)
+    pub(super) fn is_late(&self, threshold: Duration) -> bool {
+        matches!(*self.state.lock(), State::Waking(woken_at) if woken_at.elapsed() > threshold)
     }
 }
 

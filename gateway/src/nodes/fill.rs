@@ -65,7 +65,7 @@ impl DiskFill {
             free: used
                 .map(|(id, used)| (id, (FILL_UNITS - used).max(1)))
                 .collect(),
-            excess_units: excess_units.filter(|(_, more)| *more > 0).collect(),
+            excess_units: excess_units.filter(|(_, excess)| *excess > 0).collect(),
         }
     }
 

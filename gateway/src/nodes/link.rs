@@ -4,7 +4,7 @@
 //! may still write to. Revoking that grant under a late write would break the whole connection.
 
 use super::Inbox;
-use super::outstanding::{Late, Outstanding, RequestKind};
+use super::outstanding::{Lateness, OutstandingRequests, RequestKind};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -60,26 +60,26 @@ pub(crate) struct Link {
 struct State {
     stores: HashMap<u16, PendingStore>,
     requests: HashMap<u32, PendingRequest>,
-    last_request: u32,
-    outstanding: Outstanding,
+    last_request_id: u32,
+    outstanding: OutstandingRequests,
     /// Time of the last request other than a probe.
     last_used: Instant,
-    probing: bool,
-    dead: bool,
+    is_probing: bool,
+    is_dead: bool,
 }
 
 struct PendingStore {
     target: TargetId,
     inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
-    since: Instant,
+    sent_at: Instant,
     /// Held but not awaited: the node's response gives the same information more cheaply.
     _completion: Option<Completion<()>>,
 }
 
 struct PendingRequest {
     kind: RequestKind,
-    since: Instant,
+    sent_at: Instant,
     waiter: Waiter,
     _completion: Option<Completion<()>>,
 }
@@ -111,11 +111,11 @@ impl Link {
         let state = State {
             stores: HashMap::new(),
             requests: HashMap::new(),
-            last_request: 0,
-            outstanding: Outstanding::new(slots),
+            last_request_id: 0,
+            outstanding: OutstandingRequests::new(slots),
             last_used: Instant::now(),
-            probing: false,
-            dead: false,
+            is_probing: false,
+            is_dead: false,
         };
         Self {
             node,
@@ -139,8 +139,8 @@ impl Link {
     }
 
     /// Whether the link is idle and has not been used for `after`.
-    pub(super) fn is_unused(&self, after: Duration) -> bool {
-        self.is_idle() && self.state.lock().last_used.elapsed() >= after
+    pub(super) fn is_unused(&self, threshold: Duration) -> bool {
+        self.is_idle() && self.state.lock().last_used.elapsed() >= threshold
     }
 
     pub(super) fn id(&self) -> u64 {
@@ -153,19 +153,19 @@ impl Link {
 
     /// Reports whether the node or its targets have requests that got no response within `after`.
     /// Stores count only if `include_stores` is set.
-    pub(super) fn late(&self, after: Duration, include_stores: bool) -> Late {
+    pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
         self.state
             .lock()
             .outstanding
-            .late(after, include_stores, Instant::now())
+            .lateness(threshold, include_stores, Instant::now())
     }
 
     /// Whether nothing has been received for `after` despite outstanding requests.
-    pub(super) fn is_silent(&self, after: Duration) -> bool {
+    pub(super) fn is_silent(&self, threshold: Duration) -> bool {
         self.state
             .lock()
             .outstanding
-            .is_silent(after, Instant::now())
+            .is_silent(threshold, Instant::now())
     }
 
     /// Writes a record for `target` into a staging slot.
@@ -173,7 +173,7 @@ impl Link {
         &self,
         target: TargetId,
         slot: u16,
-        to: Remote,
+        remote: Remote,
         record: Frozen,
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
@@ -190,18 +190,18 @@ impl Link {
                 target,
                 inbox: inbox.clone(),
                 tag,
-                since: now,
+                sent_at: now,
                 _completion: None,
             };
             state.stores.insert(slot, store);
         }
         // `None` means that the send queue is full, which happens only if the node has stopped
         // draining it.
-        let posted = self
+        let post_result = self
             .connection
-            .post_write(record, to, Some(u32::from(slot)))
+            .post_write(record, remote, Some(u32::from(slot)))
             .now_or_never();
-        let failure = match posted {
+        let failure = match post_result {
             Some(Ok(completion)) => {
                 if let Some(store) = self.state.lock().stores.get_mut(&slot) {
                     store._completion = Some(completion);
@@ -246,7 +246,7 @@ impl Link {
                 NodeError::Disconnected
             }
         })?;
-        let into = grant.remote();
+        let destination = grant.remote();
         let waiter = Waiter::Fetch {
             grant,
             inbox: inbox.clone(),
@@ -260,7 +260,7 @@ impl Link {
                     shard,
                     offset,
                     bytes,
-                    into,
+                    into: destination,
                 }
             } else if level > Level::FIRST {
                 ToNode::FetchAtEpoch {
@@ -269,7 +269,7 @@ impl Link {
                     shard,
                     offset,
                     bytes,
-                    into,
+                    into: destination,
                 }
             } else {
                 ToNode::Fetch {
@@ -277,7 +277,7 @@ impl Link {
                     shard,
                     offset,
                     bytes,
-                    into,
+                    into: destination,
                 }
             }
         })
@@ -295,7 +295,7 @@ impl Link {
 
     /// Sends a liveness probe, unless one is outstanding.
     pub(super) fn probe(&self) {
-        if std::mem::replace(&mut self.state.lock().probing, true) {
+        if std::mem::replace(&mut self.state.lock().is_probing, true) {
             return;
         }
         // If the probe cannot be sent, the node is already known to be unresponsive.
@@ -321,13 +321,13 @@ impl Link {
             if !matches!(waiter, Waiter::Probe) {
                 state.last_used = now;
             }
-            state.last_request = state.last_request.wrapping_add(1);
-            let number = state.last_request;
+            state.last_request_id = state.last_request_id.wrapping_add(1);
+            let number = state.last_request_id;
             state.requests.insert(
                 number,
                 PendingRequest {
                     kind,
-                    since: now,
+                    sent_at: now,
                     waiter,
                     _completion: None,
                 },
@@ -382,14 +382,14 @@ impl Link {
             },
             urgent,
         );
-        ResponseLatency::Store(store.since.elapsed())
+        ResponseLatency::Store(store.sent_at.elapsed())
     }
 
     /// Delivers the response to request `number`.
     pub(super) fn complete_request(&self, number: u32, message: FromNode) -> ResponseLatency {
         let pending = {
             let mut state = self.state.lock();
-            state.probing = false;
+            state.is_probing = false;
             let pending = state.requests.remove(&number);
             if let Some(pending) = &pending {
                 state
@@ -398,7 +398,10 @@ impl Link {
             }
             pending
         };
-        let Some(PendingRequest { since, waiter, .. }) = pending else {
+        let Some(PendingRequest {
+            sent_at, waiter, ..
+        }) = pending
+        else {
             return ResponseLatency::Other;
         };
         match (waiter, message) {
@@ -408,7 +411,7 @@ impl Link {
                     .map_err(NodeError::Rejected);
                 let urgent = result.is_err();
                 inbox.deliver(FetchResponse { tag, result }, urgent);
-                return ResponseLatency::Fetch(since.elapsed());
+                return ResponseLatency::Fetch(sent_at.elapsed());
             }
             (Waiter::Fetch { inbox, tag, .. }, _) => {
                 inbox.deliver(
@@ -432,9 +435,9 @@ impl Link {
         let matches = |pending: &mut PendingRequest| match &pending.waiter {
             Waiter::Fetch {
                 inbox: pending_inbox,
-                tag: number,
+                tag: pending_tag,
                 ..
-            } => Arc::ptr_eq(pending_inbox, inbox) && *number == tag,
+            } => Arc::ptr_eq(pending_inbox, inbox) && *pending_tag == tag,
             _ => false,
         };
         let mut state = self.state.lock();
@@ -453,7 +456,7 @@ impl Link {
     pub(super) fn fail(&self) {
         let (stores, requests) = {
             let mut state = self.state.lock();
-            state.dead = true;
+            state.is_dead = true;
             (
                 std::mem::take(&mut state.stores),
                 std::mem::take(&mut state.requests),
@@ -484,7 +487,7 @@ impl Link {
 
 impl State {
     fn check_alive(&self) -> Result<(), NodeError> {
-        if self.dead {
+        if self.is_dead {
             Err(NodeError::Disconnected)
         } else {
             Ok(())

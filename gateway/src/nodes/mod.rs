@@ -58,8 +58,8 @@ pub(crate) struct NodesConfig {
     pub(crate) down_after: Duration,
     /// Interval at which better endpoints are retried for a node that is connected over a fallback.
     pub(crate) upgrade_interval: Duration,
-    pub(crate) stores: LatencyTracker,
-    pub(crate) fetches: LatencyTracker,
+    pub(crate) store_latency: LatencyTracker,
+    pub(crate) fetch_latency: LatencyTracker,
 }
 
 /// A snapshot of which nodes and targets are responsive.
@@ -71,11 +71,11 @@ pub(crate) struct HealthView(Arc<HealthSnapshot>);
 struct HealthSnapshot {
     connected: Vec<NodeId>,
     /// Nodes that have been silent for longer than the hedge threshold.
-    late: Vec<NodeId>,
+    late_nodes: Vec<NodeId>,
     /// Targets that have been silent that long, even if their nodes respond.
     late_targets: Vec<TargetId>,
     /// Number of nodes that are late or have late targets.
-    slow_nodes: usize,
+    slow_node_count: usize,
 }
 
 impl HealthView {
@@ -83,10 +83,10 @@ impl HealthView {
     /// the parity count and a third of all nodes, since the cause is then elsewhere.
     pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
-        let is_late = snapshot.late.binary_search(&node).is_ok()
+        let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
             || snapshot.late_targets.binary_search(&target).is_ok();
         let slow_max = PARITY_SHARDS.max(snapshot.connected.len() / 3);
-        self.is_connected(node) && (!is_late || snapshot.slow_nodes > slow_max)
+        self.is_connected(node) && (!is_late || snapshot.slow_node_count > slow_max)
     }
 
     /// Returns a view in which nodes `0..nodes` are connected.
@@ -118,7 +118,7 @@ pub(crate) struct Shared {
     credits: Arc<Credits>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Number of dormant peers.
-    dormant: Arc<AtomicUsize>,
+    dormant_count: Arc<AtomicUsize>,
     /// Cached views for writes and for reads.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
     rejections: RecentRejections,
@@ -136,7 +136,7 @@ impl Shared {
             domain,
             credits: Arc::new(Credits::default()),
             peers: RwLock::default(),
-            dormant: Arc::default(),
+            dormant_count: Arc::default(),
             cached_views: Default::default(),
             rejections: RecentRejections::default(),
             fill: ArcSwap::default(),
@@ -171,7 +171,7 @@ impl Nodes {
                 .peers
                 .read()
                 .values()
-                .filter(|peer| peer.is_expected())
+                .filter(|peer| peer.is_up_in_map())
                 .count()
             && Instant::now() < deadline
         {
@@ -182,7 +182,7 @@ impl Nodes {
     pub(crate) fn ready_count(&self) -> usize {
         let down_after: Duration = self.shared.config.down_after;
         let is_responsive = |peer: &&Arc<Peer>| match peer.link() {
-            Some(link) => !link.late(down_after, true).node,
+            Some(link) => !link.lateness(down_after, true).node,
             None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_after),
         };
         self.shared
@@ -209,14 +209,14 @@ impl Nodes {
     }
 
     fn start_waking(&self, map: &ClusterMap, row: &StripeRow) -> Vec<Arc<Peer>> {
-        if self.shared.dormant.load(Ordering::Relaxed) == 0 {
+        if self.shared.dormant_count.load(Ordering::Relaxed) == 0 {
             return Vec::new();
         }
         let holders = ShardIndex::all().filter_map(|index| map.holders(row, index).next());
         let dormant: Vec<Arc<Peer>> = {
             let peers = self.shared.peers.read();
-            let found = holders.filter_map(|target| peers.get(&map.node_of(target)?));
-            found
+            let holder_peers = holders.filter_map(|target| peers.get(&map.node_of(target)?));
+            holder_peers
                 .filter(|peer| peer.dormancy().is_dormant())
                 .cloned()
                 .collect()
@@ -262,7 +262,7 @@ impl Nodes {
         // Hold the lock while computing, so that concurrent callers share the result.
         let mut cached = self.shared.cached_views[slot].lock();
         match &*cached {
-            Some((since, view)) if since.elapsed() < VIEW_CACHE_TTL => view.clone(),
+            Some((computed_at, view)) if computed_at.elapsed() < VIEW_CACHE_TTL => view.clone(),
             _ => cached.insert((Instant::now(), compute())).1.clone(),
         }
     }
@@ -277,19 +277,19 @@ impl Nodes {
                 if peer.dormancy().is_dormant() {
                     let is_late: bool = peer.dormancy().is_late(late_after);
                     view.connected.push(*node);
-                    view.late.extend(is_late.then_some(*node));
-                    view.slow_nodes += usize::from(is_late);
+                    view.late_nodes.extend(is_late.then_some(*node));
+                    view.slow_node_count += usize::from(is_late);
                 }
                 continue;
             };
-            let late = link.late(late_after, include_stores);
+            let late = link.lateness(late_after, include_stores);
             view.connected.push(*node);
-            view.slow_nodes += usize::from(late.node || !late.targets.is_empty());
-            view.late.extend(late.node.then_some(*node));
+            view.slow_node_count += usize::from(late.node || !late.targets.is_empty());
+            view.late_nodes.extend(late.node.then_some(*node));
             view.late_targets.extend(late.targets);
         }
         view.connected.sort_unstable();
-        view.late.sort_unstable();
+        view.late_nodes.sort_unstable();
         view.late_targets.sort_unstable();
         HealthView(Arc::new(view))
     }
@@ -300,12 +300,12 @@ impl Nodes {
 
     /// Time after which a store is overdue.
     pub(crate) fn store_hedge_delay(&self) -> Duration {
-        self.shared.config.stores.hedge_delay()
+        self.shared.config.store_latency.hedge_delay()
     }
 
     /// Time after which a fetch is overdue.
     pub(crate) fn fetch_hedge_delay(&self) -> Duration {
-        self.shared.config.fetches.hedge_delay()
+        self.shared.config.fetch_latency.hedge_delay()
     }
 
     /// Records that a target rejected a shard.
@@ -390,7 +390,7 @@ async fn monitor(nodes: Nodes, metadata: Metadata) {
         for link in nodes
             .view()
             .0
-            .late
+            .late_nodes
             .iter()
             .filter_map(|node| nodes.link(*node))
         {
@@ -408,8 +408,8 @@ mod tests {
         let avoids = |nodes: u32, late: u32| {
             let snapshot = HealthSnapshot {
                 connected: (0..nodes).map(NodeId).collect(),
-                late: (0..late).map(NodeId).collect(),
-                slow_nodes: late as usize,
+                late_nodes: (0..late).map(NodeId).collect(),
+                slow_node_count: late as usize,
                 ..HealthSnapshot::default()
             };
             let view = HealthView(Arc::new(snapshot));

@@ -18,10 +18,10 @@ pub(super) enum RequestKind {
 struct PendingCount {
     count: usize,
     /// Time of the last response of this kind, or of the request that ended an idle period.
-    since: Instant,
+    last_progress_at: Instant,
 }
 
-pub(super) struct Outstanding {
+pub(super) struct OutstandingRequests {
     slots: usize,
     pending: HashMap<RequestKind, PendingCount>,
     /// Time of the last response of any kind.
@@ -30,13 +30,13 @@ pub(super) struct Outstanding {
 
 /// Whether a node, and which of its targets, are overdue with responses.
 #[derive(Default, PartialEq, Eq, Debug)]
-pub(super) struct Late {
+pub(super) struct Lateness {
     /// Whether the node as a whole is late.
     pub(super) node: bool,
     pub(super) targets: Vec<TargetId>,
 }
 
-impl Outstanding {
+impl OutstandingRequests {
     /// `slots` is the number of staging slots that the node granted.
     pub(super) fn new(slots: usize) -> Self {
         Self {
@@ -51,7 +51,7 @@ impl Outstanding {
             .entry(kind)
             .or_insert(PendingCount {
                 count: 0,
-                since: now,
+                last_progress_at: now,
             })
             .count += 1;
     }
@@ -59,7 +59,7 @@ impl Outstanding {
     pub(super) fn record_response(&mut self, kind: RequestKind, now: Instant) {
         self.last_response = Some(now);
         if let Some(pending) = self.pending.get_mut(&kind) {
-            pending.since = now;
+            pending.last_progress_at = now;
         }
         self.cancel(kind);
     }
@@ -75,25 +75,33 @@ impl Outstanding {
     }
 
     /// Whether nothing has been received for `after` despite outstanding requests.
-    pub(super) fn is_silent(&self, after: Duration, now: Instant) -> bool {
-        let is_overdue = |pending: &PendingCount| now.duration_since(pending.since) >= after;
-        self.pending
-            .values()
-            .any(|pending| is_overdue(pending) && Some(pending.since) >= self.last_response)
+    pub(super) fn is_silent(&self, threshold: Duration, now: Instant) -> bool {
+        let is_overdue =
+            |pending: &PendingCount| now.duration_since(pending.last_progress_at) >= threshold;
+        self.pending.values().any(|pending| {
+            is_overdue(pending) && Some(pending.last_progress_at) >= self.last_response
+        })
     }
 
     /// Reports whether the node, and which targets, have been silent for `after`. Stores count only
     /// if `include_stores` is set. The node itself is late if it has sent nothing since an overdue
     /// request, or if overdue stores hold all its slots.
-    pub(super) fn late(&self, after: Duration, include_stores: bool, now: Instant) -> Late {
-        let mut late = Late::default();
+    pub(super) fn lateness(
+        &self,
+        threshold: Duration,
+        include_stores: bool,
+        now: Instant,
+    ) -> Lateness {
+        let mut late = Lateness::default();
         let mut used_slots = 0;
         for (kind, pending) in &self.pending {
             let is_store = matches!(kind, RequestKind::Store(_));
-            if now.duration_since(pending.since) < after || (is_store && !include_stores) {
+            if now.duration_since(pending.last_progress_at) < threshold
+                || (is_store && !include_stores)
+            {
                 continue;
             }
-            late.node |= Some(pending.since) >= self.last_response;
+            late.node |= Some(pending.last_progress_at) >= self.last_response;
             match kind {
                 RequestKind::Store(target) | RequestKind::Fetch(target) => {
                     late.targets.push(*target);
@@ -113,12 +121,12 @@ impl Outstanding {
 mod tests {
     use super::*;
 
-    const AFTER: Duration = Duration::from_millis(100);
+    const THRESHOLD: Duration = Duration::from_millis(100);
     const HUNG: TargetId = TargetId(1);
     const HEALTHY: TargetId = TargetId(2);
 
-    fn late(node: bool, targets: &[TargetId]) -> Late {
-        Late {
+    fn late(node: bool, targets: &[TargetId]) -> Lateness {
+        Lateness {
             node,
             targets: targets.to_vec(),
         }
@@ -126,76 +134,80 @@ mod tests {
 
     #[test]
     fn node_is_late_without_any_response_since_request() {
-        let (start, mut outstanding) = (Instant::now(), Outstanding::new(16));
+        let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
         outstanding.record_request(RequestKind::Store(HUNG), start);
         assert_eq!(
-            outstanding.late(AFTER, true, start + AFTER / 2),
+            outstanding.lateness(THRESHOLD, true, start + THRESHOLD / 2),
             late(false, &[])
         );
         assert_eq!(
-            outstanding.late(AFTER, true, start + AFTER),
+            outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
             late(true, &[HUNG])
         );
         assert_eq!(
-            outstanding.late(AFTER, false, start + AFTER),
+            outstanding.lateness(THRESHOLD, false, start + THRESHOLD),
             late(false, &[]),
             "a hung store must not affect reads"
         );
         assert_eq!(
-            [AFTER / 2, AFTER].map(|since| outstanding.is_silent(AFTER, start + since)),
+            [THRESHOLD / 2, THRESHOLD].map(|since| outstanding.is_silent(THRESHOLD, start + since)),
             [false, true]
         );
         // The node responds to a probe, so only the disk is late.
-        outstanding.record_request(RequestKind::Node, start + AFTER);
-        outstanding.record_response(RequestKind::Node, start + AFTER);
+        outstanding.record_request(RequestKind::Node, start + THRESHOLD);
+        outstanding.record_response(RequestKind::Node, start + THRESHOLD);
         assert_eq!(
-            outstanding.late(AFTER, true, start + 9 * AFTER),
+            outstanding.lateness(THRESHOLD, true, start + 9 * THRESHOLD),
             late(false, &[HUNG])
         );
-        assert!(!outstanding.is_silent(AFTER, start + 9 * AFTER));
+        assert!(!outstanding.is_silent(THRESHOLD, start + 9 * THRESHOLD));
         // The node is late again once another request gets no response.
-        outstanding.record_request(RequestKind::Fetch(HEALTHY), start + 2 * AFTER);
-        assert!(outstanding.late(AFTER, false, start + 3 * AFTER).node);
-        outstanding.record_response(RequestKind::Fetch(HEALTHY), start + 3 * AFTER);
-        outstanding.record_response(RequestKind::Store(HUNG), start + 3 * AFTER);
+        outstanding.record_request(RequestKind::Fetch(HEALTHY), start + 2 * THRESHOLD);
+        assert!(
+            outstanding
+                .lateness(THRESHOLD, false, start + 3 * THRESHOLD)
+                .node
+        );
+        outstanding.record_response(RequestKind::Fetch(HEALTHY), start + 3 * THRESHOLD);
+        outstanding.record_response(RequestKind::Store(HUNG), start + 3 * THRESHOLD);
         assert_eq!(
-            outstanding.late(AFTER, true, start + 9 * AFTER),
+            outstanding.lateness(THRESHOLD, true, start + 9 * THRESHOLD),
             late(false, &[])
         );
     }
 
     #[test]
     fn slow_but_steady_node_is_not_late() {
-        let (start, mut outstanding) = (Instant::now(), Outstanding::new(16));
+        let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
         (0..3).for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY), start));
-        outstanding.record_response(RequestKind::Store(HEALTHY), start + AFTER);
+        outstanding.record_response(RequestKind::Store(HEALTHY), start + THRESHOLD);
         assert_eq!(
-            outstanding.late(AFTER, true, start + AFTER * 3 / 2),
+            outstanding.lateness(THRESHOLD, true, start + THRESHOLD * 3 / 2),
             late(false, &[])
         );
         assert_eq!(
-            outstanding.late(AFTER, true, start + 2 * AFTER),
+            outstanding.lateness(THRESHOLD, true, start + 2 * THRESHOLD),
             late(true, &[HEALTHY])
         );
     }
 
     #[test]
     fn node_is_late_when_hung_disk_holds_all_slots() {
-        let (start, mut outstanding) = (Instant::now(), Outstanding::new(2));
+        let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(2));
         outstanding.record_request(RequestKind::Store(HUNG), start);
         outstanding.record_request(RequestKind::Store(HEALTHY), start);
-        outstanding.record_response(RequestKind::Store(HEALTHY), start + AFTER);
+        outstanding.record_response(RequestKind::Store(HEALTHY), start + THRESHOLD);
         assert_eq!(
-            outstanding.late(AFTER, true, start + AFTER),
+            outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
             late(false, &[HUNG])
         );
-        outstanding.record_request(RequestKind::Store(HUNG), start + AFTER);
+        outstanding.record_request(RequestKind::Store(HUNG), start + THRESHOLD);
         assert_eq!(
-            outstanding.late(AFTER, true, start + AFTER),
+            outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
             late(true, &[HUNG])
         );
         assert_eq!(
-            outstanding.late(AFTER, false, start + AFTER),
+            outstanding.lateness(THRESHOLD, false, start + THRESHOLD),
             late(false, &[])
         );
     }

@@ -56,11 +56,11 @@ pub(super) enum AttemptError {
 }
 
 /// An established connection and the slots that the node granted.
-pub(super) struct Connected {
+pub(super) struct NodeConnection {
     pub(super) connection: Connection,
     pub(super) slots: Vec<Remote>,
     endpoint: Endpoint,
-    since: Instant,
+    connected_at: Instant,
 }
 
 /// Connection history of one node's endpoints.
@@ -68,7 +68,7 @@ pub(super) struct Paths {
     node: NodeId,
     /// Selects the preferred one of several equivalent links.
     link_offset: usize,
-    avoid_for: Duration,
+    avoid_duration: Duration,
     /// Endpoints that failed, with the reason.
     avoided: Vec<(Endpoint, Instant, String)>,
     /// The last endpoint that worked until its connection broke.
@@ -82,7 +82,7 @@ pub(super) struct Paths {
 /// An endpoint whose connection broke.
 struct BrokenEndpoint {
     endpoint: Endpoint,
-    since: Instant,
+    broken_at: Instant,
     /// Whether a retry has failed since.
     has_failed: bool,
 }
@@ -92,7 +92,7 @@ impl Paths {
         Self {
             node,
             link_offset,
-            avoid_for,
+            avoid_duration: avoid_for,
             avoided: Vec::new(),
             broken: None,
             logged_endpoint: None,
@@ -106,7 +106,7 @@ impl Paths {
         advertised: &[String],
         domain: &Domain,
         hello: &Hello,
-    ) -> Result<Connected, PathError> {
+    ) -> Result<NodeConnection, PathError> {
         let usable = domain.candidate_endpoints(advertised, self.link_offset);
         self.avoided
             .retain(|(endpoint, ..)| usable.contains(endpoint));
@@ -116,8 +116,8 @@ impl Paths {
             let limit = self
                 .connect_timeout(endpoint, order.get(number + 1).copied())
                 .scaled();
-            let attempted = timeout(limit, self.attempt(endpoint, domain, hello)).await;
-            match attempted.unwrap_or(Err(AttemptError::Timeout)) {
+            let result = timeout(limit, self.attempt(endpoint, domain, hello)).await;
+            match result.unwrap_or(Err(AttemptError::Timeout)) {
                 Ok(connected) => {
                     self.log_endpoint(&connected.endpoint, &usable);
                     return Ok(connected);
@@ -139,16 +139,16 @@ impl Paths {
         let was_retried = broken.is_some_and(|broken| broken.has_failed);
         let has_failed =
             |link: &&Endpoint| self.is_avoided(link) && (was_retried || !is_broken(link));
-        let (mut last, mut first): (Vec<&Endpoint>, Vec<&Endpoint>) =
+        let (mut failed, mut preferred): (Vec<&Endpoint>, Vec<&Endpoint>) =
             usable.iter().partition(has_failed);
-        for links in first.chunk_by_mut(|a, b| a.provider() == b.provider()) {
+        for links in preferred.chunk_by_mut(|a, b| a.provider() == b.provider()) {
             links.sort_by_key(|link| is_broken(link));
         }
-        for links in last.chunk_by_mut(|a, b| a.provider() == b.provider()) {
+        for links in failed.chunk_by_mut(|a, b| a.provider() == b.provider()) {
             links.sort_by_key(|link| !is_broken(link));
         }
-        first.extend(last);
-        first
+        preferred.extend(failed);
+        preferred
     }
 
     /// Returns the timeout for `endpoint`, given that `next` is tried after it.
@@ -169,7 +169,7 @@ impl Paths {
     fn recently_broken(&self) -> Option<&BrokenEndpoint> {
         self.broken
             .as_ref()
-            .filter(|broken| broken.since.elapsed() < self.avoid_for)
+            .filter(|broken| broken.broken_at.elapsed() < self.avoid_duration)
     }
 
     /// Tries to connect over an endpoint that is preferred to `current`.
@@ -179,14 +179,14 @@ impl Paths {
         advertised: &[String],
         domain: &Domain,
         hello: &Hello,
-    ) -> Option<Connected> {
+    ) -> Option<NodeConnection> {
         let usable = domain.candidate_endpoints(advertised, self.link_offset);
-        let better = usable
+        let current_index = usable
             .iter()
             .position(|endpoint| endpoint == current)
             .unwrap_or(usable.len());
         let connected = self
-            .connect_first(usable.get(..better)?, domain, hello)
+            .connect_first(usable.get(..current_index)?, domain, hello)
             .await?;
         self.log_endpoint(&connected.endpoint, &usable);
         Some(connected)
@@ -199,7 +199,7 @@ impl Paths {
         advertised: &[String],
         domain: &Domain,
         hello: &Hello,
-    ) -> Option<Connected> {
+    ) -> Option<NodeConnection> {
         let others = self.alternatives(current, advertised, domain);
         let connected = self.connect_first(&others, domain, hello).await?;
         self.avoid(current, "the connection stopped responding".to_owned());
@@ -215,7 +215,7 @@ impl Paths {
         endpoints: &[Endpoint],
         domain: &Domain,
         hello: &Hello,
-    ) -> Option<Connected> {
+    ) -> Option<NodeConnection> {
         for endpoint in endpoints {
             match self.attempt(endpoint, domain, hello).await {
                 Ok(connected) => {
@@ -242,12 +242,12 @@ impl Paths {
 
     /// Opens another connection to `current`, and returns it if the node grants it more than
     /// `slots` slots.
-    pub(super) async fn with_more_slots(
+    pub(super) async fn connect_with_more_slots(
         current: &Endpoint,
         slots: usize,
         domain: &Domain,
         hello: &Hello,
-    ) -> Option<Connected> {
+    ) -> Option<NodeConnection> {
         let connection = domain.connect(current, connect_options(hello)).await.ok()?;
         let other = finish_handshake(connection, current, hello).await.ok()?;
         if other.slots.len() > slots {
@@ -263,7 +263,7 @@ impl Paths {
         endpoint: &Endpoint,
         domain: &Domain,
         hello: &Hello,
-    ) -> Result<Connected, AttemptError> {
+    ) -> Result<NodeConnection, AttemptError> {
         let connected = domain.connect(endpoint, connect_options(hello)).await;
         match &connected {
             Ok(_) => self.logged_rejection = false,
@@ -297,12 +297,12 @@ impl Paths {
     pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,
-        since: Instant,
+        connected_at: Instant,
         reason: &str,
         advertised: &[String],
         domain: &Domain,
     ) {
-        if since.elapsed() < MIN_HEALTHY_LIFETIME.scaled() {
+        if connected_at.elapsed() < MIN_HEALTHY_LIFETIME.scaled() {
             self.avoid(
                 endpoint,
                 format!("disconnected right after connecting: {reason}"),
@@ -317,15 +317,15 @@ impl Paths {
         self.avoid(endpoint, reason);
         self.broken = Some(BrokenEndpoint {
             endpoint: endpoint.clone(),
-            since: Instant::now(),
+            broken_at: Instant::now(),
             has_failed: false,
         });
     }
 
     fn is_avoided(&self, endpoint: &Endpoint) -> bool {
-        self.avoided
-            .iter()
-            .any(|(avoided, since, _)| avoided == endpoint && since.elapsed() < self.avoid_for)
+        self.avoided.iter().any(|(avoided, failed_at, _)| {
+            avoided == endpoint && failed_at.elapsed() < self.avoid_duration
+        })
     }
 
     fn avoid(&mut self, endpoint: &Endpoint, reason: String) {
@@ -378,7 +378,7 @@ async fn finish_handshake(
     connection: Connection,
     endpoint: &Endpoint,
     hello: &Hello,
-) -> Result<Connected, AttemptError> {
+) -> Result<NodeConnection, AttemptError> {
     if connection.peer_private_data() != hello.to_bytes() {
         return Err(AttemptError::WrongNode);
     }
@@ -386,11 +386,11 @@ async fn finish_handshake(
         Ok(Ok(Received::Message(message))) => match FromNode::from_bytes(&message) {
             // Older nodes accept connections even when they have no staging memory free.
             Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err(AttemptError::NoSlots),
-            Ok(FromNode::Slots { slots, .. }) => Ok(Connected {
+            Ok(FromNode::Slots { slots, .. }) => Ok(NodeConnection {
                 connection,
                 slots,
                 endpoint: endpoint.clone(),
-                since: Instant::now(),
+                connected_at: Instant::now(),
             }),
             _ => Err(AttemptError::UnexpectedMessage),
         },
@@ -398,13 +398,13 @@ async fn finish_handshake(
     }
 }
 
-impl Connected {
+impl NodeConnection {
     pub(super) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    pub(super) fn since(&self) -> Instant {
-        self.since
+    pub(super) fn connected_at(&self) -> Instant {
+        self.connected_at
     }
 }
 
@@ -419,7 +419,7 @@ mod tests {
         let [unreachable, reachable, other] = &usable;
         let mut paths = Paths::new(NodeId(1), 0, Duration::from_secs(3600));
         let full_timeout = CONNECT_TIMEOUT * 2;
-        let tried = |paths: &Paths| {
+        let connection_plan = |paths: &Paths| {
             let order = paths.by_preference(&usable);
             let next = order.iter().copied().skip(1).map(Some).chain([None]);
             let timeout = order
@@ -429,7 +429,7 @@ mod tests {
             (timeout.collect::<Vec<_>>(), order)
         };
         assert_eq!(
-            tried(&paths),
+            connection_plan(&paths),
             (
                 vec![FIRST_ATTEMPT_TIMEOUT, full_timeout, full_timeout],
                 vec![unreachable, reachable, other]
@@ -437,7 +437,7 @@ mod tests {
         );
         paths.deprioritize(reachable, "broke".to_owned());
         assert_eq!(
-            tried(&paths),
+            connection_plan(&paths),
             (
                 vec![FIRST_ATTEMPT_TIMEOUT, full_timeout, full_timeout],
                 vec![unreachable, reachable, other]
@@ -445,7 +445,7 @@ mod tests {
         );
         paths.avoid(unreachable, "no answer".to_owned());
         assert_eq!(
-            tried(&paths),
+            connection_plan(&paths),
             (
                 vec![full_timeout, full_timeout, RETRY_ATTEMPT_TIMEOUT],
                 vec![reachable, other, unreachable]
@@ -454,7 +454,7 @@ mod tests {
         paths.avoid(reachable, "refused".to_owned());
         paths.avoid(other, "refused".to_owned());
         assert_eq!(
-            tried(&paths),
+            connection_plan(&paths),
             (
                 vec![full_timeout, RETRY_ATTEMPT_TIMEOUT, full_timeout],
                 vec![reachable, unreachable, other]

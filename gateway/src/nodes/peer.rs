@@ -3,7 +3,7 @@
 
 use super::dormancy::{ALWAYS_CONNECTED_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
-use super::path::{Connected, Paths};
+use super::path::{NodeConnection, Paths};
 use super::{Shared, credits::Credits};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
@@ -54,7 +54,7 @@ impl Peer {
             id,
             node: Mutex::new(node.clone()),
             link: Mutex::new(None),
-            dormancy: Arc::new(Dormancy::new(&shared.dormant)),
+            dormancy: Arc::new(Dormancy::new(&shared.dormant_count)),
             task: Mutex::new(None),
         });
         if starts_dormant {
@@ -88,15 +88,15 @@ impl Peer {
     }
 
     /// Whether the map shows the node as up.
-    pub(super) fn is_expected(&self) -> bool {
+    pub(super) fn is_up_in_map(&self) -> bool {
         self.node.lock().state == NodeState::Up
     }
 
     /// Updates the node's map entry.
     pub(super) fn update(&self, node: &Node) {
-        let mut known = self.node.lock();
-        if *known != *node {
-            known.clone_from(node);
+        let mut current = self.node.lock();
+        if *current != *node {
+            current.clone_from(node);
         }
     }
 
@@ -205,33 +205,33 @@ async fn serve(
     context: &PeerContext,
     shared: &Weak<Shared>,
     paths: &mut Paths,
-    connected: Connected,
-) -> Option<Connected> {
-    let (endpoint, since, slots) = (
+    connected: NodeConnection,
+) -> Option<NodeConnection> {
+    let (endpoint, connected_at, slots) = (
         connected.endpoint().clone(),
-        connected.since(),
+        connected.connected_at(),
         connected.slots.len(),
     );
     let link = Arc::new(Link::new(peer.id, connected.connection, slots));
     *peer.link.lock() = Some(link.clone());
     context.credits.open(link.clone(), &connected.slots);
     peer.dormancy.leave();
-    let mut listening = Box::pin(listen(
+    let mut receive_loop = Box::pin(receive_messages(
         link.clone(),
         context.credits.clone(),
         shared.clone(),
     ));
     let reason = tokio::select! {
-        reason = &mut listening => reason,
-        better = wait_for_upgrade(peer, context, paths, &link, (&endpoint, slots)) => {
+        reason = &mut receive_loop => reason,
+        replacement = wait_for_upgrade(peer, context, paths, &link, (&endpoint, slots)) => {
             // Requests in flight complete on the old connection, and new ones use the new
             // connection.
-            tokio::spawn(retire(link, listening, context.down_after));
-            return Some(better);
+            tokio::spawn(retire(link, receive_loop, context.down_after));
+            return Some(replacement);
         }
         () = wait_until_unused(peer, context, shared, &link) => {
             peer.link.lock().take();
-            tokio::spawn(retire(link, listening, context.down_after));
+            tokio::spawn(retire(link, receive_loop, context.down_after));
             return None;
         }
     };
@@ -241,7 +241,7 @@ async fn serve(
     tracing::info!(node = %peer.id, why = reason, "connection to the node closed");
     paths.record_disconnect(
         &endpoint,
-        since,
+        connected_at,
         &reason,
         &peer.endpoints(),
         &context.domain,
@@ -259,11 +259,11 @@ async fn wait_for_upgrade(
     paths: &mut Paths,
     link: &Link,
     (current, slots): (&Endpoint, usize),
-) -> Connected {
+) -> NodeConnection {
     let (mut polls, mut next_poll) = (0_u64, Instant::now() + context.upgrade_interval);
     // Keep this future across iterations: detecting silence takes two checks, which upgrade polls
     // must not reset.
-    let mut silent = Box::pin(wait_until_unresponsive(link, context.down_after));
+    let mut unresponsive = Box::pin(wait_until_unresponsive(link, context.down_after));
     loop {
         let advertised = peer.endpoints();
         let has_alternatives = !paths
@@ -271,8 +271,8 @@ async fn wait_for_upgrade(
             .is_empty();
         tokio::select! {
             () = sleep_until(next_poll) => {}
-            () = &mut silent, if has_alternatives => {
-                silent.set(wait_until_unresponsive(link, context.down_after));
+            () = &mut unresponsive, if has_alternatives => {
+                unresponsive.set(wait_until_unresponsive(link, context.down_after));
                 if let Some(other) = paths.fail_over(current, &advertised, &context.domain, &context.hello).await {
                     return other;
                 }
@@ -283,18 +283,19 @@ async fn wait_for_upgrade(
         next_poll = Instant::now() + context.upgrade_interval;
         let advertised = peer.endpoints();
         if paths.can_upgrade(current, &advertised, &context.domain)
-            && let Some(better) = paths
+            && let Some(replacement) = paths
                 .try_upgrade(current, &advertised, &context.domain, &context.hello)
                 .await
         {
-            return better;
+            return replacement;
         }
         if slots < usize::from(SLOTS_PER_PEER)
             && should_request_slots(polls)
-            && let Some(better) =
-                Paths::with_more_slots(current, slots, &context.domain, &context.hello).await
+            && let Some(replacement) =
+                Paths::connect_with_more_slots(current, slots, &context.domain, &context.hello)
+                    .await
         {
-            return better;
+            return replacement;
         }
     }
 }
@@ -304,10 +305,10 @@ async fn wait_for_upgrade(
 async fn wait_until_unused(peer: &Peer, context: &PeerContext, shared: &Weak<Shared>, link: &Link) {
     loop {
         sleep(IDLE_TIMEOUT / 10).await;
-        let nodes: usize = shared
+        let node_count: usize = shared
             .upgrade()
             .map_or(0, |shared| shared.peers.read().len());
-        if nodes > ALWAYS_CONNECTED_MAX
+        if node_count > ALWAYS_CONNECTED_MAX
             && link.is_unused(IDLE_TIMEOUT)
             && peer.try_go_dormant(&context.credits)
         {
@@ -338,8 +339,8 @@ async fn wait_until_unresponsive(link: &Link, down_after: Duration) {
 }
 
 /// Drains and closes a replaced connection. Gives up if it goes silent, or after `RETIRE_TIMEOUT`.
-async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_after: Duration) {
-    let drained = async {
+async fn retire(link: Arc<Link>, receive_loop: impl Future<Output = String>, down_after: Duration) {
+    let drain = async {
         // A writer that got a credit before the replacement may still be about to use it.
         sleep(RETIRE_POLL_INTERVAL).await;
         while !link.is_idle() && !link.is_silent(down_after) {
@@ -348,8 +349,8 @@ async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_a
         }
     };
     tokio::select! {
-        _ = listening => {}
-        () = drained => {}
+        _ = receive_loop => {}
+        () = drain => {}
         () = sleep(RETIRE_TIMEOUT.scaled()) => {}
     }
     link.fail();
@@ -358,7 +359,7 @@ async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_a
 
 /// Dispatches the node's messages until the connection ends or the node violates the protocol.
 /// Returns the reason.
-async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) -> String {
+async fn receive_messages(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) -> String {
     loop {
         let message = match link.connection().recv().await {
             Ok(Received::Message(message)) => message,
@@ -389,8 +390,8 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
             return "the gateway is shutting down".to_owned();
         };
         match latency {
-            ResponseLatency::Store(elapsed) => shared.config.stores.record(elapsed),
-            ResponseLatency::Fetch(elapsed) => shared.config.fetches.record(elapsed),
+            ResponseLatency::Store(elapsed) => shared.config.store_latency.record(elapsed),
+            ResponseLatency::Fetch(elapsed) => shared.config.fetch_latency.record(elapsed),
             ResponseLatency::Other => {}
         }
     }
@@ -468,15 +469,15 @@ mod tests {
             cluster: ClusterId([1; 16]),
             upgrade_interval: Duration::from_secs(3600),
             down_after: Duration::from_secs(3),
-            stores: latency(),
-            fetches: latency(),
+            store_latency: latency(),
+            fetch_latency: latency(),
         };
         let shared = Arc::new(Shared::new(
             config,
             domain("gateway", &key),
             mpsc::channel(1).0,
         ));
-        let dormant_count = || shared.dormant.load(Ordering::Relaxed);
+        let dormant_count = || shared.dormant_count.load(Ordering::Relaxed);
         let reachable = Peer::start(NodeId(1), &node(&key).await, &shared, true);
         let unreachable_peer = Peer::start(NodeId(2), &foreign_listener().await, &shared, true);
         assert_eq!(

@@ -24,10 +24,10 @@ pub(super) type Suspect = (NodeId, ShardRef);
 
 /// Sends verification requests for queued suspects, in batches.
 pub(super) async fn run(nodes: Nodes, mut suspects: mpsc::Receiver<Suspect>) {
-    let mut waiting = Vec::with_capacity(SUSPECTS_MAX);
-    while suspects.recv_many(&mut waiting, SUSPECTS_MAX).await > 0 {
+    let mut batch = Vec::with_capacity(SUSPECTS_MAX);
+    while suspects.recv_many(&mut batch, SUSPECTS_MAX).await > 0 {
         let mut by_node: HashMap<NodeId, HashSet<ShardRef>> = HashMap::new();
-        for (node, shard) in waiting.drain(..) {
+        for (node, shard) in batch.drain(..) {
             by_node.entry(node).or_default().insert(shard);
         }
         join_all(
@@ -51,11 +51,11 @@ async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<Shard
     else {
         return;
     };
-    let intact = results.iter().filter(|result| result.is_ok()).count();
-    if intact > 0 {
+    let intact_count = results.iter().filter(|result| result.is_ok()).count();
+    if intact_count > 0 {
         tracing::warn!(
             %node,
-            shards = intact,
+            shards = intact_count,
             "shards arrived damaged but are intact on disk; check memory and the network"
         );
     }

@@ -39,20 +39,20 @@ impl RecentRejections {
         let Some(reason) = RejectReason::from_error(error) else {
             return;
         };
-        let mut rejected = self.0.lock();
-        rejected.retain(|_, (_, since)| since.elapsed() < REJECTION_TTL.scaled());
-        if rejected.len() < REJECTIONS_MAX {
-            rejected.insert(target, (reason, Instant::now()));
+        let mut rejections = self.0.lock();
+        rejections.retain(|_, (_, rejected_at)| rejected_at.elapsed() < REJECTION_TTL.scaled());
+        if rejections.len() < REJECTIONS_MAX {
+            rejections.insert(target, (reason, Instant::now()));
         }
     }
 
     /// Returns the unexpired rejections.
     pub(super) fn current(&self) -> BTreeMap<TargetId, RejectReason> {
-        let rejected = self.0.lock();
-        let fresh = rejected
+        let rejections = self.0.lock();
+        let unexpired = rejections
             .iter()
-            .filter(|(_, (_, since))| since.elapsed() < REJECTION_TTL.scaled());
-        fresh
+            .filter(|(_, (_, rejected_at))| rejected_at.elapsed() < REJECTION_TTL.scaled());
+        unexpired
             .map(|(target, (reason, _))| (*target, *reason))
             .collect()
     }
@@ -64,12 +64,12 @@ mod tests {
 
     #[test]
     fn lasting_rejections_are_recorded_with_reason() {
-        let rejected = RecentRejections::default();
-        rejected.record(TargetId(1), ShardError::TargetFull);
-        rejected.record(TargetId(2), ShardError::TargetOut);
-        rejected.record(TargetId(3), ShardError::Overloaded);
+        let rejections = RecentRejections::default();
+        rejections.record(TargetId(1), ShardError::TargetFull);
+        rejections.record(TargetId(2), ShardError::TargetOut);
+        rejections.record(TargetId(3), ShardError::Overloaded);
         assert_eq!(
-            rejected.current(),
+            rejections.current(),
             [
                 (TargetId(1), RejectReason::Full),
                 (TargetId(2), RejectReason::Out)

@@ -9,7 +9,7 @@ use tenfour_types::NodeId;
 
 pub(super) struct WaitQueue<T> {
     last_ticket: u64,
-    waiting: HashMap<u64, QueueEntry<T>>,
+    entries: HashMap<u64, QueueEntry<T>>,
     /// A `(node, ticket)` pair for each node that a waiter needs.
     by_node: BTreeSet<(NodeId, u64)>,
 }
@@ -23,7 +23,7 @@ impl<T> Default for WaitQueue<T> {
     fn default() -> Self {
         Self {
             last_ticket: 0,
-            waiting: HashMap::new(),
+            entries: HashMap::new(),
             by_node: BTreeSet::new(),
         }
     }
@@ -35,7 +35,7 @@ impl<T> WaitQueue<T> {
         self.last_ticket += 1;
         self.by_node
             .extend(nodes.iter().map(|node| (*node, self.last_ticket)));
-        self.waiting.insert(
+        self.entries.insert(
             self.last_ticket,
             QueueEntry {
                 nodes: nodes.to_vec(),
@@ -47,7 +47,7 @@ impl<T> WaitQueue<T> {
 
     /// Removes a waiter. Returns `None` if it has already left.
     pub(super) fn leave(&mut self, ticket: u64) -> Option<QueueEntry<T>> {
-        let entry = self.waiting.remove(&ticket)?;
+        let entry = self.entries.remove(&ticket)?;
         for node in &entry.nodes {
             self.by_node.remove(&(*node, ticket));
         }
@@ -58,7 +58,7 @@ impl<T> WaitQueue<T> {
     /// other nodes.
     pub(super) fn ready_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
         let ticket = self.first(node)?;
-        let nodes = &self.waiting.get(&ticket)?.nodes;
+        let nodes = &self.entries.get(&ticket)?.nodes;
         nodes
             .iter()
             .all(|node| self.first(*node) == Some(ticket))
@@ -78,7 +78,7 @@ impl<T> WaitQueue<T> {
 mod tests {
     use super::*;
 
-    fn at(queue: &WaitQueue<()>, node: u32) -> Option<u64> {
+    fn ready_ticket(queue: &WaitQueue<()>, node: u32) -> Option<u64> {
         queue.ready_at(NodeId(node)).map(|(ticket, _)| ticket)
     }
 
@@ -90,18 +90,21 @@ mod tests {
         let third = queue.join(&[NodeId(3)], ());
         let other = queue.join(&[NodeId(4)], ());
         assert_eq!(
-            [1, 2, 3, 4, 5].map(|node| at(&queue, node)),
+            [1, 2, 3, 4, 5].map(|node| ready_ticket(&queue, node)),
             [Some(first), Some(first), None, Some(other), None]
         );
         assert!(queue.leave(first).is_some() && queue.leave(first).is_none());
         assert_eq!(
-            [1, 2, 3].map(|node| at(&queue, node)),
+            [1, 2, 3].map(|node| ready_ticket(&queue, node)),
             [None, Some(second), Some(second)]
         );
         queue.leave(second);
-        assert_eq!([2, 3].map(|node| at(&queue, node)), [None, Some(third)]);
+        assert_eq!(
+            [2, 3].map(|node| ready_ticket(&queue, node)),
+            [None, Some(third)]
+        );
         queue.leave(third);
         queue.leave(other);
-        assert!(queue.waiting.is_empty() && queue.by_node.is_empty());
+        assert!(queue.entries.is_empty() && queue.by_node.is_empty());
     }
 }

@@ -25,9 +25,9 @@ const LATENCY_SMOOTHING: u32 = 4;
 
 pub(super) struct BatchTimer {
     /// Number of batches started.
-    count: u64,
+    batches_started: u64,
     /// Number and start time of the newest batch, while it is in flight.
-    newest: Option<(u64, Instant)>,
+    newest_batch: Option<(u64, Instant)>,
     typical_latency: Duration,
     /// The number of objects to linger for, and the deadline.
     linger: Option<(usize, Instant)>,
@@ -36,8 +36,8 @@ pub(super) struct BatchTimer {
 impl Default for BatchTimer {
     fn default() -> Self {
         Self {
-            count: 0,
-            newest: None,
+            batches_started: 0,
+            newest_batch: None,
             typical_latency: INITIAL_LATENCY,
             linger: None,
         }
@@ -47,22 +47,22 @@ impl Default for BatchTimer {
 impl BatchTimer {
     /// Returns the deadline until which `waiting` objects should wait, barring other events; `None`
     /// to write them now.
-    pub(super) fn wait_until(&self, waiting: usize, now: Instant) -> Option<Instant> {
-        let until = match (self.newest, self.linger) {
+    pub(super) fn wait_until(&self, pending_count: usize, now: Instant) -> Option<Instant> {
+        let deadline = match (self.newest_batch, self.linger) {
             (Some((_, started)), _) => {
                 started + (LATE_FACTOR * self.typical_latency).min(LATE_AFTER_MAX)
             }
-            (None, Some((expected, until))) if waiting < expected => until,
+            (None, Some((expected, deadline))) if pending_count < expected => deadline,
             _ => return None,
         };
-        (until > now).then_some(until)
+        (deadline > now).then_some(deadline)
     }
 
     /// Records the start of a batch, and returns its number.
     pub(super) fn start_batch(&mut self, now: Instant) -> u64 {
-        self.count += 1;
-        self.newest = Some((self.count, now));
-        self.count
+        self.batches_started += 1;
+        self.newest_batch = Some((self.batches_started, now));
+        self.batches_started
     }
 
     /// Records that a batch of `objects` has finished, while `waiting` others are pending.
@@ -71,16 +71,16 @@ impl BatchTimer {
         number: u64,
         started: Instant,
         objects: usize,
-        waiting: usize,
+        pending_count: usize,
         now: Instant,
     ) {
-        self.newest.take_if(|(newest, _)| *newest == number);
-        let took = now - started;
+        self.newest_batch.take_if(|(newest, _)| *newest == number);
+        let latency = now - started;
         self.typical_latency =
-            (self.typical_latency * (LATENCY_SMOOTHING - 1) + took) / LATENCY_SMOOTHING;
+            (self.typical_latency * (LATENCY_SMOOTHING - 1) + latency) / LATENCY_SMOOTHING;
         self.linger = Some((
-            waiting + objects,
-            now + self.typical_latency.min(took) / LINGER_DIVISOR,
+            pending_count + objects,
+            now + self.typical_latency.min(latency) / LINGER_DIVISOR,
         ));
     }
 }
@@ -130,13 +130,13 @@ mod tests {
     fn late_batch_does_not_block_others() {
         let (mut timer, started) = (BatchTimer::default(), Instant::now());
         let late = timer.start_batch(started);
-        let until = timer.wait_until(1, started + MS).unwrap();
-        assert_eq!(until, started + LATE_FACTOR * INITIAL_LATENCY);
-        assert_eq!(timer.wait_until(1, until), None);
+        let deadline = timer.wait_until(1, started + MS).unwrap();
+        assert_eq!(deadline, started + LATE_FACTOR * INITIAL_LATENCY);
+        assert_eq!(timer.wait_until(1, deadline), None);
         // Nor does it delay objects that arrive after the next batch.
-        let next = timer.start_batch(until);
-        timer.finish_batch(next, until, 1, 0, until + MS);
-        assert_eq!(timer.wait_until(1, until + MS), None);
+        let next = timer.start_batch(deadline);
+        timer.finish_batch(next, deadline, 1, 0, deadline + MS);
+        assert_eq!(timer.wait_until(1, deadline + MS), None);
         // However long it took, the wait stays capped.
         timer.finish_batch(late, started, 1, 0, started + 1000 * MS);
         timer.start_batch(started);

@@ -72,24 +72,24 @@ fn shard_aligned(lengths: &[usize]) -> Option<Layout> {
     let mut longest_first: Vec<usize> = (0..lengths.len()).collect();
     longest_first.sort_by_key(|object| std::cmp::Reverse(lengths.get(*object)));
     let mut filled = [0; DATA_SHARDS];
-    let mut within = vec![(0, 0..0); lengths.len()];
+    let mut shard_positions = vec![(0, 0..0); lengths.len()];
     for object in longest_first {
         let (shard, end) = filled
             .iter_mut()
             .enumerate()
             .min_by_key(|(_, filled)| **filled)?;
-        let begin = *end;
+        let start = *end;
         *end += lengths.get(object)?;
-        *within.get_mut(object)? = (shard, begin..*end);
+        *shard_positions.get_mut(object)? = (shard, start..*end);
     }
     let fullest = filled.into_iter().max()?;
     let shard_bytes = fullest
         .next_multiple_of(SHARD_ALIGN_BYTES)
         .max(SHARD_BYTES_MIN);
-    let at = |(shard, range): (usize, Range<usize>)| {
+    let to_stripe_range = |(shard, range): (usize, Range<usize>)| {
         shard * shard_bytes + range.start..shard * shard_bytes + range.end
     };
-    let ranges = within.into_iter().map(at).collect();
+    let ranges = shard_positions.into_iter().map(to_stripe_range).collect();
     Some(Layout {
         geometry: StripeGeometry::new(DATA_SHARDS * shard_bytes)?,
         ranges,
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_of_4_kib_are_shard_aligned_and_use_a_fifth_of_the_space() {
+    fn small_objects_are_shard_aligned_and_save_space() {
         let layout = plan_layout(&[4096; 10]).unwrap();
         assert_eq!(shards_touched(&layout), [1; 10]);
         assert_eq!(
@@ -149,8 +149,8 @@ mod tests {
         let (image, disk) = (100 << 10, |layout: &Layout| {
             TOTAL_SHARDS * disk_bytes(layout.geometry)
         });
-        let ten = plan_layout(&[image; 10]).unwrap();
-        assert_eq!(shards_touched(&ten), [1; 10]);
+        let ten_objects = plan_layout(&[image; 10]).unwrap();
+        assert_eq!(shards_touched(&ten_objects), [1; 10]);
         for (count, shards_max) in [
             (3, 4),
             (5, 2),

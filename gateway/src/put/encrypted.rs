@@ -30,13 +30,13 @@ impl StripePlanner {
     ) -> Result<StripeBuilder, WriteError> {
         let memory = &shared.memory;
         let mut builder = StripeBuilder::new(buffers, geometry)
-            .ok_or_else(|| internal_error(StripeError::Memory))?;
-        let planned = self.object_bytes(geometry.data_bytes);
+            .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
+        let planned_bytes = self.object_bytes(geometry.data_bytes);
         let mut scratch = Vec::new(); // For packages that span two shards.
         let (started, mut filled, mut ends_early) = (Instant::now(), 0, false);
-        while filled < planned && !ends_early {
-            let (needed, mut received) = (PLAIN_BYTES.min(planned - filled), 0);
-            let mut package = memory.to_encrypt.take(needed);
+        while filled < planned_bytes && !ends_early {
+            let (needed, mut received) = (PLAIN_BYTES.min(planned_bytes - filled), 0);
+            let mut package = memory.encrypt_buffers.take(needed);
             while received < needed && !ends_early {
                 let bytes = source.read(package.space(needed - received)).await?;
                 if bytes == 0 {
@@ -44,27 +44,31 @@ impl StripePlanner {
                 }
                 package.advance(bytes);
                 received += bytes;
-                ends_early = filled + received < planned
+                ends_early = filled + received < planned_bytes
                     && (self.is_exhausted(source, filled + received)
-                        || self.ends_early(memory, geometry, started, source).await?);
+                        || self
+                            .should_end_early(memory, geometry, started, source)
+                            .await?);
             }
             filled += received;
-            let (is_last, sealed_bytes) =
-                (ends_early || filled == planned, received + TRAILER_BYTES);
-            if let Some(target) = builder.space().get_mut(..sealed_bytes) {
-                sealer.seal_into(package.filled(), is_last, target);
+            let (is_last, sealed_bytes) = (
+                ends_early || filled == planned_bytes,
+                received + TRAILER_BYTES,
+            );
+            if let Some(destination) = builder.unfilled().get_mut(..sealed_bytes) {
+                sealer.seal_into(package.filled(), is_last, destination);
                 builder.advance(sealed_bytes);
             } else {
                 scratch.clear();
                 sealer.seal(package.filled(), is_last, &mut scratch);
-                builder.put(&scratch);
+                builder.append(&scratch);
             }
             etag.add_plaintext(package).await.map_err(internal_error)?;
         }
         if ends_early {
             builder = builder
                 .truncate()
-                .ok_or_else(|| internal_error(StripeError::Memory))?;
+                .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
         }
         shared
             .counters

@@ -74,21 +74,21 @@ impl StripePlanner {
     }
 
     /// Returns how many bytes of the object fit in `stored` bytes of a stripe.
-    pub(super) fn object_bytes(&self, stored: usize) -> usize {
+    pub(super) fn object_bytes(&self, stripe_bytes: usize) -> usize {
         if self.is_encrypted {
-            plain_bytes(stored)
+            plain_bytes(stripe_bytes)
         } else {
-            stored
+            stripe_bytes
         }
     }
 
     fn may_be_short(&self, memory: &Memory) -> bool {
-        self.short_stripes < SHORT_STRIPES_MAX && !memory.has_headroom()
+        self.short_stripes < SHORT_STRIPES_MAX && !memory.reclaim_headroom()
     }
 
     /// Returns whether a partly filled stripe should end now. Waits until the client sends more
     /// (false), or is too slow while memory is scarce (true).
-    pub(super) async fn ends_early(
+    pub(super) async fn should_end_early(
         &self,
         memory: &Memory,
         geometry: StripeGeometry,
@@ -117,10 +117,10 @@ impl StripePlanner {
         source: &mut dyn Source,
     ) -> Result<StripeBuilder, WriteError> {
         let mut builder = StripeBuilder::new(buffers, geometry)
-            .ok_or_else(|| internal_error(StripeError::Memory))?;
+            .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
         let (started, mut filled) = (Instant::now(), 0);
         while !builder.is_full() {
-            let bytes = source.read(builder.space()).await?;
+            let bytes = source.read(builder.unfilled()).await?;
             if bytes == 0 {
                 return Err(SourceError::Truncated.into());
             }
@@ -128,11 +128,13 @@ impl StripePlanner {
             filled += bytes;
             if !builder.is_full()
                 && (self.is_exhausted(source, filled)
-                    || self.ends_early(memory, geometry, started, source).await?)
+                    || self
+                        .should_end_early(memory, geometry, started, source)
+                        .await?)
             {
                 builder = builder
                     .truncate()
-                    .ok_or_else(|| internal_error(StripeError::Memory))?;
+                    .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
             }
         }
         self.record_received(filled, started.elapsed(), memory.slow_client_grace());

@@ -8,7 +8,7 @@ use crate::failpoints;
 use crate::gateway::Gateway;
 use crate::pack::{PackedObject, SmallObject};
 use tenfour_ops::trace;
-use tenfour_ops::transfer::{SourceError, Summary, WriteError};
+use tenfour_ops::transfer::{BodySummary, SourceError, WriteError};
 use tenfour_types::MetaGroupId;
 
 impl Gateway {
@@ -18,15 +18,18 @@ impl Gateway {
         &self,
         group: MetaGroupId,
         source: &mut dyn Source,
-        mut small: SmallObject,
-    ) -> Result<(Summary, DurableData), WriteError> {
+        mut small_object: SmallObject,
+    ) -> Result<(BodySummary, DurableData), WriteError> {
         let shared = &self.shared;
 
         // 2. Receive all data into a private buffer, so that a slow client delays only itself. A
         //    crash leaves nothing.
-        trace::timed(
+        trace::with_span(
             "receive",
-            shared.counters.receive.measure(fill(&mut small, source)),
+            shared
+                .counters
+                .receive
+                .measure(fill(&mut small_object, source)),
         )
         .await?;
         failpoints::reached(failpoints::RECEIVED);
@@ -34,7 +37,7 @@ impl Gateway {
         // Verify the client's checksums and signature before the data joins other objects. A crash
         // leaves nothing.
         let digests = shared.etags.digest_bytes(
-            &small.bytes,
+            &small_object.bytes,
             EtagOptions::for_source(source),
             &shared.counters,
         );
@@ -44,11 +47,11 @@ impl Gateway {
         // 1, 3 to 6. Pack the data, with objects that arrived meanwhile, into a stripe of the
         // group, and make it durable. A crash leaves 0 to 14 shards as garbage, since no manifest
         // references them.
-        let writing = shared
+        let write_future = shared
             .counters
             .fanout
-            .measure(self.packer.write(group, small).done());
-        let packed = trace::timed("write stripe", writing).await?;
+            .measure(self.packer.write(group, small_object).wait());
+        let packed = trace::with_span("write stripe", write_future).await?;
 
         // Step 7 commits the row and only this manifest, with its precondition, in one command; the
         // stripe's other objects commit separately. The first commit inserts the row, and each adds
@@ -76,14 +79,14 @@ impl Gateway {
 }
 
 /// Fills the object's buffer completely from the source.
-async fn fill(small: &mut SmallObject, source: &mut dyn Source) -> Result<(), SourceError> {
-    let mut rest = small.bytes.as_mut_slice();
-    while !rest.is_empty() {
-        let bytes = source.read(rest).await?;
+async fn fill(small_object: &mut SmallObject, source: &mut dyn Source) -> Result<(), SourceError> {
+    let mut unfilled = small_object.bytes.as_mut_slice();
+    while !unfilled.is_empty() {
+        let bytes = source.read(unfilled).await?;
         if bytes == 0 {
             return Err(SourceError::Truncated);
         }
-        rest = rest.get_mut(bytes..).unwrap_or_default();
+        unfilled = unfilled.get_mut(bytes..).unwrap_or_default();
     }
     Ok(())
 }

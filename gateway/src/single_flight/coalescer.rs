@@ -35,7 +35,7 @@ struct KeyState<K: Hash + Eq, A> {
     key: Arc<K>,
     /// Number of queries in flight; at least one.
     in_flight: usize,
-    next: Option<Round<K, A>>,
+    next_round: Option<Round<K, A>>,
 }
 
 /// The next query, shared by all callers that arrived since the last one was sent.
@@ -99,7 +99,9 @@ where
         let mut entries = self.entries.lock();
         let key: Arc<K> = match entries.get_mut(&key) {
             Some(state) if state.in_flight >= IN_FLIGHT_MAX => {
-                let next: &Round<K, A> = state.next.get_or_insert_with(|| Round::new(send_query()));
+                let next: &Round<K, A> = state
+                    .next_round
+                    .get_or_insert_with(|| Round::new(send_query()));
                 return Admission::Joined(next.response.clone());
             }
             Some(state) => {
@@ -111,7 +113,7 @@ where
                 let state = KeyState {
                     key: Arc::clone(&key),
                     in_flight: 1,
-                    next: None,
+                    next_round: None,
                 };
                 entries.insert(Arc::clone(&key), state);
                 key
@@ -132,13 +134,13 @@ where
     /// `query` starts once it receives a permit. Any waiter drives it, so callers can cancel
     /// independently.
     fn new<E>(query: impl Future<Output = Result<A, E>> + Send + 'static) -> Self {
-        let (send, permit_receiver) = oneshot::channel::<Permit<K, A>>();
+        let (permit_sender, permit_receiver) = oneshot::channel::<Permit<K, A>>();
         let response = async move {
             let _permit: Permit<K, A> = permit_receiver.await.ok()?;
             query.await.ok()
         };
         Self {
-            permit_sender: send,
+            permit_sender,
             response: response.boxed().shared(),
         }
     }
@@ -151,7 +153,7 @@ impl<K: Hash + Eq, A> Drop for Permit<K, A> {
             let Some(state) = entries.get_mut(&self.key) else {
                 return;
             };
-            let next = state.next.take();
+            let next = state.next_round.take();
             state.in_flight -= usize::from(next.is_none());
             if state.in_flight == 0 {
                 entries.remove(&self.key);
@@ -160,11 +162,11 @@ impl<K: Hash + Eq, A> Drop for Permit<K, A> {
         };
         // Send outside the lock: if all waiters are gone, the permit is dropped immediately.
         if let Some(Round {
-            permit_sender: send,
+            permit_sender,
             response,
         }) = next
         {
-            drop(send.send(Self {
+            drop(permit_sender.send(Self {
                 coalescer: Arc::clone(&self.coalescer),
                 key: Arc::clone(&self.key),
             }));
@@ -221,15 +223,15 @@ mod tests {
     #[tokio::test]
     async fn thousand_concurrent_callers_send_five_queries() {
         let (coalescer, service) = (TestCoalescer::default(), MockService::closed());
-        let all = (0..1000).map(|_| {
+        let callers = (0..1000).map(|_| {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
         });
-        let all: Vec<_> = all.collect();
+        let callers: Vec<_> = callers.collect();
         settle().await;
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64);
         service.gate.add_permits(10);
-        let responses = join_all(all)
+        let responses = join_all(callers)
             .await
             .into_iter()
             .map(|response| response.unwrap().unwrap());
@@ -251,14 +253,14 @@ mod tests {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run(key, || service.respond()).await })
         };
-        let mut all: Vec<_> = (0..20).map(|_| query("hot")).collect();
+        let mut callers: Vec<_> = (0..20).map(|_| query("hot")).collect();
         settle().await;
-        all.push(query("cold"));
+        callers.push(query("cold"));
         settle().await;
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
         service.gate.add_permits(10);
         assert!(
-            join_all(all)
+            join_all(callers)
                 .await
                 .into_iter()
                 .all(|response| response.unwrap().is_ok())
@@ -271,37 +273,37 @@ mod tests {
         let (coalescer, register) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
         let read = |register: Arc<AtomicU64>| async move {
             // Read at the earliest possible moment.
-            let seen = register.load(Ordering::SeqCst);
-            for _ in 0..seen % 7 {
+            let value_read = register.load(Ordering::SeqCst);
+            for _ in 0..value_read % 7 {
                 yield_now().await;
             }
-            Ok::<u64, ()>(seen)
+            Ok::<u64, ()>(value_read)
         };
         let readers = (0..64).map(|_| {
             let (coalescer, register) = (coalescer.clone(), register.clone());
             tokio::spawn(async move {
-                let mut shared = 0;
+                let mut shared_count = 0;
                 for _ in 0..500 {
-                    let before = register.fetch_add(1, Ordering::SeqCst) + 1;
-                    let (seen, is_shared) = coalescer
+                    let value_written = register.fetch_add(1, Ordering::SeqCst) + 1;
+                    let (value_read, is_shared) = coalescer
                         .run("hot", || read(register.clone()))
                         .await
                         .unwrap();
                     assert!(
-                        seen >= before,
-                        "{seen} was read after {before} had been written"
+                        value_read >= value_written,
+                        "{value_read} was read after {value_written} had been written"
                     );
-                    shared += u64::from(is_shared);
+                    shared_count += u64::from(is_shared);
                 }
-                shared
+                shared_count
             })
         });
-        let shared: u64 = join_all(readers)
+        let shared_count: u64 = join_all(readers)
             .await
             .into_iter()
             .map(Result::unwrap)
             .sum();
-        assert!(shared > 0, "no query was shared");
+        assert!(shared_count > 0, "no query was shared");
     }
 
     #[tokio::test]
@@ -311,21 +313,21 @@ mod tests {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
         };
-        let first: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| query()).collect();
+        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| query()).collect();
         settle().await;
-        let mut others: Vec<_> = (0..10).map(|_| query()).collect();
+        let mut waiters: Vec<_> = (0..10).map(|_| query()).collect();
         settle().await;
         // Cancel the round's first caller before its query starts, and the second while it is in
         // flight.
-        others.remove(0).abort();
-        first.iter().for_each(JoinHandle::abort);
+        waiters.remove(0).abort();
+        initial_callers.iter().for_each(JoinHandle::abort);
         settle().await;
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
-        others.remove(0).abort();
+        waiters.remove(0).abort();
         settle().await;
         service.gate.add_permits(1);
         assert!(
-            join_all(others)
+            join_all(waiters)
                 .await
                 .into_iter()
                 .all(|response| response.unwrap().unwrap().1)
@@ -335,7 +337,7 @@ mod tests {
         // The shared query fails, and each of its callers sends its own.
         let failures = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
-        let all = (0..IN_FLIGHT_MAX + 5).map(|_| {
+        let callers = (0..IN_FLIGHT_MAX + 5).map(|_| {
             let (coalescer, failures, gate) = (coalescer.clone(), failures.clone(), gate.clone());
             tokio::spawn(async move {
                 let send_query = || {
@@ -353,11 +355,11 @@ mod tests {
                 coalescer.run("hot", send_query).await
             })
         });
-        let all: Vec<_> = all.collect();
+        let callers: Vec<_> = callers.collect();
         settle().await;
         gate.add_permits(100);
         assert!(
-            join_all(all)
+            join_all(callers)
                 .await
                 .into_iter()
                 .all(|response| response.unwrap().is_ok())
@@ -372,15 +374,15 @@ mod tests {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
         };
-        let first: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| query()).collect();
+        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| query()).collect();
         settle().await;
-        let others: Vec<_> = (0..10).map(|_| query()).collect();
+        let waiters: Vec<_> = (0..10).map(|_| query()).collect();
         settle().await;
-        others.iter().for_each(JoinHandle::abort);
+        waiters.iter().for_each(JoinHandle::abort);
         settle().await;
         service.gate.add_permits(IN_FLIGHT_MAX);
         assert!(
-            join_all(first)
+            join_all(initial_callers)
                 .await
                 .into_iter()
                 .all(|response| response.unwrap().is_ok())

@@ -87,7 +87,7 @@ impl SingleFlight {
         if !is_single_object_query(&query) {
             return lease.query(group, query).await;
         }
-        let send = || {
+        let send_query = || {
             let (lease, query) = (lease.clone(), query.clone());
             async move { lease.query(group, query).await }
         };
@@ -98,7 +98,7 @@ impl SingleFlight {
                     group,
                     query: query.clone(),
                 },
-                send,
+                send_query,
             )
             .await?;
         if is_shared {

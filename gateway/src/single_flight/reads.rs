@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct InFlightReads {
-    running: Mutex<HashMap<StripeRange, WeakShared<ReadFuture>>>,
+    by_range: Mutex<HashMap<StripeRange, WeakShared<ReadFuture>>>,
 }
 
 type GatherResult = Result<Vec<Bytes>, GatherError>;
@@ -27,15 +27,15 @@ type ReadFuture = BoxFuture<'static, GatherResult>;
 
 /// A stripe read that may be shared with other readers. Any waiter drives it.
 pub(crate) struct SharedRead {
-    work: future::Shared<ReadFuture>,
+    read_future: future::Shared<ReadFuture>,
     /// Whether another reader started it.
     is_joined: bool,
     /// Set if the read may be retried. When other readers have driven it, its deadline may have
     /// passed, or it may have waited for something that this reader does not need.
-    retry: Option<ReadSpec>,
+    retry_spec: Option<ReadSpec>,
     has_failed: bool,
     /// When this reader first waited for it.
-    since: Option<Instant>,
+    first_awaited_at: Option<Instant>,
 }
 
 /// Everything needed to start a read.
@@ -63,16 +63,16 @@ impl SharedRead {
             row: row.clone(),
             range,
         };
-        if let Some(work) = spec.running() {
+        if let Some(read_future) = spec.find_in_flight() {
             return Ok(Some(Self {
-                work,
+                read_future,
                 is_joined: true,
-                retry: Some(spec),
+                retry_spec: Some(spec),
                 has_failed: false,
-                since: None,
+                first_awaited_at: None,
             }));
         }
-        let started: Option<Gather> = match wait {
+        let started_gather: Option<Gather> = match wait {
             true => None,
             // The reader has other data to send in the meantime.
             false if !shared.nodes.are_holders_awake(&shared.metadata.map(), row) => {
@@ -80,14 +80,14 @@ impl SharedRead {
             }
             false => match Gather::start(shared, row, spec.range.clone(), false).await? {
                 None => return Ok(None),
-                started => started,
+                started_gather => started_gather,
             },
         };
         // Before its reader awaits a prefetch, others may join it, drive it and disconnect.
-        let retry = started.is_some().then(|| spec.clone());
+        let retry = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
-            retry,
-            ..spec.start(started)
+            retry_spec: retry,
+            ..spec.start(started_gather)
         }))
     }
 
@@ -98,21 +98,23 @@ impl SharedRead {
 
     /// Waits for the data, in order. Cancel-safe.
     pub(crate) async fn finish(&mut self) -> GatherResult {
-        let since: Instant = *self.since.get_or_insert_with(Instant::now);
+        let first_awaited_at: Instant = *self.first_awaited_at.get_or_insert_with(Instant::now);
         loop {
-            let gathered: GatherResult = self.work.clone().await;
-            let Some(spec) = self.retry.take().filter(|_| gathered.is_err()) else {
-                return gathered;
+            let result: GatherResult = self.read_future.clone().await;
+            let Some(spec) = self.retry_spec.take().filter(|_| result.is_err()) else {
+                return result;
             };
             // A full read deadline has passed; do not make the client wait for another attempt.
-            if since.elapsed() >= spec.shared.read_deadline {
-                return gathered;
+            if first_awaited_at.elapsed() >= spec.shared.read_deadline {
+                return result;
             }
             // Retry once together with the other failed readers, and then alone, with this reader's
             // own stripe row.
             let has_failed: bool = std::mem::replace(&mut self.has_failed, true);
-            match spec.running().filter(|_| !has_failed) {
-                Some(work) => (self.work, self.retry) = (work, Some(spec)),
+            match spec.find_in_flight().filter(|_| !has_failed) {
+                Some(read_future) => {
+                    (self.read_future, self.retry_spec) = (read_future, Some(spec))
+                }
                 None => *self = spec.start(None),
             }
         }
@@ -125,21 +127,21 @@ impl ReadSpec {
         StripeRange {
             stripe: self.row.id,
             digest: self.row.digests[TOTAL_SHARDS - 1],
-            first,
+            start: first,
             end,
         }
     }
 
-    fn running(&self) -> Option<future::Shared<ReadFuture>> {
+    fn find_in_flight(&self) -> Option<future::Shared<ReadFuture>> {
         self.reads
-            .running
+            .by_range
             .lock()
             .get(&self.range_key())
             .and_then(WeakShared::upgrade)
     }
 
     /// Registers a new shared read, continuing `started` if given.
-    fn start(self, started: Option<Gather>) -> SharedRead {
+    fn start(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (shared, registration) = (
             self.shared,
@@ -149,9 +151,9 @@ impl ReadSpec {
             },
         );
         let (row, range) = (self.row, self.range);
-        let work = async move {
+        let read_future = async move {
             let _registration: Registration = registration;
-            let gather: Option<Gather> = match started {
+            let gather: Option<Gather> = match started_gather {
                 None => {
                     shared
                         .nodes
@@ -159,20 +161,20 @@ impl ReadSpec {
                         .await;
                     Gather::start(&shared, &row, range, true).await?
                 }
-                started => started,
+                started_gather => started_gather,
             };
             gather.ok_or(GatherError::Overloaded)?.finish().await
         };
-        let work: future::Shared<ReadFuture> = work.boxed().shared();
-        if let Some(weak) = work.downgrade() {
-            self.reads.running.lock().insert(range_key, weak);
+        let read_future: future::Shared<ReadFuture> = read_future.boxed().shared();
+        if let Some(weak) = read_future.downgrade() {
+            self.reads.by_range.lock().insert(range_key, weak);
         }
         SharedRead {
-            work,
+            read_future,
             is_joined: false,
-            retry: None,
+            retry_spec: None,
             has_failed: false,
-            since: None,
+            first_awaited_at: None,
         }
     }
 }
@@ -186,6 +188,6 @@ struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.reads.running.lock().remove(&self.range_key);
+        self.reads.by_range.lock().remove(&self.range_key);
     }
 }

@@ -14,7 +14,7 @@ use tokio::task::yield_now;
 /// stripe.
 const CHUNK_BYTES: usize = 256 << 10;
 
-type AllSums = Box<[BlockSums; TOTAL_SHARDS]>;
+type StripeChecksums = Box<[BlockSums; TOTAL_SHARDS]>;
 
 impl StripeBuilder {
     /// Pads the data, and computes parity and all checksums in one pass, yielding between chunks.
@@ -23,11 +23,11 @@ impl StripeBuilder {
         id: StripeId,
         codec: &dyn Codec,
     ) -> Result<EncodedStripe, StripeError> {
-        let mut encoding = IncrementalEncoder::new(self);
-        while encoding.encode_next(codec)? {
+        let mut encoder = IncrementalEncoder::new(self);
+        while encoder.encode_next(codec)? {
             yield_now().await;
         }
-        Ok(encoding.finish(id))
+        Ok(encoder.finish(id))
     }
 
     /// Like `encode_yielding`, but synchronous.
@@ -37,18 +37,18 @@ impl StripeBuilder {
         id: StripeId,
         codec: &dyn Codec,
     ) -> Result<EncodedStripe, StripeError> {
-        let mut encoding = IncrementalEncoder::new(self);
-        while encoding.encode_next(codec)? {}
-        Ok(encoding.finish(id))
+        let mut encoder = IncrementalEncoder::new(self);
+        while encoder.encode_next(codec)? {}
+        Ok(encoder.finish(id))
     }
 }
 
 /// A partly encoded stripe.
 struct IncrementalEncoder {
     builder: StripeBuilder,
-    sums: AllSums,
+    block_checksums: StripeChecksums,
     /// Checksums of the current chunk.
-    chunk_sums: AllSums,
+    chunk_checksums: StripeChecksums,
     encoded_bytes: usize,
 }
 
@@ -60,11 +60,11 @@ impl IncrementalEncoder {
                 payload(geometry, shard, buffer).get_mut(geometry.shard_data(shard).len()..);
             padding.unwrap_or_default().fill(0);
         }
-        let sums = || Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
+        let block_checksums = || Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
         Self {
             builder,
-            sums: sums(),
-            chunk_sums: sums(),
+            block_checksums: block_checksums(),
+            chunk_checksums: block_checksums(),
             encoded_bytes: 0,
         }
     }
@@ -90,10 +90,14 @@ impl IncrementalEncoder {
         }
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
             array::from_fn(|_| chunks.next().unwrap_or_default());
-        codec.encode(&data, &mut parity, Some(&mut self.chunk_sums))?;
-        for (all, chunk_sums) in self.sums.iter_mut().zip(self.chunk_sums.iter()) {
-            if !chunk_sums.iter().all(|sum| all.push(*sum)) {
-                return Err(StripeError::Memory);
+        codec.encode(&data, &mut parity, Some(&mut self.chunk_checksums))?;
+        for (shard_checksums, chunk_checksums) in self
+            .block_checksums
+            .iter_mut()
+            .zip(self.chunk_checksums.iter())
+        {
+            if !chunk_checksums.iter().all(|sum| shard_checksums.push(*sum)) {
+                return Err(StripeError::BufferTooSmall);
             }
         }
         self.encoded_bytes = chunk.end;
@@ -105,17 +109,19 @@ impl IncrementalEncoder {
             builder: StripeBuilder {
                 shards, geometry, ..
             },
-            sums,
+            block_checksums,
             ..
         } = self;
         let mut digests = [Digest([0; _]); TOTAL_SHARDS];
-        for (index, (digest, sums)) in ShardIndex::all().zip(digests.iter_mut().zip(sums.iter())) {
-            *digest = shard_digest(id, index, geometry.shard_bytes as u32, sums);
+        for (index, (digest, block_checksums)) in
+            ShardIndex::all().zip(digests.iter_mut().zip(block_checksums.iter()))
+        {
+            *digest = shard_digest(id, index, geometry.shard_bytes as u32, block_checksums);
         }
         EncodedStripe {
             shards,
             geometry,
-            sums,
+            block_checksums,
             id,
             digests,
         }

@@ -1,8 +1,8 @@
 //! `tenfour admin encrypt`: versions are encrypted in place, and clients see no other change.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
-use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
+use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::index::EncryptedCopy;
 use tenfour_metadata_client::api::{IndexCommand, IndexQuery, IndexRejection, IndexResponse};
 use tenfour_ops::requester::{AccessRequest, Requester};
-use tenfour_ops::transfer::{OpenBucket, ReadRange};
+use tenfour_ops::transfer::{AuthorizedBucket, ReadRange};
 use tenfour_types::{BucketName, Encryption, EncryptionKind, ObjectKey, StripeId, VersionRef};
 use tokio::time::{sleep, timeout};
 
@@ -50,7 +50,7 @@ impl Setup {
         }
     }
 
-    async fn send(&self, call: Call) -> TestResponse {
+    async fn send(&self, call: TestRequest) -> TestResponse {
         let response = call.send(self.address).await;
         assert!(
             response.status.is_success(),
@@ -63,13 +63,13 @@ impl Setup {
     }
 
     async fn get(&self, path: &str) -> TestResponse {
-        self.send(Call::new("GET", path, ROOT)).await
+        self.send(TestRequest::new("GET", path, ROOT)).await
     }
 
     async fn put(&self, path: &str, body: impl Into<Vec<u8>>) -> TestResponse {
         let body: Vec<u8> = body.into();
         self.send(
-            Call::new("PUT", path, ROOT)
+            TestRequest::new("PUT", path, ROOT)
                 .header("content-length", &body.len().to_string())
                 .body(body),
         )
@@ -96,7 +96,7 @@ impl Setup {
     /// was present.
     async fn observe(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
-            .send(Call::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
+            .send(TestRequest::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
             .await;
         let is_encrypted = response.headers.remove(SSE).is_some();
         let volatile_headers = [
@@ -109,12 +109,12 @@ impl Setup {
             .headers
             .iter()
             .filter(|(name, _)| !volatile_headers.contains(&name.as_str()));
-        let mut seen: Vec<_> = headers
+        let mut observed: Vec<_> = headers
             .map(|(name, value)| format!("{name}: {value:?}"))
             .collect();
-        seen.sort();
-        seen.push(blake3::hash(&response.body.unwrap()).to_string());
-        (seen, is_encrypted)
+        observed.sort();
+        observed.push(blake3::hash(&response.body.unwrap()).to_string());
+        (observed, is_encrypted)
     }
 
     /// Encrypts the bucket, and checks that the objects are encrypted, and that they and the
@@ -181,7 +181,7 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
         ));
     }
     setup
-        .send(Call::new("DELETE", "/bucket/deleted", ROOT))
+        .send(TestRequest::new("DELETE", "/bucket/deleted", ROOT))
         .await;
     setup.set_versioning("Suspended").await;
 
@@ -200,14 +200,18 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
 async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
     let setup = Setup::start().await;
     let create =
-        Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
+        TestRequest::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
     setup
         .send(create.header("x-amz-object-ownership", "ObjectWriter"))
         .await;
     setup
-        .send(Call::new("DELETE", "/locked?publicAccessBlock", ROOT))
+        .send(TestRequest::new(
+            "DELETE",
+            "/locked?publicAccessBlock",
+            ROOT,
+        ))
         .await;
-    let public = Call::new("PUT", "/locked/public", ROOT).header("x-amz-acl", "public-read");
+    let public = TestRequest::new("PUT", "/locked/public", ROOT).header("x-amz-acl", "public-read");
     let public = public
         .header("x-amz-tagging", "a=b")
         .header("x-amz-meta-c", "d");
@@ -224,7 +228,7 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
         "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
     );
     setup.put("/locked?object-lock", lock).await;
-    let retained = Call::new("PUT", "/locked/retained", ROOT)
+    let retained = TestRequest::new("PUT", "/locked/retained", ROOT)
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
     setup
         .send(
@@ -256,7 +260,7 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
 async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     let setup = Setup::start().await;
     let created = setup
-        .send(Call::new("POST", "/bucket/k?uploads", ROOT))
+        .send(TestRequest::new("POST", "/bucket/k?uploads", ROOT))
         .await
         .text();
     let upload = created
@@ -272,7 +276,7 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
         let etag = stored.headers["etag"].to_str().unwrap();
         parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
-    let complete = Call::new("POST", &format!("/bucket/k?uploadId={upload}"), ROOT);
+    let complete = TestRequest::new("POST", &format!("/bucket/k?uploadId={upload}"), ROOT);
     setup
         .send(complete.body(format!(
             "<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
@@ -284,12 +288,12 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     setup
         .encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"])
         .await;
-    let released = async {
+    let wait_for_release = async {
         while !setup.stripe_ids().await.is_disjoint(&plaintext) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), released)
+    timeout(Duration::from_secs(60), wait_for_release)
         .await
         .expect("the plaintext stripes are released");
     assert_eq!(
@@ -297,13 +301,15 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
         pattern(7, 1000)
     );
 
-    setup.send(Call::new("DELETE", "/bucket/k", ROOT)).await;
-    let emptied = async {
+    setup
+        .send(TestRequest::new("DELETE", "/bucket/k", ROOT))
+        .await;
+    let wait_for_empty = async {
         while !setup.stripe_ids().await.is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), emptied)
+    timeout(Duration::from_secs(60), wait_for_empty)
         .await
         .expect("the encrypted stripes are released");
 }
@@ -341,15 +347,15 @@ async fn tags_set_during_encryption_are_preserved() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reader_that_opened_the_plaintext_is_never_directed_to_ciphertext() {
+async fn open_reader_keeps_plaintext_segments() {
     let setup = Setup::start().await;
     let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
     put(gateway, "k", pattern(1, 300_000)).await.unwrap();
-    let reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let open_object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     // The query that a reader sends when it runs out of segments, or resumes after a pause.
     let segments = async || {
-        let (version, range) = (reading.manifest.version, (0, u64::MAX));
-        let query = |bucket: &OpenBucket| {
+        let (version, range) = (open_object.manifest.version, (0, u64::MAX));
+        let query = |bucket: &AuthorizedBucket| {
             let query = IndexQuery::Segments {
                 bucket: bucket.id,
                 key: key.clone(),
@@ -361,7 +367,9 @@ async fn reader_that_opened_the_plaintext_is_never_directed_to_ciphertext() {
         gateway.index_query(&Root, query).await.unwrap()
     };
     let before = segments().await;
-    assert!(matches!(&before, IndexResponse::Segments(Some(found)) if !found.is_empty()));
+    assert!(
+        matches!(&before, IndexResponse::Segments(Some(segment_list)) if !segment_list.is_empty())
+    );
     assert_eq!(
         setup.encrypt("bucket", &Scope::default()).await.encrypted,
         1
@@ -389,7 +397,7 @@ async fn copy_of_an_overwritten_version_is_rejected() {
         extents: Vec::new(),
         stripes: Vec::new(),
     };
-    let command = |bucket: &OpenBucket, _| IndexCommand::Encrypt {
+    let command = |bucket: &AuthorizedBucket, _| IndexCommand::Encrypt {
         bucket: bucket.id,
         key: key.clone(),
         version: VersionRef::Null,
@@ -397,11 +405,11 @@ async fn copy_of_an_overwritten_version_is_rejected() {
     };
     let rejected = CommitError::Rejected(IndexRejection::PreconditionFailed);
     assert_eq!(gateway.commit(&Root, &key, command).await, Err(rejected));
-    assert_same(gateway, "k", b"newer").await;
+    assert_reads_back(gateway, "k", b"newer").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn run_resumes_after_the_last_key_whose_versions_are_all_done() {
+async fn resume_key_advances_only_after_all_its_versions() {
     let setup = Setup::start().await;
     setup.set_versioning("Enabled").await;
     for key in ["a", "b", "b", "c"] {

@@ -53,7 +53,7 @@ impl Producer {
 
 /// A NATS server. By default its user may only publish to `events`.
 #[derive(Default)]
-struct Nats {
+struct MockNats {
     denies_publish: bool,
     allows_subscribe: bool,
     /// The reply to every request.
@@ -63,7 +63,7 @@ struct Nats {
     generation: u32,
 }
 
-async fn serve_nats(stream: TcpStream, state: Shared<Nats>) -> io::Result<()> {
+async fn serve_nats(stream: TcpStream, state: Shared<MockNats>) -> io::Result<()> {
     let (mut stream, generation) = (BufReader::new(stream), state.lock().generation);
     stream.write_all(b"INFO {\"headers\":true}\r\n").await?;
     loop {
@@ -79,8 +79,8 @@ async fn serve_nats(stream: TcpStream, state: Shared<Nats>) -> io::Result<()> {
         }
         let response = {
             let mut state = state.lock();
-            let denied = |what: &str, subject: &str| {
-                format!("-ERR 'Permissions Violation for {what} to \"{subject}\"'\r\n")
+            let denied = |operation: &str, subject: &str| {
+                format!("-ERR 'Permissions Violation for {operation} to \"{subject}\"'\r\n")
             };
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["CONNECT", options] if !options.contains("\"pass\":\"p@ss\"") => {
@@ -106,8 +106,8 @@ async fn serve_nats(stream: TcpStream, state: Shared<Nats>) -> io::Result<()> {
     }
 }
 
-async fn nats(jetstream: bool) -> (Shared<Nats>, Producer) {
-    let state = Shared::<Nats>::default();
+async fn start_nats(jetstream: bool) -> (Shared<MockNats>, Producer) {
+    let state = Shared::<MockNats>::default();
     let address = format!("nats://user:p%40ss@{}", listen(&state, serve_nats).await);
     (
         state,
@@ -121,14 +121,14 @@ async fn nats(jetstream: bool) -> (Shared<Nats>, Producer) {
 
 #[tokio::test]
 async fn nats_user_needs_only_the_permission_to_publish() {
-    let (server, producer) = nats(false).await;
+    let (server, producer) = start_nats(false).await;
     producer.send("a").await.unwrap();
     assert_eq!(server.lock().published, ["a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
-    let (server, producer) = nats(false).await;
+    let (server, producer) = start_nats(false).await;
     let events: Vec<_> = (0..40).map(|number| number.to_string()).collect();
     for is_denied in [false, true, false] {
         server.lock().denies_publish = is_denied;
@@ -147,7 +147,7 @@ async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
 
 #[tokio::test]
 async fn connection_closed_while_idle_is_replaced_without_an_error() {
-    let (server, producer) = nats(false).await;
+    let (server, producer) = start_nats(false).await;
     producer.send("a").await.unwrap();
     server.lock().generation += 1;
     producer.send("b").await.unwrap();
@@ -156,7 +156,7 @@ async fn connection_closed_while_idle_is_replaced_without_an_error() {
 
 #[tokio::test]
 async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
-    let (server, producer) = nats(true).await;
+    let (server, producer) = start_nats(true).await;
     assert!(producer.send("a").await.is_err());
     assert!(
         server.lock().published.is_empty(),
@@ -175,11 +175,11 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
 
 /// A Kafka cluster with the topic `events`. Brokers are identified by their ports.
 #[derive(Default)]
-struct Kafka {
+struct MockKafka {
     /// The leader of each partition.
     leaders: Vec<u16>,
     /// Port of the broker that reads requests but never responds.
-    hung: u16,
+    hung_port: u16,
     throttle_ms: i32,
     /// Partition and record batch.
     records: Vec<(i32, Bytes)>,
@@ -195,7 +195,7 @@ fn skip_string(request: &mut Bytes) {
     request.advance(length as usize);
 }
 
-impl Kafka {
+impl MockKafka {
     /// Writes a Metadata response (version 4).
     fn metadata(&self, out: &mut Vec<u8>) {
         let brokers: BTreeSet<i32> = self.leaders.iter().map(|port| i32::from(*port)).collect();
@@ -245,12 +245,12 @@ impl Kafka {
     }
 }
 
-async fn serve_kafka(mut stream: TcpStream, state: Shared<Kafka>) -> io::Result<()> {
+async fn serve_kafka(mut stream: TcpStream, state: Shared<MockKafka>) -> io::Result<()> {
     let port = stream.local_addr()?.port();
     loop {
         let mut request = vec![0; stream.read_u32().await? as usize];
         stream.read_exact(&mut request).await?;
-        if state.lock().hung == port {
+        if state.lock().hung_port == port {
             std::future::pending::<()>().await;
         }
         let mut request = Bytes::from(request);
@@ -276,8 +276,8 @@ async fn serve_kafka(mut stream: TcpStream, state: Shared<Kafka>) -> io::Result<
 }
 
 /// Starts two brokers, of which the first leads the only partition.
-async fn kafka() -> (Shared<Kafka>, [u16; 2], Producer) {
-    let state = Shared::<Kafka>::default();
+async fn start_kafka() -> (Shared<MockKafka>, [u16; 2], Producer) {
+    let state = Shared::<MockKafka>::default();
     let addresses = [
         listen(&state, serve_kafka).await,
         listen(&state, serve_kafka).await,
@@ -293,7 +293,7 @@ async fn kafka() -> (Shared<Kafka>, [u16; 2], Producer) {
 
 #[tokio::test]
 async fn throttled_produce_is_not_sent_again_and_delays_the_next() {
-    let (cluster, _, producer) = kafka().await;
+    let (cluster, _, producer) = start_kafka().await;
     cluster.lock().throttle_ms = 300;
     let started = Instant::now();
     producer.send("first").await.unwrap();
@@ -310,9 +310,9 @@ async fn throttled_produce_is_not_sent_again_and_delays_the_next() {
 
 #[tokio::test]
 async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
-    let (cluster, [first, second], producer) = kafka().await;
+    let (cluster, [first, second], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().hung = first;
+    cluster.lock().hung_port = first;
     cluster.lock().leaders = vec![second];
     // The first attempt times out, unless the metadata is due for a refresh anyway.
     if producer.send("b").await.is_err() {
@@ -323,7 +323,7 @@ async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
 
 #[tokio::test]
 async fn produce_rejected_by_a_former_leader_is_not_delivered() {
-    let (cluster, [_, second], producer) = kafka().await;
+    let (cluster, [_, second], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
     cluster.lock().leaders = vec![second];
     if producer.send("b").await.is_err() {
@@ -334,7 +334,7 @@ async fn produce_rejected_by_a_former_leader_is_not_delivered() {
 
 #[tokio::test]
 async fn added_kafka_partitions_are_used() {
-    let (cluster, [_, second], producer) = kafka().await;
+    let (cluster, [_, second], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
     cluster.lock().leaders.push(second);
     let partition_used = async {

@@ -11,7 +11,7 @@ const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-se
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_control_matches_s3_for_boto3_and_aws_cli() {
-    if !scripts::python_has("awscli, boto3") {
+    if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
@@ -41,8 +41,8 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
     }
     let urls: Vec<&str> = servers.iter().map(|(url, ..)| &**url).collect();
     scripts::run("s3_access.py", &[&urls[..], &[ROOT.0, ROOT.1]].concat()).await;
-    for (_, gateway, serving) in servers {
-        serving.abort();
+    for (_, gateway, server_task) in servers {
+        server_task.abort();
         gateway.shutdown().await;
     }
 }

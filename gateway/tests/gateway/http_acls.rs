@@ -1,6 +1,6 @@
 //! ACLs and the defaults of new buckets, over a real cluster.
 
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
@@ -26,10 +26,10 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
         cluster.command(ClusterCommand::PutUser { user }).await;
     }
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
 
     let create_bucket = async |name: &str| {
-        let call = Call::new("PUT", name, USERS[0]).header("x-amz-acl", "public-read");
+        let call = TestRequest::new("PUT", name, USERS[0]).header("x-amz-acl", "public-read");
         let response = call.send(address).await;
         (
             response.status.as_u16(),
@@ -69,12 +69,12 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     set_defaults(Ownership::BucketOwnerEnforced, true, 2).await;
 
     run_boto3_script(&format!("http://{address}")).await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
 async fn run_boto3_script(endpoint: &str) {
-    if !scripts::python_has("awscli, boto3") {
+    if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
     scripts::run("s3_acls.py", &[endpoint, ROOT.0, ROOT.1]).await;

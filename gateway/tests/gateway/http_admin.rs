@@ -1,6 +1,6 @@
 //! The admin API over a real cluster: its permissions and its effects.
 
-use crate::support::client::{Call, TestResponse, send};
+use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use http_body_util::Full;
@@ -23,7 +23,7 @@ async fn admin_request(
     path: &str,
     body: &str,
 ) -> TestResponse {
-    let call = Call::new(method, &format!("/-/admin/v1/{path}"), user).body(body.to_owned());
+    let call = TestRequest::new(method, &format!("/-/admin/v1/{path}"), user).body(body.to_owned());
     call.service("tenfour").send(address).await
 }
 
@@ -56,7 +56,7 @@ async fn expect_error(
 
 /// Calls IAM as root.
 async fn iam(address: SocketAddr, form: &str) {
-    let call = Call::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
+    let call = TestRequest::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
     let call = call
         .header("content-type", "application/x-www-form-urlencoded")
         .service("iam");
@@ -91,7 +91,7 @@ fn is_draining(map: &ClusterMap, node: u32) -> bool {
 async fn permissions_control_cluster_view_and_node_drain() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     let (access_key, secret_key) = (ALICE.0.to_owned(), ALICE.1.to_owned());
     let user = User {
         access_key,
@@ -103,22 +103,22 @@ async fn permissions_control_cluster_view_and_node_drain() {
     cluster.command(ClusterCommand::PutUser { user }).await;
 
     cluster.send_heartbeats();
-    let model = get(address, ROOT, "cluster").await;
+    let cluster_info = get(address, ROOT, "cluster").await;
     assert_eq!(
         (
-            &model["nodes_that_may_be_lost"],
-            model["nodes"].as_array().unwrap().len()
+            &cluster_info["nodes_that_may_be_lost"],
+            cluster_info["nodes"].as_array().unwrap().len()
         ),
         (&json!(4), 14)
     );
-    let health = model["health"].to_string();
+    let health = cluster_info["health"].to_string();
     assert!(
         health.contains("All 14 nodes are up; any 4 may be lost."),
         "{health}"
     );
     assert!(
-        model["nodes"][0]["targets"][0]["id"].is_u64()
-            && model["nodes"][0]["endpoints"][0].is_string()
+        cluster_info["nodes"][0]["targets"][0]["id"].is_u64()
+            && cluster_info["nodes"][0]["endpoints"][0].is_string()
     );
     let root = get(address, ROOT, "whoami").await;
     assert_eq!(
@@ -143,7 +143,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     allow(address, "tenfour:GetCluster").await;
     assert_eq!(
         get(address, ALICE, "cluster").await["cluster"],
-        model["cluster"]
+        cluster_info["cluster"]
     );
     assert_eq!(
         get(address, ALICE, "whoami").await["may"],
@@ -193,7 +193,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     let added = admin_request(address, ALICE, "POST", "nodes/3/add", "").await;
     assert_eq!(added.status, StatusCode::OK, "{}", added.text());
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
@@ -201,10 +201,10 @@ async fn permissions_control_cluster_view_and_node_drain() {
 async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
-    let call = Call::new("PUT", "/photos", ROOT).send(address).await;
+    let (address, server_task) = serve(&gateway).await;
+    let call = TestRequest::new("PUT", "/photos", ROOT).send(address).await;
     assert_eq!(call.status, StatusCode::OK, "{}", call.text());
-    let put = Call::new("PUT", "/photos/a", ROOT)
+    let put = TestRequest::new("PUT", "/photos/a", ROOT)
         .header("content-length", "5")
         .body("hello");
     assert_eq!(put.send(address).await.status, StatusCode::OK);
@@ -223,9 +223,9 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         (&usage["buckets"][0]["name"], &usage["next"]),
         (&json!("bucket"), &json!("bucket"))
     );
-    let rest = get(address, ROOT, "usage?after=bucket").await;
-    assert_eq!(rest["next"], Value::Null);
-    let photos = &rest["buckets"][0];
+    let second_page = get(address, ROOT, "usage?after=bucket").await;
+    assert_eq!(second_page["next"], Value::Null);
+    let photos = &second_page["buckets"][0];
     assert_eq!(
         (&photos["name"], &photos["objects"], &photos["bytes"]),
         (&json!("photos"), &json!(1), &json!(5))
@@ -238,8 +238,11 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     // A request is counted after its last byte is sent, so the client may see the response first.
     let puts = loop {
         let traffic = get(address, ROOT, "traffic").await;
-        let all = traffic["requests"].as_array().unwrap();
-        match all.iter().find(|json| json["operation"] == "PutObject") {
+        let request_stats = traffic["requests"].as_array().unwrap();
+        match request_stats
+            .iter()
+            .find(|json| json["operation"] == "PutObject")
+        {
             Some(puts) => break puts.clone(),
             None => assert!(started.elapsed() < TIMEOUT, "{traffic}"),
         }
@@ -282,9 +285,9 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         ("GET", "usage?limit=0", "", 400, "InvalidRequest"),
         ("GET", "audit", "", 404, "NotRemembered"),
     ] {
-        let (found, json) = expect_error(address, ROOT, method, path, body).await;
+        let (actual_status, json) = expect_error(address, ROOT, method, path, body).await;
         assert_eq!(
-            (found, &json["code"]),
+            (actual_status, &json["code"]),
             (status, &json!(code)),
             "{method} {path}: {json}"
         );
@@ -295,14 +298,15 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         .body(Full::default())
         .unwrap();
     assert_eq!(send(address, unsigned).await.status, StatusCode::FORBIDDEN);
-    let other = Call::new("GET", "/-/admin/v1/cluster", ROOT)
+    let s3_signed_response = TestRequest::new("GET", "/-/admin/v1/cluster", ROOT)
         .send(address)
         .await;
     assert!(
-        other.status == StatusCode::FORBIDDEN && other.text().contains("SignatureDoesNotMatch"),
+        s3_signed_response.status == StatusCode::FORBIDDEN
+            && s3_signed_response.text().contains("SignatureDoesNotMatch"),
         "{}",
-        other.text()
+        s3_signed_response.text()
     );
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }

@@ -1,7 +1,7 @@
 //! The audit log and bucket access logs.
 
 use crate::native_front;
-use crate::support::client::{Call, TestResponse, send};
+use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::model::Model;
 use crate::support::rdma_front::{RawClient, RdmaFront};
 use crate::support::{ALICE, BOB, ModelServer};
@@ -38,7 +38,7 @@ fn model() -> Model {
     model
 }
 
-async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
     assert!(
         response.status.is_success(),
@@ -49,9 +49,9 @@ async fn ok(call: Call, address: SocketAddr) -> TestResponse {
     response
 }
 
-fn put(path: &str, body: &str) -> Call {
+fn put(path: &str, body: &str) -> TestRequest {
     let body = body.to_owned();
-    Call::new("PUT", path, ALICE)
+    TestRequest::new("PUT", path, ALICE)
         .header("content-length", &body.len().to_string())
         .body(body)
 }
@@ -84,17 +84,21 @@ async fn each_request_logs_one_line_without_secrets() {
         ..HttpConfig::default()
     };
     let server = ModelServer::with_model(model(), config).await;
-    ok(put("/photos", ""), server.address).await;
-    ok(
+    send_ok(put("/photos", ""), server.address).await;
+    send_ok(
         put("/photos/a%20b", "hello").header("user-agent", "test \"1\""),
         server.address,
     )
     .await;
-    let read = ok(Call::new("GET", "/photos/a%20b", ALICE), server.address).await;
+    let read = send_ok(
+        TestRequest::new("GET", "/photos/a%20b", ALICE),
+        server.address,
+    )
+    .await;
     for rejected in [
-        Call::new("GET", "/photos/a%20b", BOB).send(server.address).await,
+        TestRequest::new("GET", "/photos/a%20b", BOB).send(server.address).await,
         // A common mistake: the secret key is passed as the access key.
-        Call::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(server.address).await,
+        TestRequest::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(server.address).await,
         send(server.address, unsigned("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
     ] {
         assert!(rejected.status.is_client_error(), "{}", rejected.status);
@@ -149,14 +153,14 @@ async fn each_request_logs_one_line_without_secrets() {
     for secret in [ALICE.1, BOB.1, "c0ffee", "t0ken", "Signature"] {
         assert!(!text.contains(secret), "{text}");
     }
-    let counted = audit.counters();
+    let counters = audit.counters();
     let expected = [
         ("audit_lines", 6),
         ("audit_lines_dropped", 0),
         ("bucket_log_lines_dropped", 0),
     ];
     assert_eq!(
-        counted,
+        counters,
         expected.map(|(name, count)| (name.to_owned(), count))
     );
 }
@@ -176,12 +180,12 @@ async fn http_is_rejected_while_required_audit_log_fails() {
         },
     )
     .await;
-    ok(put("/photos", ""), server.address).await;
+    send_ok(put("/photos", ""), server.address).await;
     std::fs::remove_dir_all(&logs).unwrap();
     let wait_for_status = async |expected: StatusCode| {
         let started = Instant::now();
         loop {
-            let response = Call::new("GET", "/photos", ALICE)
+            let response = TestRequest::new("GET", "/photos", ALICE)
                 .send(server.address)
                 .await;
             if response.status == expected {
@@ -219,7 +223,7 @@ async fn requests_over_rdma_are_logged_too() {
         owner: BOB.0.into(),
         created_ms: 1,
     };
-    model.cluster(foreign_bucket).await.unwrap();
+    model.commit_cluster_command(foreign_bucket).await.unwrap();
     let listener = RdmaFront::open(model, |config| config.audit = audit.clone()).await;
     let client = listener.client(Provider::Shm, native_front::ALICE).await;
     native_front::store(&client, "a b", b"hello").await.unwrap();
@@ -279,7 +283,7 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
         .await
         .unwrap();
     let mut id = 0;
-    let mut req = async || {
+    let mut send_delete = async || {
         id += 1;
         let operation = Operation::Delete {
             precondition: Precondition::None,
@@ -296,11 +300,11 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
             other => panic!("{other:?}"),
         }
     };
-    req().await.unwrap();
+    send_delete().await.unwrap();
     std::fs::remove_dir_all(&logs).unwrap();
     let started = Instant::now();
     let error = loop {
-        match req().await {
+        match send_delete().await {
             Err(error) => break error,
             Ok(_) => assert!(started.elapsed() < TIMEOUT),
         }
@@ -313,14 +317,14 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     );
     assert!(error.message.contains("audit log"), "{error}");
     std::fs::create_dir(&logs).unwrap();
-    while req().await.is_err() {
+    while send_delete().await.is_err() {
         assert!(started.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(20)).await;
     }
     listener.stop().await;
 }
 
-fn logging(target: &str, extra_xml: &str) -> Call {
+fn put_logging_call(target: &str, extra_xml: &str) -> TestRequest {
     let text = format!(
         "<BucketLoggingStatus><LoggingEnabled><TargetBucket>{target}</TargetBucket><TargetPrefix>p/</TargetPrefix>{extra_xml}</LoggingEnabled>\
          </BucketLoggingStatus>"
@@ -333,10 +337,10 @@ async fn bucket_log_is_delivered_to_configured_target() {
     let model = model();
     let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
     for bucket in ["/photos", "/logs"] {
-        ok(put(bucket, ""), server.address).await;
+        send_ok(put(bucket, ""), server.address).await;
     }
-    ok(
-        Call::new("PUT", "/theirs", BOB).header("content-length", "0"),
+    send_ok(
+        TestRequest::new("PUT", "/theirs", BOB).header("content-length", "0"),
         server.address,
     )
     .await;
@@ -344,22 +348,25 @@ async fn bucket_log_is_delivered_to_configured_target() {
         ("theirs", "must be the same"),
         ("nowhere", "does not exist"),
     ] {
-        let rejected = logging(target, "").send(server.address).await;
+        let rejected = put_logging_call(target, "").send(server.address).await;
         assert_eq!(rejected.code(), "InvalidTargetBucketForLogging");
         assert!(rejected.text().contains(reason), "{}", rejected.text());
     }
-    let keys = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
-    ok(logging("logs", keys), server.address).await;
-    let stored = ok(Call::new("GET", "/photos?logging", ALICE), server.address)
-        .await
-        .text();
+    let key_format = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
+    send_ok(put_logging_call("logs", key_format), server.address).await;
+    let stored = send_ok(
+        TestRequest::new("GET", "/photos?logging", ALICE),
+        server.address,
+    )
+    .await
+    .text();
     assert!(
-        stored.contains("<TargetBucket>logs</TargetBucket>") && stored.contains(keys),
+        stored.contains("<TargetBucket>logs</TargetBucket>") && stored.contains(key_format),
         "{stored}"
     );
-    ok(put("/photos/a%20b", "hello"), server.address).await;
-    ok(
-        Call::new("GET", "/photos/a%20b", ALICE)
+    send_ok(put("/photos/a%20b", "hello"), server.address).await;
+    send_ok(
+        TestRequest::new("GET", "/photos/a%20b", ALICE)
             .header("range", "bytes=1-2")
             .header("referer", "http://page/?Signature=c0ffee"),
         server.address,
@@ -370,11 +377,11 @@ async fn bucket_log_is_delivered_to_configured_target() {
         unsigned("/photos/none?X-Amz-Signature=c0ffee"),
     )
     .await;
-    ok(Call::new("GET", "/logs", ALICE), server.address).await;
+    send_ok(TestRequest::new("GET", "/logs", ALICE), server.address).await;
     server.stop().await;
 
     let server = ModelServer::with_model(model, HttpConfig::default()).await;
-    let listed = ok(Call::new("GET", "/logs", ALICE), server.address)
+    let listed = send_ok(TestRequest::new("GET", "/logs", ALICE), server.address)
         .await
         .text();
     let key = listed
@@ -387,8 +394,8 @@ async fn bucket_log_is_delivered_to_configured_target() {
         key.starts_with("p/000000000000/us-east-1/photos/") && key.contains("-00-00-00-"),
         "{key}"
     );
-    let text = ok(
-        Call::new("GET", &format!("/logs/{key}"), ALICE),
+    let text = send_ok(
+        TestRequest::new("GET", &format!("/logs/{key}"), ALICE),
         server.address,
     )
     .await

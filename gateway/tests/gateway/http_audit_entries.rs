@@ -1,6 +1,6 @@
 //! The audit log names every object that a request touches, under the operation's own action.
 
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use base64::Engine as _;
@@ -21,7 +21,7 @@ impl AuditedServer {
         let model = Model::default();
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
-        let audit = AuditLog::default().with_recent();
+        let audit = AuditLog::default().with_recent_requests();
         let server = ModelServer::with_model(
             model,
             HttpConfig {
@@ -31,17 +31,19 @@ impl AuditedServer {
         )
         .await;
         let audited = Self { server, audit };
-        audited.lines(with_body("PUT", "/photos", ""), 1).await;
+        audited
+            .send_and_read_lines(with_body("PUT", "/photos", ""), 1)
+            .await;
         audited
     }
 
     /// Sends a request and waits for its `count` lines.
-    async fn lines(&self, call: Call, count: usize) -> Vec<Value> {
+    async fn send_and_read_lines(&self, call: TestRequest, count: usize) -> Vec<Value> {
         let response = call.send(self.server.address).await;
         let id = response.headers["x-amz-request-id"].to_str().unwrap();
         let started = Instant::now();
         loop {
-            let lines = self.audit.recent(1000).unwrap();
+            let lines = self.audit.recent_requests(1000).unwrap();
             let lines = lines
                 .iter()
                 .rev()
@@ -56,8 +58,8 @@ impl AuditedServer {
     }
 }
 
-fn with_body(method: &'static str, path: &str, body: &str) -> Call {
-    Call::new(method, path, ALICE)
+fn with_body(method: &'static str, path: &str, body: &str) -> TestRequest {
+    TestRequest::new(method, path, ALICE)
         .header("content-length", &body.len().to_string())
         .header("content-md5", &STANDARD.encode(Md5::digest(body)))
         .body(body.to_owned())
@@ -80,18 +82,18 @@ async fn additional_permissions_do_not_replace_the_action() {
     let audited = AuditedServer::start().await;
     let tagged = with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
     assert_eq!(
-        summary(&audited.lines(tagged, 1).await),
+        summary(&audited.send_and_read_lines(tagged, 1).await),
         ["s3:PutObject photos/a allow"]
     );
-    let missing = Call::new("GET", "/photos/missing", ALICE);
+    let missing = TestRequest::new("GET", "/photos/missing", ALICE);
     assert_eq!(
-        summary(&audited.lines(missing, 1).await),
+        summary(&audited.send_and_read_lines(missing, 1).await),
         ["s3:GetObject photos/missing allow NoSuchKey"]
     );
-    let bypassing =
-        Call::new("DELETE", "/photos/a", ALICE).header("x-amz-bypass-governance-retention", "true");
+    let bypass_call = TestRequest::new("DELETE", "/photos/a", ALICE)
+        .header("x-amz-bypass-governance-retention", "true");
     assert_eq!(
-        summary(&audited.lines(bypassing, 1).await),
+        summary(&audited.send_and_read_lines(bypass_call, 1).await),
         ["s3:DeleteObject photos/a allow"]
     );
     audited.server.stop().await;
@@ -102,14 +104,14 @@ async fn bucket_with_settings_is_logged_as_created() {
     let audited = AuditedServer::start().await;
     let owned = with_body("PUT", "/owned", "").header("x-amz-object-ownership", "ObjectWriter");
     assert_eq!(
-        summary(&audited.lines(owned, 1).await),
+        summary(&audited.send_and_read_lines(owned, 1).await),
         ["s3:CreateBucket owned allow"]
     );
     let body = "<CreateBucketConfiguration><Tags><Tag><Key>a</Key><Value>b</Value></Tag></Tags>\
                 </CreateBucketConfiguration>";
     let tagged = with_body("PUT", "/tagged", body);
     assert_eq!(
-        summary(&audited.lines(tagged, 1).await),
+        summary(&audited.send_and_read_lines(tagged, 1).await),
         ["s3:CreateBucket tagged allow"]
     );
     audited.server.stop().await;
@@ -118,15 +120,18 @@ async fn bucket_with_settings_is_logged_as_created() {
 #[tokio::test]
 async fn copy_logs_its_source() {
     let audited = AuditedServer::start().await;
-    audited.lines(with_body("PUT", "/photos/a", "x"), 1).await;
     audited
-        .lines(
-            Call::new("PUT", "/bobs", BOB).header("content-length", "0"),
+        .send_and_read_lines(with_body("PUT", "/photos/a", "x"), 1)
+        .await;
+    audited
+        .send_and_read_lines(
+            TestRequest::new("PUT", "/bobs", BOB).header("content-length", "0"),
             1,
         )
         .await;
-    let copy = |source| Call::new("PUT", "/photos/b", ALICE).header("x-amz-copy-source", source);
-    let lines = audited.lines(copy("photos/a"), 2).await;
+    let copy =
+        |source| TestRequest::new("PUT", "/photos/b", ALICE).header("x-amz-copy-source", source);
+    let lines = audited.send_and_read_lines(copy("photos/a"), 2).await;
     assert_eq!(
         summary(&lines),
         ["s3:PutObject photos/b allow", "s3:GetObject photos/a allow"]
@@ -139,7 +144,7 @@ async fn copy_logs_its_source() {
         lines[0]["bytes_out"] != 0 && lines[1]["bytes_out"] == 0,
         "bytes are counted once"
     );
-    let lines = audited.lines(copy("bobs/secret"), 2).await;
+    let lines = audited.send_and_read_lines(copy("bobs/secret"), 2).await;
     assert_eq!(
         summary(&lines)[1],
         "s3:GetObject bobs/secret deny AccessDenied"
@@ -154,14 +159,14 @@ async fn multi_object_delete_logs_each_key_with_its_outcome() {
     let policy = json!({ "Version": "2012-10-17", "Statement": [deny] }).to_string();
     assert_eq!(
         audited
-            .lines(with_body("PUT", "/photos?policy", &policy), 1)
+            .send_and_read_lines(with_body("PUT", "/photos?policy", &policy), 1)
             .await[0]["error"],
         Value::Null
     );
     let body = "<Delete><Object><Key>a</Key></Object><Object><Key>kept</Key></Object>\
                 <Object><Key>b</Key><VersionId>null</VersionId></Object></Delete>";
     let lines = audited
-        .lines(with_body("POST", "/photos?delete", body), 3)
+        .send_and_read_lines(with_body("POST", "/photos?delete", body), 3)
         .await;
     let expected = [
         "s3:DeleteObject photos/a allow",

@@ -1,9 +1,9 @@
 //! The HTTP front end over a real gateway, nodes and metadata replicas, all in this process.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::open_http;
 use crate::support::front::serve;
-use crate::support::harness::{Cluster, assert_same, pattern, put, round_trip};
+use crate::support::harness::{Cluster, assert_reads_back, pattern, put, round_trip};
 use hyper::StatusCode;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 const ROOT: (&str, &str) = ("root", "secret");
 
-async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
     assert!(
         response.status.is_success(),
@@ -51,10 +51,10 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     let server = open_http(gateway.clone(), config).await.unwrap();
     let address = server.local_addr();
     let (stop, stopped) = oneshot::channel::<()>();
-    let running = tokio::spawn(server.run(async move {
+    let server_task = tokio::spawn(server.run(async move {
         let _ = stopped.await;
     }));
-    ok(Call::new("PUT", "/photos", ROOT), address).await;
+    send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
     let body = pattern(1, 11_000_000);
     for key in ["/photos/large", "/photos/empty", "/photos/small"] {
         let bytes = if key.ends_with("large") {
@@ -62,15 +62,18 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         } else {
             body[..usize::from(key.ends_with("small"))].to_vec()
         };
-        let call = Call::new("PUT", key, ROOT)
+        let call = TestRequest::new("PUT", key, ROOT)
             .header("content-length", &bytes.len().to_string())
             .body(bytes);
-        ok(call, address).await;
+        send_ok(call, address).await;
     }
     run_python_clients(address).await;
-    let listed = ok(Call::new("GET", "/photos?list-type=2", ROOT), address)
-        .await
-        .text();
+    let listed = send_ok(
+        TestRequest::new("GET", "/photos?list-type=2", ROOT),
+        address,
+    )
+    .await
+    .text();
     assert!(
         listed.contains("<KeyCount>3</KeyCount>") && listed.contains("<Key>large</Key>"),
         "{listed}"
@@ -78,19 +81,21 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
-    let fetched = ok(Call::new("GET", "/photos/large", ROOT), address).await;
+    let fetched = send_ok(TestRequest::new("GET", "/photos/large", ROOT), address).await;
     assert!(
         fetched.body.unwrap() == body,
         "the body should be unchanged"
     );
-    let part = Call::new("GET", "/photos/large", ROOT).header("range", "bytes=10485750-10485770");
-    let part = ok(part, address).await;
+    let part =
+        TestRequest::new("GET", "/photos/large", ROOT).header("range", "bytes=10485750-10485770");
+    let part = send_ok(part, address).await;
     assert_eq!(part.status, StatusCode::PARTIAL_CONTENT);
     assert_eq!(part.body.unwrap(), body[10_485_750..10_485_771]);
-    let copy = Call::new("PUT", "/photos/copy", ROOT).header("x-amz-copy-source", "/photos/large");
-    ok(copy, address).await;
+    let copy =
+        TestRequest::new("PUT", "/photos/copy", ROOT).header("x-amz-copy-source", "/photos/large");
+    send_ok(copy, address).await;
     assert!(
-        ok(Call::new("GET", "/photos/copy", ROOT), address)
+        send_ok(TestRequest::new("GET", "/photos/copy", ROOT), address)
             .await
             .body
             .unwrap()
@@ -103,15 +108,17 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         "/photos/copy",
         "/photos",
     ] {
-        ok(Call::new("DELETE", key, ROOT), address).await;
+        send_ok(TestRequest::new("DELETE", key, ROOT), address).await;
     }
-    let missing = Call::new("GET", "/photos/large", ROOT).send(address).await;
+    let missing = TestRequest::new("GET", "/photos/large", ROOT)
+        .send(address)
+        .await;
     assert_eq!(
         (missing.status, missing.code().as_str()),
         (StatusCode::NOT_FOUND, "NoSuchBucket")
     );
     let _ = stop.send(());
-    running.await.unwrap();
+    server_task.await.unwrap();
     gateway.shutdown().await;
 }
 
@@ -123,13 +130,13 @@ async fn paused_downloads_release_memory_and_complete() {
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     // Larger than the kernel's socket buffers.
     let body = pattern(1, 40 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
     let mut paused = Vec::new();
     for _ in 0..5 {
-        let call = Call::new("GET", "/bucket/object", ROOT).unsigned("connection", "close");
+        let call = TestRequest::new("GET", "/bucket/object", ROOT).unsigned("connection", "close");
         let mut client = TcpStream::connect(address).await.unwrap();
         client
             .write_all(call.head(address).as_bytes())
@@ -145,7 +152,7 @@ async fn paused_downloads_release_memory_and_complete() {
         client.read_to_end(&mut response).await.unwrap();
         assert!(response.ends_with(&body));
     }
-    serving.abort();
+    server_task.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,12 +164,12 @@ async fn stalled_uploads_release_memory_and_complete() {
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     let body = pattern(1, 11 << 20);
-    for sent in [0, 1 << 20] {
+    for bytes_sent in [0, 1 << 20] {
         let mut stalled = Vec::new();
         for key in ["first", "second"] {
-            let call = Call::new("PUT", &format!("/bucket/{key}"), ROOT);
+            let call = TestRequest::new("PUT", &format!("/bucket/{key}"), ROOT);
             let call = call
                 .header("content-length", &body.len().to_string())
                 .unsigned("connection", "close");
@@ -171,14 +178,14 @@ async fn stalled_uploads_release_memory_and_complete() {
                 .write_all(call.head(address).as_bytes())
                 .await
                 .unwrap();
-            client.write_all(&body[..sent]).await.unwrap();
+            client.write_all(&body[..bytes_sent]).await.unwrap();
             stalled.push((key, client));
         }
         // Let the stalled uploads take all the memory that they can.
         tokio::time::sleep(Duration::from_secs(1)).await;
         round_trip(&gateway, "other", 2, 12 << 20).await;
         for (key, mut client) in stalled {
-            client.write_all(&body[sent..]).await.unwrap();
+            client.write_all(&body[bytes_sent..]).await.unwrap();
             let mut response = Vec::new();
             client.read_to_end(&mut response).await.unwrap();
             assert!(
@@ -186,8 +193,8 @@ async fn stalled_uploads_release_memory_and_complete() {
                 "{}",
                 String::from_utf8_lossy(&response)
             );
-            assert_same(&gateway, key, &body).await;
+            assert_reads_back(&gateway, key, &body).await;
         }
     }
-    serving.abort();
+    server_task.abort();
 }

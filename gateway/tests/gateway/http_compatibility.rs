@@ -8,7 +8,7 @@ use tenfour_gateway::GatewayConfig;
 use tenfour_kms::KeysConfig;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::now_ms;
 use tenfour_s3::{HttpConfig, SigV2};
 
@@ -16,8 +16,8 @@ use tenfour_s3::{HttpConfig, SigV2};
 const REGION: &str = "eu-test-1";
 
 /// Runs a script once for each filter of its checks, so that each run is short.
-async fn run(script: &str, filters: &[&str]) {
-    if !scripts::python_has("boto3") {
+async fn run_script(script: &str, filters: &[&str]) {
+    if !scripts::python_has_modules("boto3") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
@@ -29,9 +29,9 @@ async fn run(script: &str, filters: &[&str]) {
             masters: MasterKeys::single(&DataKey::random()),
             ..KeysConfig::default()
         },
-        encryption: EncryptionRules {
+        encryption: EncryptionSettings {
             allow_sse_c_over_http: true,
-            ..EncryptionRules::default()
+            ..EncryptionSettings::default()
         },
         ..cluster.gateway_config()
     };
@@ -45,7 +45,7 @@ async fn run(script: &str, filters: &[&str]) {
     };
     let server = open_http(gateway.clone(), config).await.unwrap();
     let endpoint = format!("http://{}", server.local_addr());
-    let serving = tokio::spawn(server.run(std::future::pending()));
+    let server_task = tokio::spawn(server.run(std::future::pending()));
     for filter in filters {
         scripts::run(
             script,
@@ -55,16 +55,16 @@ async fn run(script: &str, filters: &[&str]) {
         )
         .await;
     }
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_header_or_element_of_the_s3_model_is_silently_ignored() {
-    run("s3_model.py", &["every_header", "every_xml", "unsupported"]).await;
+    run_script("s3_model.py", &["every_header", "every_xml", "unsupported"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_accepted_as_real_clients_send_them() {
-    run("s3_requests.py", &[""]).await;
+    run_script("s3_requests.py", &[""]).await;
 }

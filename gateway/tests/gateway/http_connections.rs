@@ -1,6 +1,6 @@
 //! Connection handling of the HTTP front end: binding, the connection limit, and shutdown.
 
-use crate::support::client::{Call, send};
+use crate::support::client::{TestRequest, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
 use bytes::Bytes;
@@ -16,7 +16,10 @@ use tokio::time::timeout;
 
 /// Starts a server with a connection limit, and an upload that occupies one connection until it is
 /// finished. The upload expects `steps` additional bytes.
-async fn with_upload(connections_max: usize, steps: usize) -> (ModelServer, TcpStream) {
+async fn server_with_upload(
+    connections_max: usize,
+    extra_bytes: usize,
+) -> (ModelServer, TcpStream) {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let server = ModelServer::with_model(
@@ -27,11 +30,11 @@ async fn with_upload(connections_max: usize, steps: usize) -> (ModelServer, TcpS
         },
     )
     .await;
-    Call::new("PUT", "/photos", ALICE)
+    TestRequest::new("PUT", "/photos", ALICE)
         .send(server.address)
         .await;
-    let call =
-        Call::new("PUT", "/photos/slow", ALICE).header("content-length", &(10 + steps).to_string());
+    let call = TestRequest::new("PUT", "/photos/slow", ALICE)
+        .header("content-length", &(10 + extra_bytes).to_string());
     let mut upload = TcpStream::connect(server.address).await.unwrap();
     upload
         .write_all(format!("{}hello", call.head(server.address)).as_bytes())
@@ -78,11 +81,11 @@ async fn port_in_use_gives_clear_error() {
 
 #[tokio::test]
 async fn shutdown_drains_requests_before_closing_the_port() {
-    let (server, mut upload) = with_upload(CONNECTIONS_DEFAULT, 0).await;
+    let (server, mut upload) = server_with_upload(CONNECTIONS_DEFAULT, 0).await;
     let (model, address) = (server.model.clone(), server.address);
     let mut idle = TcpStream::connect(address).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let stopping = tokio::spawn(server.stop());
+    let stop_task = tokio::spawn(server.stop());
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(idle.read(&mut [0; 15]).await.unwrap_or(0), 0);
     let health = Request::get(HEALTH_PATH)
@@ -96,7 +99,7 @@ async fn shutdown_drains_requests_before_closing_the_port() {
     );
     finish(&mut upload).await;
     let started = Instant::now();
-    stopping.await.unwrap();
+    stop_task.await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(10));
     assert_eq!(model.counts(), (1, 0));
     assert!(
@@ -107,7 +110,7 @@ async fn shutdown_drains_requests_before_closing_the_port() {
 
 #[tokio::test]
 async fn idle_connections_are_evicted_for_new_clients() {
-    let (server, mut upload) = with_upload(3, 8).await;
+    let (server, mut upload) = server_with_upload(3, 8).await;
     let mut idle = Vec::new();
     for _ in 0..8 {
         upload.write_all(b",").await.unwrap();
@@ -126,15 +129,18 @@ async fn idle_connections_are_evicted_for_new_clients() {
 
 #[tokio::test]
 async fn burst_of_clients_is_served_while_others_are_busy() {
-    let (server, upload) = with_upload(2, 0).await;
+    let (server, upload) = server_with_upload(2, 0).await;
     let health = || {
         Request::get(HEALTH_PATH)
             .header("host", "x")
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let all = futures::future::join_all((0..50).map(|_| send(server.address, health())));
-    for response in timeout(Duration::from_secs(60), all).await.expect("served") {
+    let requests = futures::future::join_all((0..50).map(|_| send(server.address, health())));
+    for response in timeout(Duration::from_secs(60), requests)
+        .await
+        .expect("served")
+    {
         assert_eq!(response.text(), "ok\n");
     }
     drop(upload);
@@ -143,7 +149,7 @@ async fn burst_of_clients_is_served_while_others_are_busy() {
 
 #[tokio::test]
 async fn waiting_connection_signals_shortage() {
-    let (server, upload) = with_upload(1, 0).await;
+    let (server, upload) = server_with_upload(1, 0).await;
     let waiting = TcpStream::connect(server.address).await.unwrap();
     let shortage_signalled = async {
         while !server.shortage.is_active() {
@@ -170,9 +176,9 @@ async fn stalled_forms_do_not_block_other_clients() {
     for _ in 0..16 {
         let mut connection = TcpStream::connect(server.address).await.unwrap();
         connection.write_all(head.as_bytes()).await.unwrap();
-        if let Some(before) = stalled.last_mut() {
+        if let Some(previous_connection) = stalled.last_mut() {
             let mut response = [0; 12];
-            before.read_exact(&mut response).await.unwrap();
+            previous_connection.read_exact(&mut response).await.unwrap();
             assert_eq!(&response, b"HTTP/1.1 503", "the stalled form is evicted");
         }
         stalled.push(connection);

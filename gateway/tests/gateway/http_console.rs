@@ -1,7 +1,7 @@
 //! The console's listener: the content security policies of its pages and of stored objects, and
 //! sign-in.
 
-use crate::support::client::{Call, TestResponse, send};
+use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::Mutex;
 use tenfour_admin::AdminConfig;
-use tenfour_admin::console::{Client, ConsoleConfig, SignInConfig};
+use tenfour_admin::console::{ConsoleConfig, OAuthClient, SignInConfig};
 use tenfour_ops::audit::AuditLog;
 use tenfour_outbound::events::Token;
 use tenfour_s3::HttpConfig;
@@ -38,7 +38,7 @@ async fn console(sign_in: Vec<SignInConfig>) -> ModelServer {
         s3_port: 9000,
         sign_in,
     });
-    let audit = AuditLog::default().with_recent();
+    let audit = AuditLog::default().with_recent_requests();
     let admin = AdminConfig {
         console,
         ..AdminConfig::default()
@@ -139,17 +139,17 @@ async fn pages_have_strict_content_security_policy() {
 #[tokio::test]
 async fn stored_html_is_sandboxed() {
     let server = console(Vec::new()).await;
-    let ok = async |call: Call| {
+    let ok = async |call: TestRequest| {
         let response = call.send(server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
-    ok(Call::new("PUT", "/photos", ALICE)).await;
+    ok(TestRequest::new("PUT", "/photos", ALICE)).await;
     let html = "<script>fetch('/-/admin/v1/cluster')</script>";
-    let put =
-        Call::new("PUT", "/photos/a.html", ALICE).header("content-length", &html.len().to_string());
+    let put = TestRequest::new("PUT", "/photos/a.html", ALICE)
+        .header("content-length", &html.len().to_string());
     ok(put.header("content-type", "text/html").body(html)).await;
-    let read = ok(Call::new("GET", "/photos/a.html", ALICE)).await;
+    let read = ok(TestRequest::new("GET", "/photos/a.html", ALICE)).await;
     assert_eq!(
         (header(&read, "content-type"), read.text().as_str()),
         ("text/html", html)
@@ -157,12 +157,12 @@ async fn stored_html_is_sandboxed() {
     // Errors and API responses are sandboxed too, since they may echo stored content.
     let rejected = browse(server.address, "/photos/a.html", &[]).await;
     assert_eq!(rejected.status, StatusCode::FORBIDDEN);
-    let whoami = Call::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
+    let whoami = TestRequest::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
     for response in [
         &read,
         &rejected,
         &ok(whoami).await,
-        &ok(Call::new("GET", "/", ALICE)).await,
+        &ok(TestRequest::new("GET", "/", ALICE)).await,
     ] {
         assert_eq!(
             header(response, "content-security-policy"),
@@ -171,14 +171,15 @@ async fn stored_html_is_sandboxed() {
         assert_eq!(header(response, "x-content-type-options"), "nosniff");
     }
     // An object cannot be loaded as a script, even with a valid signature.
-    let script = Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
+    let script =
+        TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
     assert_eq!(
         script.send(server.address).await.status,
         StatusCode::FORBIDDEN
     );
-    ok(Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image")).await;
+    ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image")).await;
     // The console works even if its host name starts with a bucket's name.
-    ok(Call::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001")).await;
+    ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001")).await;
     server.stop().await;
 }
 
@@ -186,14 +187,14 @@ async fn stored_html_is_sandboxed() {
 async fn recent_requests_require_permission() {
     let server = console(Vec::new()).await;
     assert_eq!(
-        Call::new("PUT", "/photos", ALICE)
+        TestRequest::new("PUT", "/photos", ALICE)
             .send(server.address)
             .await
             .status,
         StatusCode::OK
     );
     let recent = async |user, path| {
-        let response = Call::new("GET", path, user)
+        let response = TestRequest::new("GET", path, user)
             .service("tenfour")
             .send(server.address)
             .await;
@@ -227,10 +228,10 @@ async fn recent_requests_require_permission() {
 struct MockProvider {
     url: String,
     nonce: Mutex<String>,
-    exchanged: Mutex<Vec<(String, HashMap<String, String>)>>,
+    token_requests: Mutex<Vec<(String, HashMap<String, String>)>>,
 }
 
-fn pairs(text: &str) -> HashMap<String, String> {
+fn parse_form(text: &str) -> HashMap<String, String> {
     form_urlencoded::parse(text.as_bytes())
         .into_owned()
         .collect()
@@ -268,11 +269,10 @@ async fn respond(
             .unwrap()
             .to_owned();
         let form = request.into_body().collect().await.unwrap().to_bytes();
-        provider
-            .exchanged
-            .lock()
-            .unwrap()
-            .push((authorization, pairs(std::str::from_utf8(&form).unwrap())));
+        provider.token_requests.lock().unwrap().push((
+            authorization,
+            parse_form(std::str::from_utf8(&form).unwrap()),
+        ));
         let claims = json!({ "iss": url, "nonce": *provider.nonce.lock().unwrap() });
         let token = [json!({ "alg": "RS256" }), claims]
             .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
@@ -292,7 +292,7 @@ async fn sign_in_works_with_identity_provider() {
     let server = console(vec![SignInConfig {
         name: "Our company".to_owned(),
         url: provider.url.clone(),
-        client: Client {
+        client: OAuthClient {
             id: "tenfour".to_owned(),
             secret: Some(Token("s3cret/1".to_owned())),
         },
@@ -300,19 +300,19 @@ async fn sign_in_works_with_identity_provider() {
     }])
     .await;
     let address = server.address;
-    let started = browse(
+    let begin_response = browse(
         address,
         "/-/console/sign-in/begin?provider=Our%20company",
         &[],
     )
     .await;
-    let to = header(&started, "location");
+    let location = header(&begin_response, "location");
     assert!(
-        started.status == StatusCode::SEE_OTHER
-            && to.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
-        "{to}"
+        begin_response.status == StatusCode::SEE_OTHER
+            && location.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
+        "{location}"
     );
-    let params = pairs(to.split_once('?').unwrap().1);
+    let params = parse_form(location.split_once('?').unwrap().1);
     assert_eq!(
         (
             params["response_type"].as_str(),
@@ -324,7 +324,7 @@ async fn sign_in_works_with_identity_provider() {
         params["redirect_uri"],
         format!("http://{address}/-/console/sign-in/done")
     );
-    let cookie = header(&started, "set-cookie");
+    let cookie = header(&begin_response, "set-cookie");
     assert!(
         cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"),
         "{cookie}"
@@ -337,7 +337,7 @@ async fn sign_in_works_with_identity_provider() {
         "/-/console/sign-in/done?code=c0de&state={}",
         params["state"]
     );
-    let (foreign, cookie_header) = (
+    let (wrong_issuer_callback, cookie_header) = (
         format!("{callback}&iss=https%3A%2F%2Fid.example"),
         [("cookie", cookie)],
     );
@@ -351,7 +351,7 @@ async fn sign_in_works_with_identity_provider() {
             "/-/console/sign-in/done?error=x&error_description=y",
             &cookie_header[..],
         ),
-        (foreign.as_str(), &cookie_header[..]),
+        (wrong_issuer_callback.as_str(), &cookie_header[..]),
     ] {
         let rejected = browse(address, path, headers).await;
         let redirect = header(&rejected, "location");
@@ -360,13 +360,13 @@ async fn sign_in_works_with_identity_provider() {
             "{path}: {redirect}"
         );
     }
-    assert!(provider.exchanged.lock().unwrap().is_empty());
+    assert!(provider.token_requests.lock().unwrap().is_empty());
 
-    let done = browse(address, &callback, &[("cookie", cookie)]).await;
-    let fragment = header(&done, "location")
+    let callback_response = browse(address, &callback, &[("cookie", cookie)]).await;
+    let fragment = header(&callback_response, "location")
         .strip_prefix("/-/console/#")
         .unwrap_or_default();
-    let redirect = pairs(fragment);
+    let redirect = parse_form(fragment);
     assert_eq!(
         redirect.get("provider").map(String::as_str),
         Some("Our company"),
@@ -374,11 +374,11 @@ async fn sign_in_works_with_identity_provider() {
     );
     assert!(
         redirect["id_token"].ends_with(".c2lnbmF0dXJl")
-            && header(&done, "set-cookie").contains("Max-Age=0")
+            && header(&callback_response, "set-cookie").contains("Max-Age=0")
     );
-    let exchanged = provider.exchanged.lock().unwrap().clone();
-    let [(authorization, form)] = &exchanged[..] else {
-        panic!("expected one token exchange: {exchanged:?}")
+    let token_requests = provider.token_requests.lock().unwrap().clone();
+    let [(authorization, form)] = &token_requests[..] else {
+        panic!("expected one token exchange: {token_requests:?}")
     };
     // RFC 6749 requires both parts to be encoded before they are joined.
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
@@ -392,8 +392,8 @@ async fn sign_in_works_with_identity_provider() {
         "Basic authentication already names the client"
     );
 
-    let another = "other".to_owned();
-    provider.nonce.lock().unwrap().clone_from(&another);
+    let other_nonce = "other".to_owned();
+    provider.nonce.lock().unwrap().clone_from(&other_nonce);
     let replayed = browse(address, &callback, &[("cookie", cookie)]).await;
     assert!(
         header(&replayed, "location").contains("different%20sign-in"),

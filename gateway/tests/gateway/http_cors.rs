@@ -1,6 +1,6 @@
 //! CORS, tested over the reference model, since it needs no cluster.
 
-use crate::support::client::{Call, send};
+use crate::support::client::{TestRequest, send};
 use crate::support::model::Model;
 use crate::support::scripts;
 use crate::support::{ALICE, ModelServer};
@@ -12,7 +12,7 @@ use tenfour_s3::HttpConfig;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cors_responses_match_s3() {
-    if !scripts::python_has("boto3") {
+    if !scripts::python_has_modules("boto3") {
         return;
     }
     let model = Model::default();
@@ -38,7 +38,8 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     let rules = "<CORSConfiguration><CORSRule><AllowedOrigin>http://page</AllowedOrigin><AllowedMethod>GET</AllowedMethod>\
                  </CORSRule></CORSConfiguration>";
     for (path, body) in [("/photos", ""), ("/photos?cors", rules)] {
-        let put = Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string());
+        let put =
+            TestRequest::new("PUT", path, ALICE).header("content-length", &body.len().to_string());
         let response = put.body(body.to_owned()).send(server.address).await;
         assert!(response.status.is_success(), "{}", response.text());
     }

@@ -2,7 +2,7 @@
 //! encryption attributes) and over a real cluster.
 
 use crate::native_cluster::body;
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
@@ -20,7 +20,7 @@ use tenfour_kms::master::MasterKeys;
 use tenfour_kms::store::change;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_ops::Backend as _;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_rdma::Provider;
 use tenfour_s3::{HttpConfig, Proxies};
 use tenfour_types::Headers;
@@ -36,10 +36,10 @@ const DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
 const RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
-async fn server(encryption: EncryptionRules, proxies: Proxies) -> ModelServer {
+async fn server(encryption: EncryptionSettings, proxies: Proxies) -> ModelServer {
     let model = Model::with_keys(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = ModelServer::with_model(
+    let model_server = ModelServer::with_model(
         model,
         HttpConfig {
             proxies,
@@ -47,14 +47,16 @@ async fn server(encryption: EncryptionRules, proxies: Proxies) -> ModelServer {
         },
     )
     .await;
-    let created = Call::new("PUT", "/photos", ALICE).send(world.address).await;
+    let created = TestRequest::new("PUT", "/photos", ALICE)
+        .send(model_server.address)
+        .await;
     assert_eq!(created.status, StatusCode::OK, "{}", created.text());
-    world
+    model_server
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encryption_matches_s3_for_boto3_and_aws_cli() {
-    if !scripts::python_has("awscli, boto3") {
+    if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
@@ -72,20 +74,20 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
             masters,
             ..KeysConfig::default()
         },
-        encryption: EncryptionRules {
+        encryption: EncryptionSettings {
             allow_sse_c_over_http: true,
-            ..EncryptionRules::default()
+            ..EncryptionSettings::default()
         },
         ..cluster.gateway_config()
     };
     let gateway = cluster.gateway_with(config).await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     scripts::run(
         "s3_encryption.py",
         &[&format!("http://{address}"), ALICE.0, ALICE.1],
     )
     .await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
@@ -98,7 +100,7 @@ async fn allow(address: SocketAddr, actions: &[&str]) {
     let form = format!(
         "Version=2010-05-08&Action=PutUserPolicy&UserName=alice&PolicyName=keys&PolicyDocument={policy}"
     );
-    let call = Call::new("POST", "/", ("root", "secret"))
+    let call = TestRequest::new("POST", "/", ("root", "secret"))
         .body(form)
         .service("iam");
     let response = call
@@ -130,14 +132,14 @@ async fn restricted_key_requires_policy_permission() {
             ..cluster.gateway_config()
         })
         .await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     for id in ["orders", "open"] {
         change(gateway.metadata(), |ring| ring.create(&masters, id, "", 1))
             .await
             .unwrap();
     }
     let send_with_key = async |method, path: &str, key: &str| {
-        let call = Call::new(method, path, ALICE);
+        let call = TestRequest::new(method, path, ALICE);
         let call = if key.is_empty() {
             call
         } else {
@@ -191,23 +193,26 @@ async fn restricted_key_requires_policy_permission() {
     allow(address, &["kms:Decrypt"]).await;
     assert_eq!(put_and_get().await, (403, 200));
     // Multipart uploads need both permissions.
-    let begin = || {
-        Call::new("POST", "/shop/d?uploads", ALICE)
+    let create_upload_call = || {
+        TestRequest::new("POST", "/shop/d?uploads", ALICE)
             .header(SSE, "aws:kms")
             .header(SSE_KEY, "orders")
     };
-    let head = Call::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
+    let head = TestRequest::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
     assert_eq!(head.send(address).await.status, StatusCode::OK);
-    assert_eq!(begin().send(address).await.status, StatusCode::FORBIDDEN);
+    assert_eq!(
+        create_upload_call().send(address).await.status,
+        StatusCode::FORBIDDEN
+    );
     allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
-    let started = begin().send(address).await.text();
-    let id = started
+    let create_response = create_upload_call().send(address).await.text();
+    let id = create_response
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
         .0;
     let part = format!("/shop/d?partNumber=1&uploadId={id}");
-    let stored = Call::new("PUT", &part, ALICE)
+    let stored = TestRequest::new("PUT", &part, ALICE)
         .body("hello")
         .send(address)
         .await;
@@ -228,40 +233,40 @@ async fn restricted_key_requires_policy_permission() {
     );
     assert_eq!(complete.send(address).await.code(), "AccessDenied");
     allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
-    let done = complete.send(address).await;
+    let complete_response = complete.send(address).await;
     assert_eq!(
-        (done.status, done.code().as_str()),
+        (complete_response.status, complete_response.code().as_str()),
         (StatusCode::OK, ""),
         "{}",
-        done.text()
+        complete_response.text()
     );
     assert_eq!(send_with_key("GET", "/shop/d", "").await, 200);
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
 /// Builds the request that completes a one-part upload.
-fn complete_call(path: &str, part: &TestResponse) -> Call {
-    let tag = part.headers["etag"].to_str().unwrap();
-    let part_xml = format!("<Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part>");
+fn complete_call(path: &str, part: &TestResponse) -> TestRequest {
+    let etag = part.headers["etag"].to_str().unwrap();
+    let part_xml = format!("<Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part>");
     let list = format!("<CompleteMultipartUpload>{part_xml}</CompleteMultipartUpload>");
-    Call::new("POST", path, ALICE).body(list)
+    TestRequest::new("POST", path, ALICE).body(list)
 }
 
 /// Starts an SSE-KMS upload with one part, and returns the request that completes it.
-async fn upload(address: SocketAddr) -> Call {
-    let started = Call::new("POST", "/photos/parts?uploads", ALICE)
+async fn upload(address: SocketAddr) -> TestRequest {
+    let create_response = TestRequest::new("POST", "/photos/parts?uploads", ALICE)
         .header(SSE, "aws:kms")
         .send(address)
         .await;
-    let started = started.text();
-    let id = started
+    let create_response = create_response.text();
+    let id = create_response
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
         .0;
     let path = format!("/photos/parts?uploadId={id}");
-    let part = Call::new("PUT", &format!("{path}&partNumber=1"), ALICE)
+    let part = TestRequest::new("PUT", &format!("{path}&partNumber=1"), ALICE)
         .body("hello")
         .send(address)
         .await;
@@ -270,7 +275,7 @@ async fn upload(address: SocketAddr) -> Call {
 
 /// Changes the default key. Gateways see the change on their next refresh.
 fn set_key(model: &Model, document: &str) {
-    model.change(|config| {
+    model.update_config(|config| {
         let documents = &mut Arc::make_mut(&mut config.identities).documents;
         documents.insert("key/default".to_owned(), document.to_owned());
     });
@@ -279,18 +284,18 @@ fn set_key(model: &Model, document: &str) {
 #[tokio::test]
 async fn reading_checksums_requires_the_key() {
     const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
-    let world = server(EncryptionRules::default(), Proxies::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE)
+    let model_server = server(EncryptionSettings::default(), Proxies::default()).await;
+    let put = TestRequest::new("PUT", "/photos/k", ALICE)
         .header(SSE, "aws:kms")
         .body("hello");
-    assert_eq!(put.send(world.address).await.status, StatusCode::OK);
-    let parts = upload(world.address).await.path;
+    assert_eq!(put.send(model_server.address).await.status, StatusCode::OK);
+    let parts = upload(model_server.address).await.path;
     let status_with_header = async |method, path: &str, header: (&str, &str)| {
-        let call = Call::new(method, path, ALICE).header(header.0, header.1);
-        call.send(world.address).await.status.as_u16()
+        let call = TestRequest::new(method, path, ALICE).header(header.0, header.1);
+        call.send(model_server.address).await.status.as_u16()
     };
     let responses = async || {
-        let needing_key = [
+        let key_required_statuses = [
             status_with_header("GET", "/photos/k", CHECKSUM_MODE).await,
             status_with_header("HEAD", "/photos/k", CHECKSUM_MODE).await,
             status_with_header(
@@ -307,7 +312,7 @@ async fn reading_checksums_requires_the_key() {
             .await,
             status_with_header("GET", &parts, ("accept", "*/*")).await,
         ];
-        let others = [
+        let no_key_statuses = [
             status_with_header("HEAD", "/photos/k", ("accept", "*/*")).await,
             status_with_header(
                 "GET",
@@ -316,7 +321,7 @@ async fn reading_checksums_requires_the_key() {
             )
             .await,
         ];
-        (needing_key, others)
+        (key_required_statuses, no_key_statuses)
     };
     assert_eq!(responses().await, ([200; 5], [200; 2]));
     for (key, status) in [
@@ -325,60 +330,60 @@ async fn reading_checksums_requires_the_key() {
         (PENDING_DELETION, 400),
         (ENABLED, 200),
     ] {
-        set_key(&world.model, key);
-        world.model.refresh_config().await.unwrap();
+        set_key(&model_server.model, key);
+        model_server.model.refresh_config().await.unwrap();
         assert_eq!(responses().await, ([status; 5], [200; 2]), "{key}");
     }
-    world.stop().await;
+    model_server.stop().await;
 }
 
 #[tokio::test]
 async fn upload_cannot_complete_while_its_key_is_unusable() {
-    let world = server(EncryptionRules::default(), Proxies::default()).await;
-    let complete = upload(world.address).await;
+    let model_server = server(EncryptionSettings::default(), Proxies::default()).await;
+    let complete = upload(model_server.address).await;
     let response = async || {
-        let response = complete.send(world.address).await;
+        let response = complete.send(model_server.address).await;
         (response.status.as_u16(), response.code())
     };
-    let rejected = async |status: u16, code: &str| {
+    let assert_rejected = async |status: u16, code: &str| {
         assert_eq!(response().await, (status, code.to_owned()));
-        assert_eq!(world.model.counts(), (0, 1), "{code}");
+        assert_eq!(model_server.model.counts(), (0, 1), "{code}");
     };
     // The gateway's cached configuration is stale, but the commit sees the change.
-    set_key(&world.model, DISABLED);
-    rejected(503, "ServiceUnavailable").await;
+    set_key(&model_server.model, DISABLED);
+    assert_rejected(503, "ServiceUnavailable").await;
     for (key, status, code) in [
         (DISABLED, 400, "KMS.DisabledException"),
         (PENDING_DELETION, 400, "KMS.DisabledException"),
         (RESTRICTED, 403, "AccessDenied"),
     ] {
-        set_key(&world.model, key);
-        world.model.refresh_config().await.unwrap();
-        rejected(status, code).await;
+        set_key(&model_server.model, key);
+        model_server.model.refresh_config().await.unwrap();
+        assert_rejected(status, code).await;
     }
-    set_key(&world.model, ENABLED);
-    world.model.refresh_config().await.unwrap();
-    set_key(&world.model, RESTRICTED);
-    rejected(403, "AccessDenied").await;
-    set_key(&world.model, ENABLED);
-    world.model.refresh_config().await.unwrap();
+    set_key(&model_server.model, ENABLED);
+    model_server.model.refresh_config().await.unwrap();
+    set_key(&model_server.model, RESTRICTED);
+    assert_rejected(403, "AccessDenied").await;
+    set_key(&model_server.model, ENABLED);
+    model_server.model.refresh_config().await.unwrap();
     assert_eq!(
-        (response().await, world.model.counts()),
+        (response().await, model_server.model.counts()),
         ((200, String::new()), (1, 0))
     );
-    set_key(&world.model, DISABLED);
-    world.model.refresh_config().await.unwrap();
+    set_key(&model_server.model, DISABLED);
+    model_server.model.refresh_config().await.unwrap();
     assert_eq!(
         response().await,
         (200, String::new()),
         "the upload was already completed"
     );
-    world.stop().await;
+    model_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
-    let model = Model::with_keys(EncryptionRules::default());
+    let model = Model::with_keys(EncryptionSettings::default());
     model.add_user(ALICE.0, ALICE.1, false);
     model.refresh_config().await.unwrap();
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
@@ -429,7 +434,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
             (5, checksums),
             "{key}"
         );
-        let done = client
+        let complete_response = client
             .complete_upload(
                 "photos",
                 "parts",
@@ -439,9 +444,9 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
             )
             .await;
         assert_eq!(
-            done.as_ref().err().and_then(Error::code),
+            complete_response.as_ref().err().and_then(Error::code),
             code,
-            "{key}: {done:?}"
+            "{key}: {complete_response:?}"
         );
     }
     drop((client, content));
@@ -451,11 +456,11 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
 
 #[tokio::test]
 async fn customer_key_is_rejected_without_tls() {
-    let world = server(EncryptionRules::default(), Proxies::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE)
+    let model_server = server(EncryptionSettings::default(), Proxies::default()).await;
+    let put = TestRequest::new("PUT", "/photos/k", ALICE)
         .header(&format!("{SSE}-customer-key"), "k")
         .body("hello");
-    let rejected = put.send(world.address).await;
+    let rejected = put.send(model_server.address).await;
     assert_eq!(
         (rejected.status, rejected.code().as_str()),
         (StatusCode::BAD_REQUEST, "InvalidRequest")
@@ -467,16 +472,16 @@ async fn customer_key_is_rejected_without_tls() {
         "{}",
         rejected.text()
     );
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(model_server.model.counts(), (0, 0));
+    model_server.stop().await;
 }
 
 #[tokio::test]
 async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
     let proxies = Proxies::new(&["127.0.0.0/8"], true).unwrap();
-    let world = server(EncryptionRules::default(), proxies).await;
+    let model_server = server(EncryptionSettings::default(), proxies).await;
     for (scheme, status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)] {
-        let put = Call::new("PUT", "/photos/k", ALICE)
+        let put = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("x-forwarded-proto", scheme)
             .header(&format!("{SSE}-customer-algorithm"), "AES256")
             .header(
@@ -488,21 +493,21 @@ async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
                 "cLyPS3KoaSFGi/joRB3OUQ==",
             )
             .body("hello");
-        let response = put.send(world.address).await;
+        let response = put.send(model_server.address).await;
         assert_eq!(response.status, status, "{scheme}: {}", response.text());
     }
-    world.stop().await;
+    model_server.stop().await;
 }
 
 #[tokio::test]
-async fn a_gateway_can_encrypt_everything() {
-    let rules = EncryptionRules {
+async fn gateway_default_encryption_applies_to_new_objects() {
+    let rules = EncryptionSettings {
         by_default: true,
-        ..EncryptionRules::default()
+        ..EncryptionSettings::default()
     };
-    let world = server(rules, Proxies::default()).await;
-    let configuration = Call::new("GET", "/photos?encryption", ALICE)
-        .send(world.address)
+    let model_server = server(rules, Proxies::default()).await;
+    let configuration = TestRequest::new("GET", "/photos?encryption", ALICE)
+        .send(model_server.address)
         .await;
     assert!(
         configuration
@@ -511,13 +516,13 @@ async fn a_gateway_can_encrypt_everything() {
         "{}",
         configuration.text()
     );
-    let stored = Call::new("PUT", "/photos/k", ALICE)
+    let stored = TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello")
-        .send(world.address)
+        .send(model_server.address)
         .await;
     assert_eq!(stored.headers[SSE], "AES256");
-    let fetched = Call::new("GET", "/photos/k", ALICE)
-        .send(world.address)
+    let fetched = TestRequest::new("GET", "/photos/k", ALICE)
+        .send(model_server.address)
         .await;
     assert_eq!(
         (
@@ -526,5 +531,5 @@ async fn a_gateway_can_encrypt_everything() {
         ),
         ("AES256", "hello")
     );
-    world.stop().await;
+    model_server.stop().await;
 }

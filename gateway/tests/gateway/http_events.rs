@@ -1,6 +1,6 @@
 //! Bucket notifications, from HTTP requests to a webhook.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use http_body_util::{BodyExt as _, Full};
@@ -35,7 +35,7 @@ struct MockWebhook {
 impl MockWebhook {
     async fn open() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = listener.local_addr().unwrap();
+        let address = listener.local_addr().unwrap();
         let (sender, received) = mpsc::unbounded_channel();
         let rejects = Arc::new(AtomicBool::new(false));
         let shared_rejects = rejects.clone();
@@ -61,7 +61,7 @@ impl MockWebhook {
             }
         });
         Self {
-            address: at,
+            address,
             received,
             rejects,
         }
@@ -105,13 +105,13 @@ fn rules(rules: &[(&str, &str, &str)]) -> Vec<u8> {
     format!("<NotificationConfiguration>{rules}</NotificationConfiguration>").into_bytes()
 }
 
-fn with_body(method: &'static str, path: &str, body: Vec<u8>) -> Call {
-    Call::new(method, path, ROOT)
+fn with_body(method: &'static str, path: &str, body: Vec<u8>) -> TestRequest {
+    TestRequest::new(method, path, ROOT)
         .header("content-length", &body.len().to_string())
         .body(body)
 }
 
-async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
     assert!(
         response.status.is_success(),
@@ -125,11 +125,11 @@ async fn ok(call: Call, address: SocketAddr) -> TestResponse {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_reach_their_target_in_order_despite_outage() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut one, mut other) = (MockWebhook::open().await, MockWebhook::open().await);
+    let (mut first_hook, mut second_hook) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![
-        ("one".to_owned(), one.target()),
-        ("other".to_owned(), other.target()),
+        ("one".to_owned(), first_hook.target()),
+        ("other".to_owned(), second_hook.target()),
     ];
     config.events = EventsConfig {
         region: "us-east-1".into(),
@@ -137,41 +137,48 @@ async fn events_reach_their_target_in_order_despite_outage() {
     };
     let gateway = cluster.gateway_with(config).await;
     let delivery = gateway.deliver_events();
-    let (address, serving) = serve(&gateway).await;
-    ok(Call::new("PUT", "/photos", ROOT), address).await;
+    let (address, server_task) = serve(&gateway).await;
+    send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
 
-    let requested = rules(&[
+    let notification_rules = rules(&[
         ("one", "s3:ObjectCreated:*", "in/"),
         ("other", "s3:ObjectRemoved:*", ""),
     ]);
-    ok(with_body("PUT", "/photos?notification", requested), address).await;
-    for hook in [&mut one, &mut other] {
+    send_ok(
+        with_body("PUT", "/photos?notification", notification_rules),
+        address,
+    )
+    .await;
+    for hook in [&mut first_hook, &mut second_hook] {
         let test = hook.next().await;
         assert_eq!(
             (json_field(&test, "Event"), json_field(&test, "Bucket")),
             ("s3:TestEvent", "photos")
         );
     }
-    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address)
-        .await
-        .text();
+    let stored = send_ok(
+        TestRequest::new("GET", "/photos?notification", ROOT),
+        address,
+    )
+    .await
+    .text();
     assert!(
         stored.contains("<Queue>arn:tenfour:sqs::one:webhook</Queue>"),
         "{stored}"
     );
     assert!(stored.contains("<Name>Prefix</Name>"), "{stored}");
 
-    ok(
+    send_ok(
         with_body("PUT", "/photos/out", b"not told".to_vec()),
         address,
     )
     .await;
-    ok(
+    send_ok(
         with_body("PUT", "/photos/in/a%20b", b"hello".to_vec()),
         address,
     )
     .await;
-    let event = one.next().await;
+    let event = first_hook.next().await;
     let field = |name| json_field(&event, name);
     assert_eq!(
         [field("eventName"), field("key"), field("size")],
@@ -186,21 +193,21 @@ async fn events_reach_their_target_in_order_despite_outage() {
         "{event}"
     );
 
-    one.rejects.store(true, Ordering::Relaxed);
-    let copy = Call::new("PUT", "/photos/in/a%20b", ROOT)
+    first_hook.rejects.store(true, Ordering::Relaxed);
+    let copy = TestRequest::new("PUT", "/photos/in/a%20b", ROOT)
         .header("x-amz-copy-source", "/photos/out")
         .header("x-amz-metadata-directive", "REPLACE");
-    ok(copy, address).await;
-    for at in 0..40 {
-        ok(
-            with_body("PUT", &format!("/photos/in/{}", at % 4), vec![1; at]),
+    send_ok(copy, address).await;
+    for index in 0..40 {
+        send_ok(
+            with_body("PUT", &format!("/photos/in/{}", index % 4), vec![1; index]),
             address,
         )
         .await;
     }
-    ok(Call::new("DELETE", "/photos/out", ROOT), address).await;
-    ok(Call::new("DELETE", "/photos/never", ROOT), address).await;
-    let removal = other.next().await;
+    send_ok(TestRequest::new("DELETE", "/photos/out", ROOT), address).await;
+    send_ok(TestRequest::new("DELETE", "/photos/never", ROOT), address).await;
+    let removal = second_hook.next().await;
     assert_eq!(
         [
             json_field(&removal, "eventName"),
@@ -228,7 +235,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
                     sum.waiting += group_backlog.waiting;
                     sum.error += &group_backlog.error;
                 }
-                other => panic!("{other:?}"),
+                second_hook => panic!("{second_hook:?}"),
             }
         }
         sum
@@ -237,11 +244,11 @@ async fn events_reach_their_target_in_order_despite_outage() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(backlog().await.waiting, 41);
-    one.rejects.store(false, Ordering::Relaxed);
+    first_hook.rejects.store(false, Ordering::Relaxed);
     let mut sizes: Vec<Vec<usize>> = vec![Vec::new(); 4];
     let mut seen = BTreeSet::new();
     while seen.len() < 41 {
-        let event = one.next().await;
+        let event = first_hook.next().await;
         let name = ["key", "sequencer"].map(|name| json_field(&event, name).to_owned());
         assert!(seen.insert(name), "duplicate event: {event}");
         match json_field(&event, "key") {
@@ -257,24 +264,27 @@ async fn events_reach_their_target_in_order_despite_outage() {
     }
     assert_eq!(backlog().await.error, "");
 
-    ok(
+    send_ok(
         with_body("PUT", "/photos?notification", rules(&[])),
         address,
     )
     .await;
-    ok(Call::new("DELETE", "/photos/in/0", ROOT), address).await;
-    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address)
-        .await
-        .text();
+    send_ok(TestRequest::new("DELETE", "/photos/in/0", ROOT), address).await;
+    let stored = send_ok(
+        TestRequest::new("GET", "/photos?notification", ROOT),
+        address,
+    )
+    .await
+    .text();
     assert!(!stored.contains("Queue"), "{stored}");
     assert!(
-        timeout(Duration::from_secs(1), other.received.recv())
+        timeout(Duration::from_secs(1), second_hook.received.recv())
             .await
             .is_err(),
         "no event is sent once the rules are removed"
     );
     drop(delivery);
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
@@ -288,10 +298,10 @@ async fn invalid_notification_configuration_is_rejected() {
         targets: vec![("one".into(), hook.target())],
     };
     let gateway = cluster.gateway_with(config).await;
-    let (address, serving) = serve(&gateway).await;
-    ok(Call::new("PUT", "/photos", ROOT), address).await;
+    let (address, server_task) = serve(&gateway).await;
+    send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
     hook.rejects.store(true, Ordering::Relaxed);
-    for (requested, reason) in [
+    for (notification_rules, reason) in [
         (
             &[("one", "s3:ObjectMade:*", "")][..],
             "event is not supported",
@@ -312,7 +322,7 @@ async fn invalid_notification_configuration_is_rejected() {
             "test event: the webhook responded with 503",
         ),
     ] {
-        let response = with_body("PUT", "/photos?notification", rules(requested))
+        let response = with_body("PUT", "/photos?notification", rules(notification_rules))
             .send(address)
             .await;
         assert_eq!(
@@ -321,28 +331,28 @@ async fn invalid_notification_configuration_is_rejected() {
         );
         assert!(response.text().contains(reason), "{}", response.text());
     }
-    let unchecked = with_body(
+    let unvalidated_call = with_body(
         "PUT",
         "/photos?notification",
         rules(&[("one", "s3:ObjectCreated:*", "")]),
     );
-    ok(
-        unchecked.header("x-amz-skip-destination-validation", "true"),
+    send_ok(
+        unvalidated_call.header("x-amz-skip-destination-validation", "true"),
         address,
     )
     .await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut one, mut other) = (MockWebhook::open().await, MockWebhook::open().await);
+    let (mut first_hook, mut second_hook) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![
-        ("one".to_owned(), one.target()),
-        ("other".to_owned(), other.target()),
+        ("one".to_owned(), first_hook.target()),
+        ("other".to_owned(), second_hook.target()),
     ];
     config.events = EventsConfig {
         region: "r".into(),
@@ -350,7 +360,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     };
     let gateway = cluster.gateway_with(config).await;
     let delivery = gateway.deliver_events();
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     let configure = |first, second| {
         let two_rules = rules(&[
             ("one", "s3:ObjectCreated:*", first),
@@ -374,16 +384,19 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         [("c++/", "c%2B%2B/a"), ("100%", "100%25")],
         [("fl%C3%B6wer", "fl%C3%B6wer"), ("x%20y", "x+y")],
     ] {
-        ok(configure(pair[0].0, pair[1].0), address).await;
-        let stored = ok(Call::new("GET", "/bucket?notification", ROOT), address)
-            .await
-            .text();
-        for ((filter, key), hook) in pair.into_iter().zip([&mut one, &mut other]) {
+        send_ok(configure(pair[0].0, pair[1].0), address).await;
+        let stored = send_ok(
+            TestRequest::new("GET", "/bucket?notification", ROOT),
+            address,
+        )
+        .await
+        .text();
+        for ((filter, key), hook) in pair.into_iter().zip([&mut first_hook, &mut second_hook]) {
             assert!(
                 stored.contains(&format!("<Value>{filter}</Value>")),
                 "{stored}"
             );
-            ok(
+            send_ok(
                 with_body(
                     "PUT",
                     &format!("/bucket/{}", key.replace('+', "%20")),
@@ -398,6 +411,6 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         }
     }
     drop(delivery);
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }

@@ -1,7 +1,7 @@
 //! The HTTP front end over the reference model, with manually signed requests: what it must reject,
 //! and how it handles broken clients and objects.
 
-use crate::support::client::{Call, form, send};
+use crate::support::client::{TestRequest, form, send};
 use crate::support::model::{COMPLETES_SUFFIX, Model, READ_FAILS_SUFFIX};
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -16,9 +16,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-async fn with_bucket() -> ModelServer {
+async fn server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
-    let created = Call::new("PUT", "/photos", ALICE)
+    let created = TestRequest::new("PUT", "/photos", ALICE)
         .send(server.address)
         .await;
     assert_eq!(created.status, StatusCode::OK, "{}", created.text());
@@ -27,7 +27,7 @@ async fn with_bucket() -> ModelServer {
 
 #[tokio::test]
 async fn only_health_is_served_anonymously() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let plain = |uri: &str| {
         Request::get(uri)
             .header("host", "x")
@@ -53,8 +53,8 @@ async fn only_health_is_served_anonymously() {
 
 #[tokio::test]
 async fn objects_round_trip_with_their_headers() {
-    let server = with_bucket().await;
-    let put = Call::new("PUT", "/photos/a/b", ALICE)
+    let server = server_with_bucket().await;
+    let put = TestRequest::new("PUT", "/photos/a/b", ALICE)
         .header("x-amz-meta-of", "me")
         .body("hello world");
     let stored = put.send(server.address).await;
@@ -64,14 +64,14 @@ async fn objects_round_trip_with_their_headers() {
         "\"5eb63bbbe01eeed093cb22bb8f5acdc3\""
     );
     assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
-    let fetched = Call::new("GET", "/photos/a/b", ALICE)
+    let fetched = TestRequest::new("GET", "/photos/a/b", ALICE)
         .send(server.address)
         .await;
     assert_eq!(
         (fetched.text().as_str(), &fetched.headers["x-amz-meta-of"]),
         ("hello world", &"me".parse().unwrap())
     );
-    let part = Call::new("GET", "/photos/a/b", ALICE)
+    let part = TestRequest::new("GET", "/photos/a/b", ALICE)
         .header("range", "bytes=6-")
         .send(server.address)
         .await;
@@ -80,7 +80,7 @@ async fn objects_round_trip_with_their_headers() {
         (StatusCode::PARTIAL_CONTENT, "world")
     );
     assert_eq!(part.headers["content-range"], "bytes 6-10/11");
-    let conditional = Call::new("GET", "/photos/a/b", ALICE)
+    let conditional = TestRequest::new("GET", "/photos/a/b", ALICE)
         .header("if-none-match", "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"");
     let conditional = conditional.send(server.address).await;
     assert_eq!(
@@ -96,8 +96,8 @@ async fn objects_round_trip_with_their_headers() {
 
 #[tokio::test]
 async fn invalid_range_is_ignored() {
-    let server = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE)
+    let server = server_with_bucket().await;
+    TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello world")
         .send(server.address)
         .await;
@@ -109,7 +109,7 @@ async fn invalid_range_is_ignored() {
         "bytes",
     ] {
         for method in ["GET", "HEAD"] {
-            let call = Call::new(method, "/photos/k?response-content-type=a%2Fb", ALICE);
+            let call = TestRequest::new(method, "/photos/k?response-content-type=a%2Fb", ALICE);
             let signed = call
                 .clone()
                 .header("range", range)
@@ -132,15 +132,16 @@ async fn invalid_range_is_ignored() {
             }
         }
         // An invalid range bypasses neither the signature check nor authorization.
-        let wrong = Call::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
-        let rejected = wrong.send(server.address).await;
+        let wrong_secret_call =
+            TestRequest::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
+        let rejected = wrong_secret_call.send(server.address).await;
         assert_eq!(rejected.code(), "SignatureDoesNotMatch");
         assert!(
             rejected.text().contains("<Message>The request signature"),
             "{}",
             rejected.text()
         );
-        let other = Call::new("GET", "/photos/k", BOB)
+        let other = TestRequest::new("GET", "/photos/k", BOB)
             .header("range", range)
             .send(server.address)
             .await;
@@ -148,12 +149,15 @@ async fn invalid_range_is_ignored() {
             (other.status, other.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied")
         );
-        let none = Call::new("GET", "/photos/none", ALICE)
+        let missing_key_response = TestRequest::new("GET", "/photos/none", ALICE)
             .header("range", range)
             .send(server.address)
             .await;
         assert_eq!(
-            (none.status, none.code().as_str()),
+            (
+                missing_key_response.status,
+                missing_key_response.code().as_str()
+            ),
             (StatusCode::NOT_FOUND, "NoSuchKey")
         );
     }
@@ -162,17 +166,17 @@ async fn invalid_range_is_ignored() {
 
 #[tokio::test]
 async fn conditions_are_evaluated_before_range() {
-    let server = with_bucket().await;
-    let tag = "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"";
-    let put = Call::new("PUT", "/photos/k", ALICE)
+    let server = server_with_bucket().await;
+    let etag = "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"";
+    let put = TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello world")
         .send(server.address)
         .await;
-    assert_eq!(put.headers["etag"], tag);
-    let list = format!("\"{}\", {tag}", "0".repeat(32));
+    assert_eq!(put.headers["etag"], etag);
+    let list = format!("\"{}\", {etag}", "0".repeat(32));
     for method in ["GET", "HEAD"] {
         let status = |headers: &[(&str, &str)]| {
-            let base = Call::new(method, "/photos/k", ALICE);
+            let base = TestRequest::new(method, "/photos/k", ALICE);
             let call = headers
                 .iter()
                 .fold(base, |call, (name, value)| call.header(name, value));
@@ -181,7 +185,7 @@ async fn conditions_are_evaluated_before_range() {
         };
         assert_eq!(status(&[("range", "bytes=99-")]).await, 416);
         assert_eq!(
-            status(&[("range", "bytes=99-"), ("if-none-match", tag)]).await,
+            status(&[("range", "bytes=99-"), ("if-none-match", etag)]).await,
             304
         );
         assert_eq!(
@@ -197,16 +201,16 @@ async fn conditions_are_evaluated_before_range() {
             206
         );
         assert_eq!(
-            status(&[("range", "bytes=0-1"), ("if-range", tag)]).await,
+            status(&[("range", "bytes=0-1"), ("if-range", etag)]).await,
             206
         );
         assert_eq!(
-            status(&[("range", "bytes=99-"), ("if-range", tag)]).await,
+            status(&[("range", "bytes=99-"), ("if-range", etag)]).await,
             416
         );
         for other in [
             "\"a\"",
-            &format!("W/{tag}"),
+            &format!("W/{etag}"),
             "Sun, 06 Nov 1994 08:49:37 GMT",
             "rubbish",
         ] {
@@ -223,11 +227,11 @@ async fn conditions_are_evaluated_before_range() {
         }
     }
     let modified = last_modified(&server).await;
-    let call = Call::new("GET", "/photos/k", ALICE)
+    let call = TestRequest::new("GET", "/photos/k", ALICE)
         .header("range", "bytes=6-")
         .header("if-range", &modified);
     assert_eq!(call.send(server.address).await.text(), "world");
-    let part = Call::new("GET", "/photos/k?partNumber=1", ALICE)
+    let part = TestRequest::new("GET", "/photos/k?partNumber=1", ALICE)
         .send(server.address)
         .await;
     assert_eq!(
@@ -239,7 +243,7 @@ async fn conditions_are_evaluated_before_range() {
 }
 
 async fn last_modified(server: &ModelServer) -> String {
-    let head = Call::new("HEAD", "/photos/k", ALICE)
+    let head = TestRequest::new("HEAD", "/photos/k", ALICE)
         .send(server.address)
         .await;
     head.headers["last-modified"].to_str().unwrap().to_owned()
@@ -247,18 +251,18 @@ async fn last_modified(server: &ModelServer) -> String {
 
 #[tokio::test]
 async fn copy_honours_destination_conditions() {
-    let server = with_bucket().await;
-    Call::new("PUT", "/photos/a", ALICE)
+    let server = server_with_bucket().await;
+    TestRequest::new("PUT", "/photos/a", ALICE)
         .body("a")
         .send(server.address)
         .await;
-    let existing = Call::new("PUT", "/photos/b", ALICE)
+    let existing = TestRequest::new("PUT", "/photos/b", ALICE)
         .body("b")
         .send(server.address)
         .await;
-    let tag = existing.headers["etag"].to_str().unwrap().to_owned();
-    let copy = |to: &str, name: &str, value: &str| {
-        let call = Call::new("PUT", to, ALICE)
+    let etag = existing.headers["etag"].to_str().unwrap().to_owned();
+    let copy = |destination: &str, name: &str, value: &str| {
+        let call = TestRequest::new("PUT", destination, ALICE)
             .header("x-amz-copy-source", "/photos/a")
             .header(name, value);
         let address = server.address;
@@ -266,19 +270,19 @@ async fn copy_honours_destination_conditions() {
     };
     assert_eq!(copy("/photos/b", "if-none-match", "*").await, 412);
     assert_eq!(copy("/photos/b", "if-match", "\"a\"").await, 412);
-    assert_eq!(copy("/photos/b", "if-none-match", &tag).await, 501);
+    assert_eq!(copy("/photos/b", "if-none-match", &etag).await, 501);
     assert_eq!(copy("/photos/b", "if-none-match", "\"").await, 400);
     assert_eq!(
-        Call::new("GET", "/photos/b", ALICE)
+        TestRequest::new("GET", "/photos/b", ALICE)
             .send(server.address)
             .await
             .text(),
         "b"
     );
-    assert_eq!(copy("/photos/b", "if-match", &tag).await, 200);
+    assert_eq!(copy("/photos/b", "if-match", &etag).await, 200);
     assert_eq!(copy("/photos/c", "if-none-match", "*").await, 200);
     assert_eq!(
-        Call::new("GET", "/photos/b", ALICE)
+        TestRequest::new("GET", "/photos/b", ALICE)
             .send(server.address)
             .await
             .text(),
@@ -290,15 +294,15 @@ async fn copy_honours_destination_conditions() {
 #[tokio::test]
 async fn failed_bucket_delete_keeps_remaining_uploads() {
     const UPLOADS: usize = 200;
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let others = (1..UPLOADS).map(|number| format!("k{number}"));
     for key in others.chain([format!("a{COMPLETES_SUFFIX}")]) {
-        Call::new("POST", &format!("/photos/{key}?uploads"), ALICE)
+        TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
             .await;
     }
     assert_eq!(server.model.counts(), (0, UPLOADS));
-    let rejected = Call::new("DELETE", "/photos", ALICE)
+    let rejected = TestRequest::new("DELETE", "/photos", ALICE)
         .send(server.address)
         .await;
     assert_eq!(rejected.code(), "BucketNotEmpty");
@@ -307,10 +311,10 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
         objects == 1 && uploads > UPLOADS / 2,
         "{uploads} uploads remain"
     );
-    Call::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE)
+    TestRequest::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE)
         .send(server.address)
         .await;
-    let removed = Call::new("DELETE", "/photos", ALICE)
+    let removed = TestRequest::new("DELETE", "/photos", ALICE)
         .send(server.address)
         .await;
     assert_eq!(removed.status, StatusCode::NO_CONTENT, "{}", removed.text());
@@ -320,18 +324,18 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
 
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     // The third key sorts after the marker that is used to skip a common prefix.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
-        let created = Call::new("POST", &format!("/photos/{key}?uploads"), ALICE)
+        let created = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
             .await;
         assert_eq!(created.status, StatusCode::OK, "{}", created.text());
     }
-    let list = async |more: &str| {
-        let call = Call::new(
+    let list = async |extra_query: &str| {
+        let call = TestRequest::new(
             "GET",
-            &format!("/photos?uploads&delimiter=%2F{more}"),
+            &format!("/photos?uploads&delimiter=%2F{extra_query}"),
             ALICE,
         );
         timeout(Duration::from_secs(5), call.send(server.address))
@@ -339,31 +343,31 @@ async fn upload_listing_terminates_for_any_key() {
             .expect("the operation should finish in time")
             .text()
     };
-    let all = list("").await;
-    let counts = |text: &str| {
+    let full_listing = list("").await;
+    let counts = |output_text: &str| {
         (
-            text.matches("<Prefix>").count(),
-            text.matches("<Upload>").count(),
+            output_text.matches("<Prefix>").count(),
+            output_text.matches("<Upload>").count(),
         )
     };
-    assert_eq!(counts(&all), (2, 1), "{all}");
-    let first = list("&max-uploads=1").await;
-    assert_eq!(counts(&first), (1, 0), "{first}");
+    assert_eq!(counts(&full_listing), (2, 1), "{full_listing}");
+    let first_page = list("&max-uploads=1").await;
+    assert_eq!(counts(&first_page), (1, 0), "{first_page}");
     assert!(
-        first.contains("<NextKeyMarker>a/</NextKeyMarker>"),
-        "{first}"
+        first_page.contains("<NextKeyMarker>a/</NextKeyMarker>"),
+        "{first_page}"
     );
     for marker in ["a%2F", "a%2F1"] {
-        let rest = list(&format!("&key-marker={marker}")).await;
-        assert_eq!(counts(&rest), (1, 1), "{rest}");
+        let remaining_page = list(&format!("&key-marker={marker}")).await;
+        assert_eq!(counts(&remaining_page), (1, 1), "{remaining_page}");
     }
     server.stop().await;
 }
 
 #[tokio::test]
 async fn delete_supports_size_and_time_conditions() {
-    let server = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE)
+    let server = server_with_bucket().await;
+    TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
         .send(server.address)
         .await;
@@ -372,7 +376,7 @@ async fn delete_supports_size_and_time_conditions() {
         "<LastModifiedTime>Sun, 06 Nov 1994 08:49:37 GMT</LastModifiedTime>",
     ] {
         let body = format!("<Delete><Object><Key>k</Key>{condition}</Object></Delete>");
-        let response = Call::new("POST", "/photos?delete", ALICE)
+        let response = TestRequest::new("POST", "/photos?delete", ALICE)
             .body(body)
             .send(server.address)
             .await;
@@ -382,15 +386,16 @@ async fn delete_supports_size_and_time_conditions() {
             response.text()
         );
     }
-    let single =
-        |size: &str| Call::new("DELETE", "/photos/k", ALICE).header("x-amz-if-match-size", size);
+    let conditional_delete = |size: &str| {
+        TestRequest::new("DELETE", "/photos/k", ALICE).header("x-amz-if-match-size", size)
+    };
     assert_eq!(
-        single("7").send(server.address).await.code(),
+        conditional_delete("7").send(server.address).await.code(),
         "PreconditionFailed"
     );
     assert_eq!(server.model.counts(), (1, 0));
     assert_eq!(
-        single("1").send(server.address).await.status,
+        conditional_delete("1").send(server.address).await.status,
         StatusCode::NO_CONTENT
     );
     assert_eq!(server.model.counts(), (0, 0));
@@ -399,12 +404,14 @@ async fn delete_supports_size_and_time_conditions() {
 
 #[tokio::test]
 async fn unknown_subresource_is_rejected() {
-    let server = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE)
+    let server = server_with_bucket().await;
+    TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
         .send(server.address)
         .await;
-    Call::new("PUT", "/empty", ALICE).send(server.address).await;
+    TestRequest::new("PUT", "/empty", ALICE)
+        .send(server.address)
+        .await;
     for (method, path) in [
         ("DELETE", "/photos/k?annotation&annotationName=n"),
         ("PUT", "/photos/k?annotation&annotationName=n"),
@@ -415,7 +422,7 @@ async fn unknown_subresource_is_rejected() {
         ("GET", "/photos?metadataConfiguration"),
     ] {
         let body = if method == "PUT" { "y" } else { "" };
-        let rejected = Call::new(method, path, ALICE)
+        let rejected = TestRequest::new(method, path, ALICE)
             .body(body)
             .send(server.address)
             .await;
@@ -426,12 +433,12 @@ async fn unknown_subresource_is_rejected() {
         );
     }
     let status = |method, path: &str| {
-        let call = Call::new(method, path, ALICE);
+        let call = TestRequest::new(method, path, ALICE);
         let address = server.address;
         async move { call.send(address).await.status.as_u16() }
     };
     assert_eq!(
-        Call::new("GET", "/photos/k", ALICE)
+        TestRequest::new("GET", "/photos/k", ALICE)
             .send(server.address)
             .await
             .text(),
@@ -451,12 +458,12 @@ async fn unknown_subresource_is_rejected() {
 
 #[tokio::test]
 async fn oversized_part_list_is_rejected() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let list = format!(
         "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
         "<Part/>".repeat(500_000)
     );
-    let rejected = Call::new("POST", "/photos/k?uploadId=u", ALICE)
+    let rejected = TestRequest::new("POST", "/photos/k?uploadId=u", ALICE)
         .body(list)
         .send(server.address)
         .await;
@@ -470,48 +477,53 @@ async fn oversized_part_list_is_rejected() {
 
 #[tokio::test]
 async fn completion_checksum_may_have_part_count_suffix() {
-    let server = with_bucket().await;
-    let begin =
-        Call::new("POST", "/photos/k?uploads", ALICE).header("x-amz-checksum-algorithm", "SHA256");
-    let started = begin.send(server.address).await.text();
-    let id = started
+    let server = server_with_bucket().await;
+    let create_upload_call = TestRequest::new("POST", "/photos/k?uploads", ALICE)
+        .header("x-amz-checksum-algorithm", "SHA256");
+    let create_response = create_upload_call.send(server.address).await.text();
+    let id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
         .split_once("</UploadId>")
         .unwrap()
         .0;
-    let part = Call::new(
+    let part = TestRequest::new(
         "PUT",
         &format!("/photos/k?partNumber=1&uploadId={id}"),
         ALICE,
     )
     .body("hello");
-    let tag = part.send(server.address).await.headers["etag"]
+    let etag = part.send(server.address).await.headers["etag"]
         .to_str()
         .unwrap()
         .to_owned();
     let list = format!(
-        "<CompleteMultipartUpload><Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
+        "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
     let complete = |data: &[u8]| {
         let sum = base64::engine::general_purpose::STANDARD
             .encode(digest(&SHA256, digest(&SHA256, data).as_ref()));
-        let call = Call::new("POST", &format!("/photos/k?uploadId={id}"), ALICE).body(list.clone());
+        let call =
+            TestRequest::new("POST", &format!("/photos/k?uploadId={id}"), ALICE).body(list.clone());
         let call = call.header("x-amz-checksum-sha256", &format!("{sum}-1"));
         let address = server.address;
         async move { call.send(address).await }
     };
     assert_eq!(complete(b"other").await.code(), "BadDigest");
-    let done = complete(b"hello").await;
+    let complete_response = complete(b"hello").await;
     assert_eq!(
-        (done.status, done.code().as_str()),
+        (complete_response.status, complete_response.code().as_str()),
         (StatusCode::OK, ""),
         "{}",
-        done.text()
+        complete_response.text()
     );
     let location = format!("<Location>http://{}/photos/k</Location>", server.address);
-    assert!(done.text().contains(&location), "{}", done.text());
+    assert!(
+        complete_response.text().contains(&location),
+        "{}",
+        complete_response.text()
+    );
     server.stop().await;
 }
 
@@ -530,13 +542,13 @@ async fn only_subdomains_of_the_domain_are_buckets() {
     .await;
     let call = |method, host: &str, path: &str| {
         let body = if method == "PUT" { "x" } else { "" };
-        let call = Call::new(method, path, ALICE)
+        let call = TestRequest::new(method, path, ALICE)
             .header("host", host)
             .body(body);
         let address = server.address;
         async move { call.send(address).await }
     };
-    let created = Call::new("PUT", "/photos", ALICE)
+    let created = TestRequest::new("PUT", "/photos", ALICE)
         .header("host", "localhost:9000")
         .send(server.address)
         .await;
@@ -572,11 +584,11 @@ async fn only_subdomains_of_the_domain_are_buckets() {
 
 #[tokio::test]
 async fn form_is_valid_until_policy_expires() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let now = time::OffsetDateTime::now_utc();
     let hour = time::Duration::HOUR;
-    let post_form = async |signed, until| {
-        let response = send(server.address, form("/photos", ALICE, signed, until)).await;
+    let post_form = async |signed, expires_at| {
+        let response = send(server.address, form("/photos", ALICE, signed, expires_at)).await;
         (response.status.as_u16(), response.code())
     };
     assert_eq!(
@@ -593,22 +605,22 @@ async fn form_is_valid_until_policy_expires() {
 }
 
 #[tokio::test]
-async fn every_object_is_the_only_version_of_its_key() {
-    let server = with_bucket().await;
+async fn unversioned_objects_are_listed_as_null_versions() {
+    let server = server_with_bucket().await;
     for key in ["a/1", "a/2", "b", "c%20d"] {
-        Call::new("PUT", &format!("/photos/{key}"), ALICE)
+        TestRequest::new("PUT", &format!("/photos/{key}"), ALICE)
             .body("x")
             .send(server.address)
             .await;
     }
-    let list = async |more: &str| {
-        let response = Call::new("GET", &format!("/photos?versions{more}"), ALICE)
+    let list = async |extra_query: &str| {
+        let response = TestRequest::new("GET", &format!("/photos?versions{extra_query}"), ALICE)
             .send(server.address)
             .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response.text()
     };
-    let all = list("").await;
+    let full_listing = list("").await;
     for (part, count) in [
         ("<Version>", 4),
         ("<VersionId>null</VersionId>", 4),
@@ -616,33 +628,39 @@ async fn every_object_is_the_only_version_of_its_key() {
         ("<IsTruncated>false</IsTruncated>", 1),
         ("<DeleteMarker>", 0),
     ] {
-        assert_eq!(all.matches(part).count(), count, "{part} {all}");
+        assert_eq!(
+            full_listing.matches(part).count(),
+            count,
+            "{part} {full_listing}"
+        );
     }
-    let first = list("&delimiter=%2F&max-keys=2").await;
+    let first_page = list("&delimiter=%2F&max-keys=2").await;
     assert!(
-        first.contains("<Prefix>a/</Prefix>") && first.contains("<Key>b</Key>"),
-        "{first}"
+        first_page.contains("<Prefix>a/</Prefix>") && first_page.contains("<Key>b</Key>"),
+        "{first_page}"
     );
     assert!(
-        first.contains("<NextKeyMarker>b</NextKeyMarker>"),
-        "{first}"
+        first_page.contains("<NextKeyMarker>b</NextKeyMarker>"),
+        "{first_page}"
     );
     assert!(
-        first.contains("<NextVersionIdMarker>null</NextVersionIdMarker>"),
-        "{first}"
+        first_page.contains("<NextVersionIdMarker>null</NextVersionIdMarker>"),
+        "{first_page}"
     );
-    let rest = list("&delimiter=%2F&key-marker=b&version-id-marker=null&encoding-type=url").await;
+    let remaining_page =
+        list("&delimiter=%2F&key-marker=b&version-id-marker=null&encoding-type=url").await;
     assert!(
-        rest.contains("<Key>c%20d</Key>") && rest.matches("<Version>").count() == 1,
-        "{rest}"
+        remaining_page.contains("<Key>c%20d</Key>")
+            && remaining_page.matches("<Version>").count() == 1,
+        "{remaining_page}"
     );
     server.stop().await;
 }
 
 #[tokio::test]
 async fn header_added_after_signing_is_rejected() {
-    let server = with_bucket().await;
-    Call::new("PUT", "/photos/secret", ALICE)
+    let server = server_with_bucket().await;
+    TestRequest::new("PUT", "/photos/secret", ALICE)
         .body("secret")
         .send(server.address)
         .await;
@@ -651,7 +669,7 @@ async fn header_added_after_signing_is_rejected() {
         ("x-amz-copy-source", "/photos/secret"),
         ("x-amz-meta-a", "b"),
     ] {
-        let call = Call::new("PUT", "/photos/new", ALICE)
+        let call = TestRequest::new("PUT", "/photos/new", ALICE)
             .unsigned(name, value)
             .body("x");
         let rejected = call.send(server.address).await;
@@ -667,9 +685,9 @@ async fn header_added_after_signing_is_rejected() {
 
 #[tokio::test]
 async fn non_numeric_date_is_rejected_cleanly() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     for header in ["authorization", "x-amz-date"] {
-        let mut request = Call::new("GET", "/photos", ALICE).request(server.address);
+        let mut request = TestRequest::new("GET", "/photos", ALICE).request(server.address);
         let value = request.headers_mut().get_mut(header).unwrap();
         *value = value
             .to_str()
@@ -696,14 +714,15 @@ async fn non_numeric_date_is_rejected_cleanly() {
 
 #[tokio::test]
 async fn new_users_get_immediate_access_to_own_buckets_only() {
-    let server = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE)
+    let server = server_with_bucket().await;
+    TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
         .send(server.address)
         .await;
     let code = |method, path: &str, user: (&str, &str)| {
         // An empty body would be sent without a length.
-        let call = Call::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
+        let call =
+            TestRequest::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
         let address = server.address;
         async move { call.send(address).await.code() }
     };
@@ -737,14 +756,16 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
 
 #[tokio::test]
 async fn read_failure_mid_body_aborts_the_response() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
-    let put = Call::new("PUT", &path, ALICE)
+    let put = TestRequest::new("PUT", &path, ALICE)
         .body(vec![7; 1_000_000])
         .send(server.address)
         .await;
     assert_eq!(put.status, StatusCode::OK);
-    let fetched = Call::new("GET", &path, ALICE).send(server.address).await;
+    let fetched = TestRequest::new("GET", &path, ALICE)
+        .send(server.address)
+        .await;
     assert_eq!(fetched.status, StatusCode::OK);
     assert!(fetched.body.is_err(), "the connection should be aborted");
     server.stop().await;
@@ -752,13 +773,15 @@ async fn read_failure_mid_body_aborts_the_response() {
 
 #[tokio::test]
 async fn unreadable_object_gets_error_status() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
-    Call::new("PUT", &path, ALICE)
+    TestRequest::new("PUT", &path, ALICE)
         .body(vec![7; 1000])
         .send(server.address)
         .await;
-    let fetched = Call::new("GET", &path, ALICE).send(server.address).await;
+    let fetched = TestRequest::new("GET", &path, ALICE)
+        .send(server.address)
+        .await;
     assert_eq!(fetched.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(fetched.headers.contains_key("retry-after"));
     assert_eq!(fetched.code(), "ServiceUnavailable");
@@ -767,9 +790,9 @@ async fn unreadable_object_gets_error_status() {
 
 #[tokio::test]
 async fn invalid_bucket_name_error_explains_the_rules() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     for path in ["/b", "/Bad_Name", "/b/key"] {
-        let put = Call::new("PUT", path, ALICE)
+        let put = TestRequest::new("PUT", path, ALICE)
             .header("content-length", "0")
             .send(server.address)
             .await;
@@ -785,8 +808,8 @@ async fn invalid_bucket_name_error_explains_the_rules() {
 
 #[tokio::test]
 async fn truncated_body_stores_nothing() {
-    let server = with_bucket().await;
-    let call = Call::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
+    let server = server_with_bucket().await;
+    let call = TestRequest::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream
         .write_all(call.head(server.address).as_bytes())
@@ -803,12 +826,12 @@ async fn truncated_body_stores_nothing() {
 
 #[tokio::test]
 async fn one_chunk_of_any_size_is_streamed() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let data = vec![3; 40 << 20];
     let mut body = format!("{:x}\r\n", data.len()).into_bytes();
     body.extend_from_slice(&data);
     body.extend_from_slice(b"\r\n0\r\n\r\n");
-    let call = Call::new("PUT", "/photos/chunk", ALICE)
+    let call = TestRequest::new("PUT", "/photos/chunk", ALICE)
         .header("x-amz-decoded-content-length", &data.len().to_string())
         .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
     // The library requires `x-amz-trailer`, and a trailer that is announced must be sent.
@@ -840,7 +863,7 @@ pub fn has_boto3() -> bool {
         .is_ok_and(|output| output.status.success())
 }
 
-pub fn text(output: &Output) -> String {
+pub fn output_text(output: &Output) -> String {
     format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
@@ -874,8 +897,8 @@ async fn all_operations_match_s3_for_boto3() {
     )
     .await;
     let output = output.expect("the boto3 script timed out").unwrap();
-    println!("{}", text(&output));
-    assert!(output.status.success(), "{}", text(&output));
+    println!("{}", output_text(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
     assert_eq!(
         server.model.counts(),
         (0, 0),

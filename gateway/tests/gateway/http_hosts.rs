@@ -1,7 +1,7 @@
 //! Virtual-hosted buckets: recognised below the configured domain, and never misread as path-style
 //! elsewhere.
 
-use crate::support::client::{Call, TestResponse, form, send};
+use crate::support::client::{TestRequest, TestResponse, form, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
@@ -24,7 +24,7 @@ async fn send_to_host(
     path: &str,
     body: &[u8],
 ) -> TestResponse {
-    let mut call = Call::new(method, path, ALICE)
+    let mut call = TestRequest::new(method, path, ALICE)
         .header("host", host)
         .body(body.to_vec());
     if method == "PUT" && body.is_empty() {
@@ -34,7 +34,7 @@ async fn send_to_host(
 }
 
 async fn buckets(server: &ModelServer) -> Vec<String> {
-    let listed = Call::new("GET", "/", ALICE)
+    let listed = TestRequest::new("GET", "/", ALICE)
         .send(server.address)
         .await
         .text();
@@ -49,15 +49,15 @@ fn is_rejected(response: &TestResponse) -> bool {
     response.status == StatusCode::BAD_REQUEST && response.text().contains("Set `domain = ")
 }
 
-async fn with_buckets() -> ModelServer {
+async fn server_with_buckets() -> ModelServer {
     let server = ModelServer::start().await;
     for name in ["photos", "report"] {
-        let created = Call::new("PUT", &format!("/{name}"), ALICE)
+        let created = TestRequest::new("PUT", &format!("/{name}"), ALICE)
             .send(server.address)
             .await;
         assert_eq!(created.status, StatusCode::OK, "{}", created.text());
     }
-    Call::new("PUT", "/photos/k", ALICE)
+    TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
         .send(server.address)
         .await;
@@ -66,7 +66,7 @@ async fn with_buckets() -> ModelServer {
 
 #[tokio::test]
 async fn bucket_in_host_is_never_misread() {
-    let server = with_buckets().await;
+    let server = server_with_buckets().await;
     let large = vec![7; 5 << 20];
     for host in [
         "photos.store.lan",
@@ -110,9 +110,10 @@ async fn bucket_in_host_is_never_misread() {
             send(server.address, unsigned.unwrap()).await.code(),
             "AccessDenied"
         );
-        let wrong = Call::new("GET", "/", (ALICE.0, "wrong")).header("host", host);
+        let wrong_secret_call =
+            TestRequest::new("GET", "/", (ALICE.0, "wrong")).header("host", host);
         assert_eq!(
-            wrong.send(server.address).await.code(),
+            wrong_secret_call.send(server.address).await.code(),
             "SignatureDoesNotMatch"
         );
     }
@@ -123,9 +124,9 @@ async fn bucket_in_host_is_never_misread() {
 
 #[tokio::test]
 async fn uncached_bucket_is_recognized_in_host() {
-    let server = with_buckets().await;
+    let server = server_with_buckets().await;
     // Simulate a bucket created by another gateway.
-    server.model.change(|config| {
+    server.model.update_config(|config| {
         let mut other = config.buckets.values().next().unwrap().clone();
         other.name = tenfour_types::BucketName::new("fresh").unwrap();
         config.buckets.insert(other.name.clone(), other);
@@ -137,7 +138,7 @@ async fn uncached_bucket_is_recognized_in_host() {
 
 #[tokio::test]
 async fn other_hosts_use_path_style() {
-    let server = with_buckets().await;
+    let server = server_with_buckets().await;
     for host in [
         "gw1.store.lan:9000",
         "localhost:9000",
@@ -187,10 +188,13 @@ async fn other_hosts_use_path_style() {
 
 #[tokio::test]
 async fn sigv2_covers_bucket_in_host() {
-    let server = with_buckets().await;
-    let until = OffsetDateTime::now_utc().unix_timestamp() + 60;
+    let server = server_with_buckets().await;
+    let expires_at = OffsetDateTime::now_utc().unix_timestamp() + 60;
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
-    let mac = hmac::sign(&secret, format!("GET\n\n\n{until}\n/photos/k").as_bytes());
+    let mac = hmac::sign(
+        &secret,
+        format!("GET\n\n\n{expires_at}\n/photos/k").as_bytes(),
+    );
     let signature = STANDARD.encode(mac);
     let signature = signature
         .replace('+', "%2B")
@@ -198,7 +202,7 @@ async fn sigv2_covers_bucket_in_host() {
         .replace('=', "%3D");
     let presigned = |signature: &str| {
         let uri = format!(
-            "/k?AWSAccessKeyId={}&Expires={until}&Signature={signature}",
+            "/k?AWSAccessKeyId={}&Expires={expires_at}&Signature={signature}",
             ALICE.0
         );
         Request::get(uri)
@@ -213,11 +217,11 @@ async fn sigv2_covers_bucket_in_host() {
         "SignatureDoesNotMatch"
     );
     let now = OffsetDateTime::now_utc();
-    let mut posted = form("/", ALICE, now, now + Duration::HOUR);
-    posted
+    let mut form_request = form("/", ALICE, now, now + Duration::HOUR);
+    form_request
         .headers_mut()
         .insert("host", "photos.store.lan".parse().unwrap());
-    let rejected = send(server.address, posted).await;
+    let rejected = send(server.address, form_request).await;
     assert!(is_rejected(&rejected), "{}", rejected.text());
     server.stop().await;
 }
@@ -268,7 +272,7 @@ async fn subdomain_names_the_bucket() {
     }
     // curl's default content type must not be mistaken for an IAM call.
     send_to_host(&server, bucket_host, "PUT", "/k", b"x").await;
-    let delete = Call::new("POST", "/?delete", ALICE).header("host", bucket_host);
+    let delete = TestRequest::new("POST", "/?delete", ALICE).header("host", bucket_host);
     let delete = delete.header("content-type", "application/x-www-form-urlencoded");
     let deleted = delete
         .body("<Delete><Object><Key>k</Key></Object></Delete>")
@@ -300,8 +304,12 @@ async fn subdomain_names_the_bucket() {
     );
     server.model.metadata_down.store(false, Ordering::Relaxed);
     // No bucket name can shadow the gateway's own host name.
-    Call::new("PUT", "/s3", BOB).send(server.address).await;
-    Call::new("PUT", "/s3x", BOB).send(server.address).await;
+    TestRequest::new("PUT", "/s3", BOB)
+        .send(server.address)
+        .await;
+    TestRequest::new("PUT", "/s3x", BOB)
+        .send(server.address)
+        .await;
     assert_eq!(
         send_to_host(&server, "s3.example.com", "GET", "/", b"")
             .await
@@ -313,7 +321,7 @@ async fn subdomain_names_the_bucket() {
 
 #[tokio::test]
 async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
-    let server = with_buckets().await;
+    let server = server_with_buckets().await;
     let gateway_host = "gw1.store.lan";
     for (host, path) in [
         (gateway_host, "/gw1"),
@@ -372,9 +380,9 @@ async fn waiters_share_a_failed_refresh() {
     let model = Model::default();
     model.metadata_down.store(true, Ordering::Relaxed);
     let refresher = ConfigRefresher::new(Arc::new(model.clone()));
-    let responses = futures::future::join_all((0..20).map(|_| refresher.refreshed())).await;
+    let responses = futures::future::join_all((0..20).map(|_| refresher.refresh())).await;
     assert!(responses.iter().all(Result::is_err));
     assert_eq!(model.refreshes.load(Ordering::Relaxed), 1);
     model.metadata_down.store(false, Ordering::Relaxed);
-    assert!(refresher.refreshed().await.is_ok());
+    assert!(refresher.refresh().await.is_ok());
 }

@@ -9,14 +9,14 @@ const ROOT: (&str, &str) = ("root", "secret");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn boto3_and_the_aws_cli_manage_users_groups_roles_and_policies() {
-    if !scripts::python_has("awscli, boto3") {
+    if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     run(address).await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 

@@ -9,12 +9,12 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_limits_hold_and_locks_need_bypass() {
-    if !scripts::python_has("awscli, boto3, rsa") {
+    if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     let user = |(key, name): (&str, &str)| User {
         access_key: key.to_owned(),
         secret_key: "owner-secret".to_owned(),
@@ -51,12 +51,12 @@ async fn user_limits_hold_and_locks_need_bypass() {
         .next()
         .unwrap()
         .id;
-    let counted = async {
+    let wait_for_usage = async {
         while gateway.metadata().usage(&[bucket]).await.unwrap().is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(60), counted)
+    tokio::time::timeout(std::time::Duration::from_secs(60), wait_for_usage)
         .await
         .unwrap();
     scripts::run(
@@ -64,6 +64,6 @@ async fn user_limits_hold_and_locks_need_bypass() {
         &[&format!("http://{address}"), "root", "secret"],
     )
     .await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }

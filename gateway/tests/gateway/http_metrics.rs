@@ -1,6 +1,6 @@
 //! Request metrics and trace sampling.
 
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use std::net::SocketAddr;
@@ -23,65 +23,75 @@ async fn server(config: HttpConfig) -> ModelServer {
     ModelServer::with_model(model, config).await
 }
 
-async fn status(call: Call, address: SocketAddr) -> u16 {
+async fn status(call: TestRequest, address: SocketAddr) -> u16 {
     call.send(address).await.status.as_u16()
 }
 
-fn put(path: &str, body: &str) -> Call {
+fn put(path: &str, body: &str) -> TestRequest {
     let body = body.to_owned();
-    Call::new("PUT", path, ALICE)
+    TestRequest::new("PUT", path, ALICE)
         .header("content-length", &body.len().to_string())
         .body(body)
 }
 
 /// Returns the number of requests with this operation and status class.
 fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64 {
-    let all = metrics
+    let matching = metrics
         .requests
         .iter()
         .filter(|latency| (&*latency.operation, &*latency.status) == (operation, status));
-    all.map(|latency| latency.times.count()).sum()
+    matching.map(|latency| latency.times.count()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_request_is_counted_once_by_operation_and_status() {
     let requests = Arc::<RequestCounters>::default();
     requests.set_bucket_limit(10);
-    let world = server(HttpConfig {
+    let model_server = server(HttpConfig {
         requests: requests.clone(),
         ..HttpConfig::default()
     })
     .await;
-    let at = world.address;
-    assert_eq!(status(put("/photos", ""), at).await, 200);
-    assert_eq!(status(put("/photos/a%20b", "hello"), at).await, 200);
+    let address = model_server.address;
+    assert_eq!(status(put("/photos", ""), address).await, 200);
+    assert_eq!(status(put("/photos/a%20b", "hello"), address).await, 200);
     assert_eq!(
-        status(Call::new("GET", "/photos/a%20b", ALICE), at).await,
+        status(TestRequest::new("GET", "/photos/a%20b", ALICE), address).await,
         200
     );
     assert_eq!(
-        status(Call::new("GET", "/photos/a%20b", BOB), at).await,
+        status(TestRequest::new("GET", "/photos/a%20b", BOB), address).await,
         403
     );
     assert_eq!(
-        status(Call::new("GET", "/photos/none", ALICE), at).await,
+        status(TestRequest::new("GET", "/photos/none", ALICE), address).await,
         404
     );
     assert_eq!(
-        status(Call::new("HEAD", "/photos/none", ALICE), at).await,
+        status(TestRequest::new("HEAD", "/photos/none", ALICE), address).await,
         404
     );
     assert_eq!(
-        status(Call::new("GET", "/photos?list-type=2", ALICE), at).await,
+        status(
+            TestRequest::new("GET", "/photos?list-type=2", ALICE),
+            address
+        )
+        .await,
         200
     );
     assert_eq!(
-        status(Call::new("GET", "/nobodys/key", ALICE), at).await,
+        status(TestRequest::new("GET", "/nobodys/key", ALICE), address).await,
         404
     );
-    assert_eq!(status(Call::new("GET", "/", ALICE), at).await, 200);
-    assert_eq!(status(Call::new("GET", "/-/health", ALICE), at).await, 200);
-    world.stop().await;
+    assert_eq!(
+        status(TestRequest::new("GET", "/", ALICE), address).await,
+        200
+    );
+    assert_eq!(
+        status(TestRequest::new("GET", "/-/health", ALICE), address).await,
+        200
+    );
+    model_server.stop().await;
     let metrics = requests.metrics();
     for (operation, status, count) in [
         ("CreateBucket", "2xx", 1),
@@ -108,9 +118,15 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         9,
         "health checks are not counted"
     );
-    let all = metrics.by_operation();
-    assert_eq!((all["PutObject"].received, all["PutObject"].errors), (5, 0));
-    assert!(all["GetObject"].sent >= 5 && all["GetObject"].errors == 3);
+    let by_operation = metrics.by_operation();
+    assert_eq!(
+        (
+            by_operation["PutObject"].received,
+            by_operation["PutObject"].errors
+        ),
+        (5, 0)
+    );
+    assert!(by_operation["GetObject"].sent >= 5 && by_operation["GetObject"].errors == 3);
     assert_eq!(
         (
             metrics.errors["AccessDenied"],
@@ -133,7 +149,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
 }
 
 /// Starts a mock collector that forwards each request to a channel.
-async fn collector() -> (String, mpsc::UnboundedReceiver<String>) {
+async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (url, (sender, bodies)) = (
         format!("http://{}", listener.local_addr().unwrap()),
@@ -173,23 +189,26 @@ async fn collector() -> (String, mpsc::UnboundedReceiver<String>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_requests_with_sampled_traceparent_are_traced() {
-    let (endpoint, mut bodies) = collector().await;
+    let (endpoint, mut bodies) = start_mock_collector().await;
     let tracer = Tracer::open(TracingConfig {
         endpoint,
         sample: 0.0,
         gateway: "gateway-1".into(),
     })
     .unwrap();
-    let world = server(HttpConfig {
+    let model_server = server(HttpConfig {
         tracer: tracer.clone(),
         ..HttpConfig::default()
     })
     .await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
-    assert_eq!(status(put("/untraced", ""), world.address).await, 200);
+    assert_eq!(
+        status(put("/untraced", ""), model_server.address).await,
+        200
+    );
     let traced =
         put("/photos", "").unsigned("traceparent", &format!("00-{trace}-00f067aa0ba902b7-01"));
-    assert_eq!(status(traced, world.address).await, 200);
+    assert_eq!(status(traced, model_server.address).await, 200);
     let exported = timeout(TIMEOUT, bodies.recv()).await.unwrap().unwrap();
     assert!(
         exported.starts_with("POST /v1/traces HTTP/1.1"),
@@ -205,6 +224,6 @@ async fn only_requests_with_sampled_traceparent_are_traced() {
         assert!(exported.contains(expected), "{expected}: {exported}");
     }
     assert!(!exported.contains("untraced"));
-    world.stop().await;
+    model_server.stop().await;
     assert_eq!(tracer.metrics()[1], ("trace_spans_dropped".to_owned(), 0));
 }

@@ -2,7 +2,7 @@
 //! over HTTP and RDMA.
 
 use crate::native_front::{self, ALICE, PROVIDERS};
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
@@ -23,7 +23,13 @@ use tenfour_types::{BucketName, Headers, Level};
 
 /// Stores a policy that denies an action on a bucket's objects, without validation, as an earlier
 /// release could have.
-async fn deny(model: &Model, bucket: &str, principal: Value, action: &str, condition: Value) {
+async fn set_deny_policy(
+    model: &Model,
+    bucket: &str,
+    principal: Value,
+    action: &str,
+    condition: Value,
+) {
     let resource = format!("arn:aws:s3:::{bucket}/*");
     let statement = json!({"Effect": "Deny", "Principal": principal, "Action": action, "Resource": resource, "Condition": condition});
     let documents = [(
@@ -31,7 +37,7 @@ async fn deny(model: &Model, bucket: &str, principal: Value, action: &str, condi
         json!({"Statement": statement}).to_string(),
     )]
     .into();
-    model.change(|config| {
+    model.update_config(|config| {
         let id = config.buckets[&BucketName::new(bucket).unwrap()].id;
         config.settings.insert(
             id,
@@ -50,7 +56,7 @@ fn is_denied<T>(result: &Result<T, Error>) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_are_enforced_as_amazon_documents() {
-    if !scripts::python_has("awscli, boto3, rsa") {
+    if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
@@ -65,13 +71,13 @@ async fn policies_are_enforced_as_amazon_documents() {
         cluster.command(ClusterCommand::PutUser { user }).await;
     }
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     scripts::run(
         "s3_policies.py",
         &[&format!("http://{address}"), "root", "secret"],
     )
     .await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
@@ -92,7 +98,7 @@ async fn rdma_requests_have_an_address_and_a_region() {
                 true,
             ),
         ] {
-            deny(
+            set_deny_policy(
                 &model,
                 "photos",
                 json!("*"),
@@ -111,7 +117,7 @@ async fn rdma_requests_have_an_address_and_a_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rdma_requests_need_the_permissions_that_http_requests_need() {
+async fn rdma_and_http_need_same_permissions() {
     let model = native_front::model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
     let client = listener.client(Provider::Shm, ALICE).await;
@@ -133,7 +139,7 @@ async fn rdma_requests_need_the_permissions_that_http_requests_need() {
     };
     let object = head().await;
     assert_eq!(object.headers.get("x-amz-tagging-count"), Some("1"));
-    deny(
+    set_deny_policy(
         &model,
         "photos",
         json!("*"),
@@ -143,7 +149,7 @@ async fn rdma_requests_need_the_permissions_that_http_requests_need() {
     .await;
     assert_eq!(head().await.headers.get("x-amz-tagging-count"), None);
 
-    deny(&model, "photos", json!("*"), "s3:GetObject", json!({})).await;
+    set_deny_policy(&model, "photos", json!("*"), "s3:GetObject", json!({})).await;
     let unchanged = Precondition::Match(vec![object.etag]);
     let options = PutOptions {
         precondition: unchanged.clone(),
@@ -155,7 +161,7 @@ async fn rdma_requests_need_the_permissions_that_http_requests_need() {
     assert!(is_denied(
         &client.delete_object("photos", "k", &unchanged).await
     ));
-    deny(
+    set_deny_policy(
         &model,
         "photos",
         json!("*"),
@@ -177,9 +183,9 @@ async fn rdma_requests_need_the_permissions_that_http_requests_need() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deny_in_the_target_bucket_stops_log_delivery() {
+async fn target_bucket_deny_stops_log_delivery() {
     let put = |path: &str, body: &str| {
-        Call::new("PUT", path, ALICE)
+        TestRequest::new("PUT", path, ALICE)
             .header("content-length", &body.len().to_string())
             .body(body.to_owned())
     };
@@ -198,11 +204,11 @@ async fn a_deny_in_the_target_bucket_stops_log_delivery() {
         for call in [
             put("/logs", ""),
             put("/photos?logging", status),
-            Call::new("GET", "/photos", ALICE),
+            TestRequest::new("GET", "/photos", ALICE),
         ] {
             assert!(call.send(server.address).await.status.is_success());
         }
-        deny(
+        set_deny_policy(
             &model,
             "logs",
             json!("*"),
@@ -233,7 +239,7 @@ async fn stored_policies_with_dead_statements_load_and_are_listed() {
             Some("aws:securetransprot"),
         ),
     ] {
-        deny(&model, "photos", principal, "s3:GetObject", condition).await;
+        set_deny_policy(&model, "photos", principal, "s3:GetObject", condition).await;
         let findings = policy_check::findings(&model.config());
         assert_eq!(
             findings.len(),
@@ -250,10 +256,10 @@ async fn stored_policies_with_dead_statements_load_and_are_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_is_not_renamed_while_an_unbound_deny_names_it() {
+async fn unbound_deny_blocks_user_rename() {
     let model = native_front::model().await;
     model.add_user("ROOT", "root-secret-key", true);
-    deny(
+    set_deny_policy(
         &model,
         "photos",
         json!({"AWS": "arn:aws:iam::000000000000:user/BOB"}),
@@ -263,7 +269,7 @@ async fn a_user_is_not_renamed_while_an_unbound_deny_names_it() {
     .await;
     let server = ModelServer::with_model(model, HttpConfig::default()).await;
     let form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
-    let call = Call::new("POST", "/", ("ROOT", "root-secret-key"))
+    let call = TestRequest::new("POST", "/", ("ROOT", "root-secret-key"))
         .body(form)
         .service("iam");
     let response = call
@@ -276,15 +282,15 @@ async fn a_user_is_not_renamed_while_an_unbound_deny_names_it() {
 }
 
 #[test]
-fn principal_ids_are_stored_from_level_4_on() {
+fn principal_ids_are_stored_since_level_4() {
     let ids = PrincipalIds::from([(
         "arn:aws:iam::000000000000:user/alice".to_owned(),
         "AIDA1".to_owned(),
     )]);
     let policy = StoredPolicy { text: "{ }", ids };
-    assert_eq!(policy.document(Level(3)), "{ }");
+    assert_eq!(policy.to_document(Level(3)), "{ }");
     let settings = BucketSettings {
-        documents: [(POLICY.to_owned(), policy.document(Level(4)))].into(),
+        documents: [(POLICY.to_owned(), policy.to_document(Level(4)))].into(),
         ..BucketSettings::default()
     };
     let stored = StoredPolicy::from_settings(&settings).unwrap();

@@ -1,6 +1,6 @@
 //! Client addresses behind load balancers, as seen by policies and the audit log.
 
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
 use hyper::StatusCode;
@@ -17,7 +17,10 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
 
 /// Sends a GET with each set of forwarding headers, and returns the statuses and the audit log's
 /// source addresses.
-async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCode>, Vec<String>) {
+async fn get_via_proxies(
+    proxies: Proxies,
+    forwarded: &[&[(&str, &str)]],
+) -> (Vec<StatusCode>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
     let target = AuditTarget::File(FileTarget {
@@ -39,13 +42,13 @@ async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCod
     };
     let server = ModelServer::with_model(model, config).await;
     for path in ["/photos", "/photos/a"] {
-        let response = Call::new("PUT", path, ALICE)
+        let response = TestRequest::new("PUT", path, ALICE)
             .header("content-length", "0")
             .send(server.address)
             .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     }
-    server.model.change(|config| {
+    server.model.update_config(|config| {
         let documents = [(POLICY.to_owned(), RESTRICTIVE_POLICY.to_owned())].into();
         let settings = Arc::new(BucketSettings {
             documents,
@@ -57,13 +60,13 @@ async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCod
             .map(|bucket| (bucket.id, settings.clone()))
             .collect();
     });
-    let mut responses = Vec::new();
+    let mut statuses = Vec::new();
     for headers in forwarded {
-        let call = Call::new("GET", "/photos/a", ALICE);
+        let call = TestRequest::new("GET", "/photos/a", ALICE);
         let call = headers
             .iter()
             .fold(call, |call, (name, value)| call.header(name, value));
-        responses.push(call.send(server.address).await.status);
+        statuses.push(call.send(server.address).await.status);
     }
     server.stop().await;
     audit.close().await;
@@ -72,44 +75,47 @@ async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCod
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
         line["source"].as_str().unwrap_or("nobody").to_owned()
     };
-    (responses, text.lines().skip(2).map(source).collect())
+    (statuses, text.lines().skip(2).map(source).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
-    let (inside, outside) = (
+    let (allowed_client, denied_client) = (
         ("x-forwarded-for", "203.0.113.9"),
         ("x-forwarded-for", "192.0.2.1"),
     );
     let forwarded: [&[_]; 4] = [
-        &[inside],
-        &[outside],
+        &[allowed_client],
+        &[denied_client],
         &[],
-        &[inside, ("x-forwarded-proto", "http")],
+        &[allowed_client, ("x-forwarded-proto", "http")],
     ];
     let trusted = Proxies::new(&["127.0.0.0/8"], true).unwrap();
-    let (responses, sources) = read(trusted, &forwarded).await;
-    assert_eq!(responses, [200_u16, 403, 403, 403]);
+    let (statuses, sources) = get_via_proxies(trusted, &forwarded).await;
+    assert_eq!(statuses, [200_u16, 403, 403, 403]);
     assert_eq!(
         sources,
         ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]
     );
     // If the proxy does not terminate TLS, or is not trusted, the connection's own properties
     // apply.
-    let (responses, sources) = read(
+    let (statuses, sources) = get_via_proxies(
         Proxies::new(&["127.0.0.1"], false).unwrap(),
         &forwarded[..1],
     )
     .await;
     assert_eq!(
-        (responses, sources),
+        (statuses, sources),
         (vec![StatusCode::FORBIDDEN], vec!["203.0.113.9".to_owned()])
     );
     let other_proxies = Proxies::new(&["203.0.113.0/24"], true).unwrap();
-    let (responses, sources) =
-        read(other_proxies, &[&[inside, ("x-forwarded-proto", "https")]]).await;
+    let (statuses, sources) = get_via_proxies(
+        other_proxies,
+        &[&[allowed_client, ("x-forwarded-proto", "https")]],
+    )
+    .await;
     assert_eq!(
-        (responses, sources),
+        (statuses, sources),
         (vec![StatusCode::FORBIDDEN], vec!["127.0.0.1".to_owned()])
     );
 }

@@ -1,6 +1,6 @@
 //! Bucket quotas over a real cluster, tested with boto3.
 
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
@@ -14,12 +14,12 @@ const ROOT: (&str, &str) = ("root", "secret");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_quota_limits_uploads_copies_and_versions() {
-    if !scripts::python_has("awscli, boto3") {
+    if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
 
     let limits = [
         (
@@ -38,18 +38,20 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         ),
     ];
     for (name, quota) in limits {
-        let created = Call::new("PUT", &format!("/{name}"), ROOT)
+        let created = TestRequest::new("PUT", &format!("/{name}"), ROOT)
             .send(address)
             .await;
         assert!(created.status.is_success(), "{}", created.text());
         let config = gateway.metadata().refresh_config().await.unwrap();
         let bucket: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
-        let counted = async || {
+        let wait_for_usage = async || {
             while gateway.metadata().usage(&[bucket]).await.unwrap().is_none() {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(Duration::from_secs(60), counted()).await.unwrap();
+        timeout(Duration::from_secs(60), wait_for_usage())
+            .await
+            .unwrap();
         // Gateways distribute the quota's shares on first use.
         let change = BucketChange::Document {
             name: Quota::BUCKET_DOCUMENT.to_owned(),
@@ -64,6 +66,6 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         &[&format!("http://{address}"), "small", "few", ROOT.0, ROOT.1],
     )
     .await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }

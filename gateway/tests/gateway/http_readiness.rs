@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 /// Generous enough for slow machines.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn loopback() -> HttpConfig {
+fn loopback_config() -> HttpConfig {
     HttpConfig {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()
@@ -59,9 +59,9 @@ async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
 async fn readiness_reflects_ability_to_serve_with_reason() {
     let mut cluster = Cluster::start(2, 1).await;
     let gateway = cluster.gateway().await;
-    let server = open_http(gateway.clone(), loopback()).await.unwrap();
+    let server = open_http(gateway.clone(), loopback_config()).await.unwrap();
     let address = server.local_addr();
-    let serving = tokio::spawn(server.run(std::future::pending()));
+    let server_task = tokio::spawn(server.run(std::future::pending()));
     wait_for_readiness(address, None).await;
     cluster.stop_node(1).await;
     wait_for_readiness(address, Some("only 1 of 2 nodes are reachable")).await;
@@ -71,14 +71,14 @@ async fn readiness_reflects_ability_to_serve_with_reason() {
     wait_for_readiness(address, Some("metadata")).await;
     gateway.start_draining();
     wait_for_readiness(address, Some("shutting down")).await;
-    serving.abort();
+    server_task.abort();
 }
 
 #[tokio::test]
 async fn requests_before_startup_get_not_ready() {
-    let socket = ListenSocket::bind(&loopback()).await.unwrap();
+    let socket = ListenSocket::bind(&loopback_config()).await.unwrap();
     let address = socket.local_addr();
-    let probing = async {
+    let probes = async {
         wait_for_readiness(address, Some("it starts")).await;
         assert_eq!(
             probe(address, "/photos/k").await.0,
@@ -88,6 +88,6 @@ async fn requests_before_startup_get_not_ready() {
     };
     tokio::select! {
         () = socket.serve_not_ready("it starts") => {}
-        () = probing => {}
+        () = probes => {}
     }
 }

@@ -1,6 +1,6 @@
 //! Object lock, tags and settings of buckets over a real cluster.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
@@ -13,7 +13,7 @@ use tenfour_ops::now_ms;
 const ROOT: (&str, &str) = ("root", "secret");
 const HOUR_MS: u64 = 3_600_000;
 
-async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
     assert!(
         response.status.is_success(),
@@ -28,10 +28,10 @@ async fn ok(call: Call, address: SocketAddr) -> TestResponse {
 async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
 
-    ok(
-        Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true"),
+    send_ok(
+        TestRequest::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true"),
         address,
     )
     .await;
@@ -41,17 +41,21 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     run_boto3_script(address).await;
 
     let until_ms = now_ms() + HOUR_MS;
-    let put = Call::new("PUT", "/locked/k", ROOT)
+    let put = TestRequest::new("PUT", "/locked/k", ROOT)
         .header("x-amz-object-lock-mode", "COMPLIANCE")
         .header("x-amz-object-lock-retain-until-date", &iso_date(until_ms))
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==")
         .body("hello");
-    let stored = ok(put, address).await;
+    let stored = send_ok(put, address).await;
     let version = format!(
         "/locked/k?versionId={}",
         stored.headers["x-amz-version-id"].to_str().unwrap()
     );
-    let delete = async || Call::new("DELETE", &version, ROOT).send(address).await;
+    let delete = async || {
+        TestRequest::new("DELETE", &version, ROOT)
+            .send(address)
+            .await
+    };
     for time_ms in [None, Some(until_ms - 1)] {
         if let Some(now_ms) = time_ms {
             cluster.command(ClusterCommand::SetTime { now_ms }).await;
@@ -68,12 +72,12 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
         .await;
     let deleted = delete().await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text());
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
 async fn run_boto3_script(address: SocketAddr) {
-    if !scripts::python_has("awscli, boto3") {
+    if !scripts::python_has_modules("awscli, boto3") {
         return;
     }
     scripts::run(

@@ -1,6 +1,6 @@
 //! Tests of signature variants, signing regions, POST form responses and TLS clients.
 
-use crate::support::client::{Call, send};
+use crate::support::client::{TestRequest, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
@@ -15,13 +15,13 @@ use tenfour_s3::{HttpConfig, SigV2, TlsFiles};
 use time::format_description::well_known::Rfc3339;
 use time::{Duration, OffsetDateTime};
 
-async fn with_bucket(config: HttpConfig) -> ModelServer {
+async fn server_with_bucket(config: HttpConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let region = config.region.clone();
     let server = ModelServer::with_model(model, config).await;
-    let created = Call::new("PUT", "/photos", ALICE)
+    let created = TestRequest::new("PUT", "/photos", ALICE)
         .region(&region)
         .send(server.address)
         .await;
@@ -31,14 +31,14 @@ async fn with_bucket(config: HttpConfig) -> ModelServer {
 
 #[tokio::test]
 async fn date_header_is_accepted() {
-    let server = with_bucket(HttpConfig::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE)
+    let server = server_with_bucket(HttpConfig::default()).await;
+    let put = TestRequest::new("PUT", "/photos/k", ALICE)
         .date_header("date")
         .body("x")
         .send(server.address)
         .await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
-    let get = Call::new("GET", "/photos/k", ALICE).date_header("date");
+    let get = TestRequest::new("GET", "/photos/k", ALICE).date_header("date");
     assert_eq!(get.send(server.address).await.text(), "x");
     // A changed date invalidates the signature, and a missing date is rejected.
     let mut tampered = get.request(server.address);
@@ -63,7 +63,7 @@ async fn date_header_is_accepted() {
 #[tokio::test]
 async fn wrong_region_error_names_the_right_region() {
     let region = "eu-test-1".to_owned();
-    let server = with_bucket(HttpConfig {
+    let server = server_with_bucket(HttpConfig {
         region,
         ..HttpConfig::default()
     })
@@ -74,7 +74,7 @@ async fn wrong_region_error_names_the_right_region() {
         ("HEAD", "/photos"),
     ] {
         let body = if method == "PUT" { "x" } else { "" };
-        let rejected = Call::new(method, path, ALICE)
+        let rejected = TestRequest::new(method, path, ALICE)
             .body(body)
             .send(server.address)
             .await;
@@ -108,15 +108,19 @@ async fn wrong_region_error_names_the_right_region() {
 
 #[tokio::test]
 async fn recreating_bucket_succeeds_only_in_us_east_1() {
-    let server = with_bucket(HttpConfig::default()).await;
-    let recreate = async |user| Call::new("PUT", "/photos", user).send(server.address).await;
+    let server = server_with_bucket(HttpConfig::default()).await;
+    let recreate = async |user| {
+        TestRequest::new("PUT", "/photos", user)
+            .send(server.address)
+            .await
+    };
     let created = recreate(ALICE).await;
     assert_eq!(
         (created.status, &created.headers["location"]),
         (StatusCode::OK, &"/photos".parse().unwrap())
     );
     assert_eq!(recreate(BOB).await.code(), "BucketAlreadyExists");
-    server.model.change(|config| {
+    server.model.update_config(|config| {
         config
             .buckets
             .get_mut(&tenfour_types::BucketName::new("photos").unwrap())
@@ -130,12 +134,12 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
     );
     server.stop().await;
     let region = "eu-test-1".to_owned();
-    let server = with_bucket(HttpConfig {
+    let server = server_with_bucket(HttpConfig {
         region,
         ..HttpConfig::default()
     })
     .await;
-    let rejected = Call::new("PUT", "/photos", ALICE)
+    let rejected = TestRequest::new("PUT", "/photos", ALICE)
         .region("eu-test-1")
         .send(server.address)
         .await;
@@ -146,7 +150,7 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
 /// Builds a SigV2-signed POST form that stores `a b/ä`.
 fn form_v2(
     user: (&str, &str),
-    until: OffsetDateTime,
+    expiration: OffsetDateTime,
     extra_fields: &[(&str, &str)],
 ) -> Request<Full<Bytes>> {
     let fields = [&[("key", "a b/ä")], extra_fields].concat();
@@ -154,9 +158,9 @@ fn form_v2(
         .iter()
         .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
         .collect();
-    let until = until.format(&Rfc3339).unwrap();
+    let expiration = expiration.format(&Rfc3339).unwrap();
     let policy = format!(
-        "{{\"expiration\":\"{until}\",\"conditions\":[{}]}}",
+        "{{\"expiration\":\"{expiration}\",\"conditions\":[{}]}}",
         conditions.join(",")
     );
     let policy = STANDARD.encode(policy);
@@ -183,9 +187,13 @@ fn form_v2(
 
 #[tokio::test]
 async fn forms_accept_sigv2() {
-    let server = with_bucket(HttpConfig::default()).await;
+    let server = server_with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
-    let code = async |user, until| send(server.address, form_v2(user, until, &[])).await.code();
+    let code = async |user, expiration| {
+        send(server.address, form_v2(user, expiration, &[]))
+            .await
+            .code()
+    };
     assert_eq!(
         code((ALICE.0, "wrong"), later).await,
         "SignatureDoesNotMatch"
@@ -203,7 +211,7 @@ async fn forms_accept_sigv2() {
     assert_eq!(code(ALICE, later).await, "");
     assert_eq!(server.model.counts(), (1, 0));
     server.stop().await;
-    let server = with_bucket(HttpConfig {
+    let server = server_with_bucket(HttpConfig {
         sigv2: SigV2::Off,
         ..HttpConfig::default()
     })
@@ -220,16 +228,16 @@ async fn forms_accept_sigv2() {
 
 #[tokio::test]
 async fn form_violating_its_policy_is_denied() {
-    let server = with_bucket(HttpConfig::default()).await;
+    let server = server_with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let (parts, body) = form_v2(ALICE, later, &[]).into_parts();
     let body = body.collect().await.unwrap().to_bytes();
-    let other = String::from_utf8(body.to_vec())
+    let tampered_body = String::from_utf8(body.to_vec())
         .unwrap()
         .replace("a b/ä", "other");
     let rejected = send(
         server.address,
-        Request::from_parts(parts, Full::new(other.into())),
+        Request::from_parts(parts, Full::new(tampered_body.into())),
     )
     .await;
     assert_eq!(
@@ -257,7 +265,7 @@ async fn form_violating_its_policy_is_denied() {
 
 #[tokio::test]
 async fn form_response_has_object_location() {
-    let server = with_bucket(HttpConfig::default()).await;
+    let server = server_with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let location = "http://s3.example.com:81/photos/a%20b/%C3%A4";
     let etag = "\"5d41402abc4b2a76b9719d911017c592\"";
@@ -315,7 +323,7 @@ fn write_certificate(dir: &std::path::Path) -> TlsFiles {
 
 #[tokio::test]
 async fn benchmark_client_supports_tls() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let files = write_certificate(dir.path());
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
@@ -338,22 +346,29 @@ async fn benchmark_client_supports_tls() {
             Some(trusted),
         )
     };
-    let trusting = client("127.0.0.1", &files.certificate).unwrap();
-    trusting.create_bucket().await.unwrap();
-    trusting.put("k", Bytes::from("hello")).await.unwrap();
-    assert_eq!(trusting.get_bytes("k", None).await.unwrap(), "hello");
-    let untrusting = client("127.0.0.1", &write_certificate(other.path()).certificate).unwrap();
+    let trusting_client = client("127.0.0.1", &files.certificate).unwrap();
+    trusting_client.create_bucket().await.unwrap();
+    trusting_client
+        .put("k", Bytes::from("hello"))
+        .await
+        .unwrap();
+    assert_eq!(trusting_client.get_bytes("k", None).await.unwrap(), "hello");
+    let untrusting_client = client(
+        "127.0.0.1",
+        &write_certificate(other_dir.path()).certificate,
+    )
+    .unwrap();
     assert!(
-        untrusting
+        untrusting_client
             .create_bucket()
             .await
             .unwrap_err()
             .to_string()
             .contains("certificate")
     );
-    let misnamed = client("localhost", &files.certificate).unwrap();
+    let wrong_host_client = client("localhost", &files.certificate).unwrap();
     assert!(
-        misnamed
+        wrong_host_client
             .create_bucket()
             .await
             .unwrap_err()

@@ -1,7 +1,7 @@
 //! Tests of temporary credentials against a real cluster, with boto3 and the AWS CLI, and over
 //! RDMA.
 
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::rdma_front::{self, RdmaFront};
@@ -75,7 +75,7 @@ fn issue(config: &Config, name: &str, lifetime: Duration) -> (String, String, St
         issued_s: now_s,
         expires_s: now_s + lifetime.as_secs(),
     };
-    let token = keys.token(&session, config, rand::random()).unwrap();
+    let token = keys.issue_token(&session, config, rand::random()).unwrap();
     let secret_key = keys.secret_key(&session.access_key);
     (session.access_key, secret_key, token)
 }
@@ -83,10 +83,10 @@ fn issue(config: &Config, name: &str, lifetime: Duration) -> (String, String, St
 fn session_config(
     listener: &RdmaFront,
     provider: Provider,
-    issued: &(String, String, String),
+    credentials: &(String, String, String),
 ) -> ClientConfig {
-    let mut config = listener.config(provider, (&issued.0, &issued.1));
-    config.session_token = Some(issued.2.clone());
+    let mut config = listener.config(provider, (&credentials.0, &credentials.1));
+    config.session_token = Some(credentials.2.clone());
     config.retry.attempts_max = 1;
     config
 }
@@ -125,20 +125,21 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let listener = RdmaFront::for_gateway(gateway.clone()).await;
-    let (address, serving) = serve(&gateway).await;
+    let (address, server_task) = serve(&gateway).await;
     cluster.command(alice(true)).await;
-    let refreshed = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
-    rotate_session_secret(&cluster, &*refreshed().await, 1).await;
-    let config = refreshed().await;
-    let created = Call::new("PUT", "/data", ALICE).send(address).await;
+    let refresh_config = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
+    rotate_session_secret(&cluster, &*refresh_config().await, 1).await;
+    let config = refresh_config().await;
+    let created = TestRequest::new("PUT", "/data", ALICE).send(address).await;
     assert_eq!(created.status, StatusCode::OK, "{}", created.text());
 
     let hour = Duration::from_secs(3600);
     for provider in [Provider::Shm, Provider::Tcp] {
-        let connect =
-            async |issued: &_| Client::connect(session_config(&listener, provider, issued)).await;
-        let short = issue(&config, "SHORT", LIFETIME);
-        let client = connect(&short).await.unwrap();
+        let connect = async |credentials: &_| {
+            Client::connect(session_config(&listener, provider, credentials)).await
+        };
+        let short_lived = issue(&config, "SHORT", LIFETIME);
+        let client = connect(&short_lived).await.unwrap();
         probe(&client).await.unwrap();
         let (elapsed, code) = wait_for_termination(&client).await;
         assert_eq!(code, "ExpiredToken");
@@ -146,21 +147,21 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             elapsed < LIFETIME + rdma_front::scaled(REVOCATION_DEADLINE),
             "{elapsed:?}"
         );
-        let rejected = Call::new("GET", "/data", (&short.0, &short.1))
-            .header("x-amz-security-token", &short.2);
+        let rejected = TestRequest::new("GET", "/data", (&short_lived.0, &short_lived.1))
+            .header("x-amz-security-token", &short_lived.2);
         assert_eq!(rejected.send(address).await.code(), "ExpiredToken");
 
-        let good = issue(&config, "GOOD", hour);
-        let other = issue(&config, "OTHER", hour).2;
+        let valid_credentials = issue(&config, "GOOD", hour);
+        let other_token = issue(&config, "OTHER", hour).2;
         for token in [
-            Some(other),
+            Some(other_token),
             Some("nonsense".to_owned()),
             Some(String::new()),
             None,
         ] {
             let config = ClientConfig {
                 session_token: token.clone(),
-                ..session_config(&listener, provider, &good)
+                ..session_config(&listener, provider, &valid_credentials)
             };
             let rejected = Client::connect(config).await.err();
             assert!(
@@ -169,7 +170,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             );
         }
 
-        let client = connect(&good).await.unwrap();
+        let client = connect(&valid_credentials).await.unwrap();
         probe(&client).await.unwrap();
         cluster.command(alice(false)).await;
         let (elapsed, code) = wait_for_termination(&client).await;
@@ -180,7 +181,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         );
         cluster.command(alice(true)).await;
 
-        let client = connect(&good).await.unwrap();
+        let client = connect(&valid_credentials).await.unwrap();
         probe(&client).await.unwrap();
         cluster
             .command(alice_with("renewed-secret-key", true))
@@ -191,7 +192,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             "{code} {elapsed:?}"
         );
         assert!(
-            connect(&good).await.is_err(),
+            connect(&valid_credentials).await.is_err(),
             "the session should be invalid after the user's secret key changed"
         );
         cluster.command(alice(true)).await;
@@ -205,31 +206,31 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     .await
     .unwrap();
     probe(&client).await.unwrap();
-    rotate_session_secret(&cluster, &*refreshed().await, 2).await;
+    rotate_session_secret(&cluster, &*refresh_config().await, 2).await;
     let (elapsed, code) = wait_for_termination(&client).await;
     assert!(
         code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
         "{code} {elapsed:?}"
     );
     drop(client);
-    serving.abort();
+    server_task.abort();
     listener.stop().await;
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn boto3_and_the_aws_cli_get_temporary_credentials() {
-    if !scripts::python_has("awscli, boto3, rsa") {
+    if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (address, serving) = serve(&gateway).await;
-    run(address).await;
-    serving.abort();
+    let (address, server_task) = serve(&gateway).await;
+    run_sts_script(address).await;
+    server_task.abort();
     gateway.shutdown().await;
 }
 
-async fn run(address: SocketAddr) {
+async fn run_sts_script(address: SocketAddr) {
     scripts::run("s3_sts.py", &[&format!("http://{address}"), ROOT.0, ROOT.1]).await;
 }

@@ -1,15 +1,15 @@
 //! Tests of text stored in object headers: non-ASCII values, and large numbers of metadata entries.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::{ALICE, ModelServer};
 use hyper::StatusCode;
 use tenfour_ops::Backend as _;
 
-const NAME: &str = "attachment; filename=\"résumé 名.pdf\"";
+const NON_ASCII_DISPOSITION: &str = "attachment; filename=\"résumé 名.pdf\"";
 
-async fn with_bucket() -> ModelServer {
+async fn server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
-    Call::new("PUT", "/photos", ALICE)
+    TestRequest::new("PUT", "/photos", ALICE)
         .send(server.address)
         .await;
     server
@@ -17,15 +17,15 @@ async fn with_bucket() -> ModelServer {
 
 /// Starts a server with a bucket-wide lifecycle rule, whose id has characters that are invalid in
 /// headers.
-async fn with_rule(action: &str) -> ModelServer {
-    let server = with_bucket().await;
+async fn server_with_rule(action: &str) -> ModelServer {
+    let server = server_with_bucket().await;
     let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");
     let rules = format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>");
-    let set = Call::new("PUT", "/photos?lifecycle", ALICE)
+    let response = TestRequest::new("PUT", "/photos?lifecycle", ALICE)
         .body(rules)
         .send(server.address)
         .await;
-    assert_eq!(set.status, StatusCode::OK, "{}", set.text());
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     server.model.refresh_config().await.unwrap();
     server
 }
@@ -40,68 +40,69 @@ fn assert_header(response: &TestResponse, name: &str, value: &str) {
 
 #[tokio::test]
 async fn non_ascii_file_names_round_trip() {
-    let server = with_bucket().await;
-    let texts = [
-        ("content-disposition", NAME),
+    let server = server_with_bucket().await;
+    let headers = [
+        ("content-disposition", NON_ASCII_DISPOSITION),
         ("content-type", "text/plain; name=\"名\""),
         ("content-language", "é"),
         ("cache-control", "x=\"é\""),
         ("content-encoding", "é"),
         ("expires", "jamais, déjà"),
     ];
-    let with_headers = |call: Call| {
-        texts
+    let with_headers = |call: TestRequest| {
+        headers
             .iter()
             .fold(call, |call, (name, value)| call.header(name, value))
     };
-    let send_ok = async |call: Call| {
+    let send_ok = async |call: TestRequest| {
         let response = call.send(server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
-    send_ok(with_headers(Call::new("PUT", "/photos/put", ALICE)).body("x")).await;
-    let copy = with_headers(Call::new("PUT", "/photos/copied", ALICE))
+    send_ok(with_headers(TestRequest::new("PUT", "/photos/put", ALICE)).body("x")).await;
+    let copy = with_headers(TestRequest::new("PUT", "/photos/copied", ALICE))
         .header("x-amz-copy-source", "/photos/put");
     send_ok(copy.header("x-amz-metadata-directive", "REPLACE")).await;
-    let started = send_ok(with_headers(Call::new(
+    let create_response = send_ok(with_headers(TestRequest::new(
         "POST",
         "/photos/parts?uploads",
         ALICE,
     )))
     .await
     .text();
-    let id = started
+    let id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
         .split_once("</UploadId>")
         .unwrap()
         .0;
-    let part = Call::new(
+    let part = TestRequest::new(
         "PUT",
         &format!("/photos/parts?partNumber=1&uploadId={id}"),
         ALICE,
     )
     .body("x");
-    let tag = send_ok(part).await.headers["etag"]
+    let etag = send_ok(part).await.headers["etag"]
         .to_str()
         .unwrap()
         .to_owned();
     let list = format!(
-        "<CompleteMultipartUpload><Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
+        "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
-    send_ok(Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(list)).await;
+    send_ok(TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(list))
+        .await;
     for key in ["put", "copied", "parts"] {
-        let fetched = send_ok(Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
-        texts
+        let fetched = send_ok(TestRequest::new("GET", &format!("/photos/{key}"), ALICE)).await;
+        headers
             .iter()
             .for_each(|(name, value)| assert_header(&fetched, name, value));
     }
     // Normalisation must not bypass signature verification.
-    let unsigned =
-        Call::new("PUT", "/photos/k", (ALICE.0, "wrong")).header("content-disposition", NAME);
+    let wrongly_signed = TestRequest::new("PUT", "/photos/k", (ALICE.0, "wrong"))
+        .header("content-disposition", NON_ASCII_DISPOSITION);
     assert_eq!(
-        unsigned.body("x").send(server.address).await.code(),
+        wrongly_signed.body("x").send(server.address).await.code(),
         "SignatureDoesNotMatch"
     );
     server.stop().await;
@@ -109,8 +110,8 @@ async fn non_ascii_file_names_round_trip() {
 
 #[tokio::test]
 async fn non_ascii_metadata_is_returned_as_encoded_words() {
-    let server = with_bucket().await;
-    let sent = [
+    let server = server_with_bucket().await;
+    let metadata_headers = [
         ("x-amz-meta-bytes", "résumé 名"),
         (
             "x-amz-meta-words",
@@ -119,14 +120,14 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
         ("x-amz-meta-ascii", "=?UTF-8?B?cGxhaW4=?="),
         ("x-amz-meta-no-word", "=?UTF-8?B?w6?="),
     ];
-    let put = Call::new("PUT", "/photos/k", ALICE).body("x");
-    let put = sent
+    let put = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
+    let put = metadata_headers
         .iter()
         .fold(put, |call, (name, value)| call.header(name, value));
     let put = put.send(server.address).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
     for method in ["GET", "HEAD"] {
-        let fetched = Call::new(method, "/photos/k", ALICE)
+        let fetched = TestRequest::new(method, "/photos/k", ALICE)
             .send(server.address)
             .await;
         assert_header(&fetched, "x-amz-meta-bytes", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
@@ -139,9 +140,9 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
 
 #[tokio::test]
 async fn metadata_is_limited_only_by_size() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     let put = |entries: usize, value: &str| {
-        let call = Call::new("PUT", "/photos/k", ALICE).body("x");
+        let call = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
         let numbers = 0..entries;
         let call = numbers.fold(call, |call, number| {
             call.header(&format!("x-amz-meta-{number:03}"), value)
@@ -157,7 +158,7 @@ async fn metadata_is_limited_only_by_size() {
             "{entries}: {}",
             stored.text()
         );
-        let fetched = Call::new("GET", "/photos/k", ALICE)
+        let fetched = TestRequest::new("GET", "/photos/k", ALICE)
             .send(server.address)
             .await;
         let stored_count = fetched
@@ -175,10 +176,10 @@ async fn metadata_is_limited_only_by_size() {
 
 #[tokio::test]
 async fn expiration_header_works_with_any_rule_id() {
-    let server = with_rule("<Expiration><Days>1</Days></Expiration>").await;
+    let server = server_with_rule("<Expiration><Days>1</Days></Expiration>").await;
     for call in [
-        Call::new("PUT", "/photos/k", ALICE).body("x"),
-        Call::new("HEAD", "/photos/k", ALICE),
+        TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
+        TestRequest::new("HEAD", "/photos/k", ALICE),
     ] {
         let response = call.send(server.address).await;
         let expires = response.headers["x-amz-expiration"].to_str().unwrap();
@@ -193,12 +194,17 @@ async fn expiration_header_works_with_any_rule_id() {
 #[tokio::test]
 async fn upload_starts_with_any_abort_rule_id() {
     let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
-    let server = with_rule(action).await;
-    let started = Call::new("POST", "/photos/k?uploads", ALICE)
+    let server = server_with_rule(action).await;
+    let create_response = TestRequest::new("POST", "/photos/k?uploads", ALICE)
         .send(server.address)
         .await;
-    assert_eq!(started.status, StatusCode::OK, "{}", started.text());
-    assert!(started.headers.contains_key("x-amz-abort-date"));
-    assert!(!started.headers.contains_key("x-amz-abort-rule-id"));
+    assert_eq!(
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
+    assert!(create_response.headers.contains_key("x-amz-abort-date"));
+    assert!(!create_response.headers.contains_key("x-amz-abort-rule-id"));
     server.stop().await;
 }

@@ -1,6 +1,6 @@
 //! Tests of object versioning with boto3, against a real gateway, nodes and metadata replicas.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::open_http;
 use crate::support::harness::Cluster;
 use hyper::StatusCode;
@@ -20,7 +20,7 @@ struct HttpFront {
     gateway: Gateway,
     address: SocketAddr,
     stop: oneshot::Sender<()>,
-    running: JoinHandle<()>,
+    server_task: JoinHandle<()>,
 }
 
 impl HttpFront {
@@ -31,21 +31,21 @@ impl HttpFront {
             ..HttpConfig::default()
         };
         let server = open_http(gateway.clone(), config).await.unwrap();
-        let at = server.local_addr();
+        let address = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.run(async move {
+        let server_task = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         Self {
             gateway,
-            address: at,
+            address,
             stop,
-            running,
+            server_task,
         }
     }
 
     async fn request(&self, method: &'static str, path: &str, body: &str) -> TestResponse {
-        Call::new(method, path, ROOT)
+        TestRequest::new(method, path, ROOT)
             .body(body.to_owned())
             .send(self.address)
             .await
@@ -53,7 +53,7 @@ impl HttpFront {
 
     async fn close(self) {
         let _ = self.stop.send(());
-        self.running.await.unwrap();
+        self.server_task.await.unwrap();
         self.gateway.shutdown().await;
     }
 }
@@ -103,76 +103,81 @@ async fn versioning_matches_s3_for_boto3() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_with_stale_settings_serves_versions() {
     let cluster = Cluster::start(14, 1).await;
-    let (one, other) = (
+    let (first, second) = (
         HttpFront::open(&cluster).await,
         HttpFront::open(&cluster).await,
     );
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let mut bucket = 0;
-    let mut fresh = async || {
+    let mut create_versioned_bucket = async || {
         bucket += 1;
         let path = format!("/bucket-{bucket}");
-        assert_eq!(one.request("PUT", &path, "").await.status, StatusCode::OK);
+        assert_eq!(first.request("PUT", &path, "").await.status, StatusCode::OK);
         // The other gateway now has the bucket cached as unversioned.
         assert_eq!(
-            other.request("PUT", &format!("{path}/k"), "0").await.status,
-            StatusCode::OK
-        );
-        assert_eq!(
-            one.request("PUT", &format!("{path}?versioning"), enabled)
+            second
+                .request("PUT", &format!("{path}/k"), "0")
                 .await
                 .status,
             StatusCode::OK
         );
-        let stored = one.request("PUT", &format!("{path}/k"), "1").await;
+        assert_eq!(
+            first
+                .request("PUT", &format!("{path}?versioning"), enabled)
+                .await
+                .status,
+            StatusCode::OK
+        );
+        let stored = first.request("PUT", &format!("{path}/k"), "1").await;
         let id = stored.headers["x-amz-version-id"]
             .to_str()
             .unwrap()
             .to_owned();
-        one.request("PUT", &format!("{path}/k"), "2").await;
+        first.request("PUT", &format!("{path}/k"), "2").await;
         (path, id)
     };
-    let (path, id) = fresh().await;
+    let (path, id) = create_versioned_bucket().await;
     assert_eq!(
-        other
+        second
             .request("GET", &format!("{path}/k?versionId={id}"), "")
             .await
             .text(),
         "1"
     );
-    let (path, _) = fresh().await;
+    let (path, _) = create_versioned_bucket().await;
     assert_eq!(
-        other
+        second
             .request("GET", &format!("{path}/k?versionId=null"), "")
             .await
             .text(),
         "0"
     );
-    let (path, _) = fresh().await;
-    let listed = other
+    let (path, _) = create_versioned_bucket().await;
+    let listing = second
         .request("GET", &format!("{path}?versions"), "")
         .await
         .text();
-    assert_eq!(listed.matches("<Version>").count(), 3, "{listed}");
-    let (path, id) = fresh().await;
+    assert_eq!(listing.matches("<Version>").count(), 3, "{listing}");
+    let (path, id) = create_versioned_bucket().await;
     assert_eq!(
-        other
+        second
             .request("DELETE", &format!("{path}/k"), "")
             .await
             .headers["x-amz-delete-marker"],
         "true"
     );
     assert_eq!(
-        one.request("GET", &format!("{path}/k?versionId={id}"), "")
+        first
+            .request("GET", &format!("{path}/k?versionId={id}"), "")
             .await
             .text(),
         "1"
     );
-    let (path, _) = fresh().await;
+    let (path, _) = create_versioned_bucket().await;
     assert_eq!(
-        other.request("DELETE", &path, "").await.code(),
+        second.request("DELETE", &path, "").await.code(),
         "BucketNotEmpty"
     );
-    one.close().await;
-    other.close().await;
+    first.close().await;
+    second.close().await;
 }

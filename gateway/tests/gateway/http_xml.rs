@@ -1,7 +1,7 @@
 //! Tests that XML requests and responses, copy sources and client checksums are never
 //! misinterpreted.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::{ALICE, ModelServer};
 use aws_lc_rs::digest::SHA512;
 use base64::Engine as _;
@@ -13,14 +13,14 @@ use quick_xml::Reader;
 use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
 
-async fn with_bucket() -> ModelServer {
+async fn server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
-    send_ok(&server, Call::new("PUT", "/photos", ALICE)).await;
+    send_ok(&server, TestRequest::new("PUT", "/photos", ALICE)).await;
     server
 }
 
 /// Sends a request, and asserts that it succeeds.
-async fn send_ok(server: &ModelServer, call: Call) -> TestResponse {
+async fn send_ok(server: &ModelServer, call: TestRequest) -> TestResponse {
     let description = format!("{} {}", call.method, call.path);
     let response = call.send(server.address).await;
     assert!(
@@ -31,7 +31,7 @@ async fn send_ok(server: &ModelServer, call: Call) -> TestResponse {
     response
 }
 
-fn encoded(key: &str) -> String {
+fn percent_encode(key: &str) -> String {
     let byte = |byte: u8| match byte {
         b'/' | b'-' | b'_' | b'.' | b'~' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => {
             char::from(byte).to_string()
@@ -41,7 +41,7 @@ fn encoded(key: &str) -> String {
     key.bytes().map(byte).collect()
 }
 
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut chunks = text.split('%');
     let mut bytes = chunks.next().unwrap().as_bytes().to_vec();
     for chunk in chunks {
@@ -89,7 +89,7 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
 }
 
 /// Returns the first key of a listing, still XML-escaped.
-fn written_key(xml: &str) -> &str {
+fn first_escaped_key(xml: &str) -> &str {
     xml.split_once("<Key>")
         .unwrap()
         .1
@@ -100,31 +100,34 @@ fn written_key(xml: &str) -> &str {
 
 /// Stores a key, lists it, and deletes it using the listed form.
 async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
-    let path = format!("/photos/{}", encoded(key));
-    send_ok(server, Call::new("PUT", &path, ALICE).body("x")).await;
+    let path = format!("/photos/{}", percent_encode(key));
+    send_ok(server, TestRequest::new("PUT", &path, ALICE).body("x")).await;
     let strict = send_ok(
         server,
-        Call::new("GET", "/photos?encoding-type=url&list-type=2", ALICE),
+        TestRequest::new("GET", "/photos?encoding-type=url&list-type=2", ALICE),
     )
     .await
     .text();
-    let found = keys(&strict, false)?;
-    if found.len() != 1 || decoded(&found[0]) != key {
-        return Err(format!("{found:?} is listed, encoded"));
+    let listed_keys = keys(&strict, false)?;
+    if listed_keys.len() != 1 || percent_decode(&listed_keys[0]) != key {
+        return Err(format!("{listed_keys:?} is listed, encoded"));
     }
-    let plain = send_ok(server, Call::new("GET", "/photos?list-type=2", ALICE))
-        .await
-        .text();
+    let plain = send_ok(
+        server,
+        TestRequest::new("GET", "/photos?list-type=2", ALICE),
+    )
+    .await
+    .text();
     if keys(&plain, true)? != [key] {
         return Err(format!("{plain} is listed"));
     }
     let delete = format!(
         "<Delete><Object><Key>{}</Key></Object></Delete>",
-        written_key(&plain)
+        first_escaped_key(&plain)
     );
     let deleted = send_ok(
         server,
-        Call::new("POST", "/photos?delete", ALICE).body(delete),
+        TestRequest::new("POST", "/photos?delete", ALICE).body(delete),
     )
     .await
     .text();
@@ -135,14 +138,14 @@ async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     }
     match server.model.counts() {
         (0, 0) => Ok(()),
-        left => Err(format!("{left:?} are left")),
+        remaining => Err(format!("{remaining:?} are left")),
     }
 }
 
 #[test]
-fn every_key_that_can_be_stored_can_be_listed_and_deleted() {
+fn any_stored_key_can_be_listed_and_deleted() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let server = runtime.block_on(with_bucket());
+    let server = runtime.block_on(server_with_bucket());
     for key in [
         "a\u{1}b",
         "a\rb",
@@ -169,19 +172,19 @@ fn every_key_that_can_be_stored_can_be_listed_and_deleted() {
         failure_persistence: None,
         ..Config::default()
     });
-    let ran = runner.run(&strategy, |key| {
+    let result = runner.run(&strategy, |key| {
         runtime
             .block_on(round_trip(&server, &key))
             .map_err(TestCaseError::fail)
     });
-    ran.unwrap();
+    result.unwrap();
     runtime.block_on(server.stop());
 }
 
 #[tokio::test]
 async fn all_xml_encodings_of_a_key_are_equivalent() {
-    let server = with_bucket().await;
-    for (written, key) in [
+    let server = server_with_bucket().await;
+    for (xml_key, key) in [
         ("a&amp;b", "a&b"),
         ("a&#60;b", "a<b"),
         ("<![CDATA[a&b]]>", "a&b"),
@@ -191,53 +194,61 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
         for key in ["a&b", "a<b", "ab", "plain"] {
             send_ok(
                 &server,
-                Call::new("PUT", &format!("/photos/{}", encoded(key)), ALICE).body("x"),
+                TestRequest::new("PUT", &format!("/photos/{}", percent_encode(key)), ALICE)
+                    .body("x"),
             )
             .await;
         }
-        let delete = format!("<Delete><Object><Key>{written}</Key></Object></Delete>");
+        let delete = format!("<Delete><Object><Key>{xml_key}</Key></Object></Delete>");
         send_ok(
             &server,
-            Call::new("POST", "/photos?delete", ALICE).body(delete),
+            TestRequest::new("POST", "/photos?delete", ALICE).body(delete),
         )
         .await;
-        let left = send_ok(&server, Call::new("GET", "/photos", ALICE))
+        let remaining = send_ok(&server, TestRequest::new("GET", "/photos", ALICE))
             .await
             .text();
         let mut expected = vec!["a&b", "a<b", "ab", "plain"];
         expected.retain(|known| *known != key);
-        assert_eq!(keys(&left, false).unwrap(), expected, "{written}");
+        assert_eq!(keys(&remaining, false).unwrap(), expected, "{xml_key}");
     }
     server.stop().await;
 }
 
 #[tokio::test]
 async fn xml_is_parsed_like_s3() {
-    let server = with_bucket().await;
-    send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
+    let server = server_with_bucket().await;
+    send_ok(
+        &server,
+        TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
+    )
+    .await;
     let delete = "\u{feff}<?xml version=\"1.0\"?>\r\n<s3:Delete xmlns:s3=\"http://s3.amazonaws.com/doc/2006-03-01/\">\r\n\
                   \t<s3:Quiet>1</s3:Quiet>\r\n\t<s3:Object><s3:Key>k</s3:Key></s3:Object>\r\n</s3:Delete>\r\n";
     let quiet = send_ok(
         &server,
-        Call::new("POST", "/photos?delete", ALICE).body(delete),
+        TestRequest::new("POST", "/photos?delete", ALICE).body(delete),
     )
     .await;
     assert!(!quiet.text().contains("<Deleted>"), "{}", quiet.text());
     assert_eq!(server.model.counts(), (0, 0));
 
     // With a key that XML 1.0 cannot represent, all responses are still well-formed.
-    let started = send_ok(&server, Call::new("POST", "/photos/a%01?uploads", ALICE))
-        .await
-        .text();
-    assert_eq!(keys(&started, false), Ok(Vec::new()));
-    let id = started
+    let create_response = send_ok(
+        &server,
+        TestRequest::new("POST", "/photos/a%01?uploads", ALICE),
+    )
+    .await
+    .text();
+    assert_eq!(keys(&create_response, false), Ok(Vec::new()));
+    let id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
         .split_once('<')
         .unwrap()
         .0;
-    let part = Call::new(
+    let part = TestRequest::new(
         "PUT",
         &format!("/photos/a%01?partNumber=1&uploadId={id}"),
         ALICE,
@@ -249,7 +260,7 @@ async fn xml_is_parsed_like_s3() {
         .to_owned();
     let listed = send_ok(
         &server,
-        Call::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE),
+        TestRequest::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE),
     )
     .await
     .text();
@@ -257,7 +268,7 @@ async fn xml_is_parsed_like_s3() {
     let complete = |part: &str| {
         let list =
             format!("<CompletedMultipartUpload><Part>{part}</Part></CompletedMultipartUpload>");
-        Call::new("POST", &format!("/photos/a%01?uploadId={id}"), ALICE).body(list)
+        TestRequest::new("POST", &format!("/photos/a%01?uploadId={id}"), ALICE).body(list)
     };
     let number = |number: &str| format!("<PartNumber>{number}</PartNumber><ETag>{etag}</ETag>");
     for (rejected, code) in [
@@ -276,10 +287,10 @@ async fn xml_is_parsed_like_s3() {
         );
         assert!(response.text().contains("<Message>"), "{}", response.text());
     }
-    let done = send_ok(&server, complete(&number("\n1\n"))).await.text();
-    assert_eq!(keys(&done, false), Ok(Vec::new()));
+    let complete_response = send_ok(&server, complete(&number("\n1\n"))).await.text();
+    assert_eq!(keys(&complete_response, false), Ok(Vec::new()));
     assert_eq!(
-        send_ok(&server, Call::new("GET", "/photos/a%01", ALICE))
+        send_ok(&server, TestRequest::new("GET", "/photos/a%01", ALICE))
             .await
             .text(),
         "hello"
@@ -289,11 +300,11 @@ async fn xml_is_parsed_like_s3() {
 
 #[tokio::test]
 async fn xml_objects_are_returned_unchanged() {
-    let server = with_bucket().await;
-    let put = Call::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
+    let server = server_with_bucket().await;
+    let put = TestRequest::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
     send_ok(&server, put.body("<a>\u{1}\r\u{fffe}</a>")).await;
     assert_eq!(
-        send_ok(&server, Call::new("GET", "/photos/k", ALICE))
+        send_ok(&server, TestRequest::new("GET", "/photos/k", ALICE))
             .await
             .text(),
         "<a>\u{1}\r\u{fffe}</a>"
@@ -303,18 +314,21 @@ async fn xml_objects_are_returned_unchanged() {
 
 #[tokio::test]
 async fn plus_in_copy_source_is_a_space() {
-    let server = with_bucket().await;
+    let server = server_with_bucket().await;
     for (path, body) in [("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
         send_ok(
             &server,
-            Call::new("PUT", &format!("/photos/{path}"), ALICE).body(body),
+            TestRequest::new("PUT", &format!("/photos/{path}"), ALICE).body(body),
         )
         .await;
     }
-    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE))
-        .await
-        .text();
-    let id = started
+    let create_response = send_ok(
+        &server,
+        TestRequest::new("POST", "/photos/parts?uploads", ALICE),
+    )
+    .await
+    .text();
+    let id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -328,9 +342,11 @@ async fn plus_in_copy_source_is_a_space() {
         ("%C3%A4", "letter"),
     ] {
         let source = format!("/photos/{source}");
-        let copy = |to: &str| Call::new("PUT", to, ALICE).header("x-amz-copy-source", &source);
+        let copy = |destination: &str| {
+            TestRequest::new("PUT", destination, ALICE).header("x-amz-copy-source", &source)
+        };
         send_ok(&server, copy("/photos/copy")).await;
-        let copied = send_ok(&server, Call::new("GET", "/photos/copy", ALICE)).await;
+        let copied = send_ok(&server, TestRequest::new("GET", "/photos/copy", ALICE)).await;
         assert_eq!(copied.text(), body, "{source}");
         let part = send_ok(
             &server,
@@ -349,11 +365,14 @@ async fn plus_in_copy_source_is_a_space() {
 
 #[tokio::test]
 async fn checksums_of_all_kinds_are_verified() {
-    let server = with_bucket().await;
-    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE))
-        .await
-        .text();
-    let id = started
+    let server = server_with_bucket().await;
+    let create_response = send_ok(
+        &server,
+        TestRequest::new("POST", "/photos/parts?uploads", ALICE),
+    )
+    .await
+    .text();
+    let id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -361,7 +380,7 @@ async fn checksums_of_all_kinds_are_verified() {
         .unwrap()
         .0;
     let part = format!("/photos/parts?partNumber=1&uploadId={id}");
-    let code = async |call: Call| call.send(server.address).await.code();
+    let code = async |call: TestRequest| call.send(server.address).await.code();
     // Checksums of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
     for (kind, correct) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
@@ -376,7 +395,7 @@ async fn checksums_of_all_kinds_are_verified() {
         let name = format!("x-amz-checksum-{kind}");
         for path in ["/photos/k", &part] {
             let put = |body: &'static str| {
-                Call::new("PUT", path, ALICE)
+                TestRequest::new("PUT", path, ALICE)
                     .header(&name, &correct)
                     .body(body)
             };
@@ -386,14 +405,15 @@ async fn checksums_of_all_kinds_are_verified() {
                 put("hello world").header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
             send_ok(&server, algorithm).await;
         }
-        let delete = Call::new("POST", "/photos?delete", ALICE).header(&name, &correct);
+        let delete = TestRequest::new("POST", "/photos?delete", ALICE).header(&name, &correct);
         let list = "<Delete><Object><Key>k</Key></Object></Delete>";
         assert_eq!(code(delete.body(list)).await, "BadDigest", "{kind}");
         // These requests carry no object data to verify the checksum against.
-        let copy = Call::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
+        let copy =
+            TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
         let complete =
-            Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body("<a/>");
-        let create = Call::new("POST", "/photos/other?uploads", ALICE);
+            TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body("<a/>");
+        let create = TestRequest::new("POST", "/photos/other?uploads", ALICE);
         for call in [copy.clone(), complete, create.clone()] {
             assert_eq!(
                 code(call.header(&name, &correct)).await,
@@ -408,7 +428,7 @@ async fn checksums_of_all_kinds_are_verified() {
             );
         }
     }
-    let unknown = Call::new("PUT", "/photos/other", ALICE)
+    let unknown = TestRequest::new("PUT", "/photos/other", ALICE)
         .header("x-amz-checksum-blake3", "AAAA")
         .body("a");
     assert_eq!(code(unknown).await, "InvalidRequest");
@@ -418,8 +438,12 @@ async fn checksums_of_all_kinds_are_verified() {
 
 #[tokio::test]
 async fn chunked_document_is_verified_against_trailer() {
-    let server = with_bucket().await;
-    send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
+    let server = server_with_bucket().await;
+    send_ok(
+        &server,
+        TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
+    )
+    .await;
     let list = "<Delete><Object><Key>k</Key></Object></Delete>";
     let delete = |digest: &[u8]| {
         let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, digest));
@@ -427,7 +451,7 @@ async fn chunked_document_is_verified_against_trailer() {
             "{:x}\r\n{list}\r\n0\r\nx-amz-checksum-sha512:{trailer}\r\n\r\n",
             list.len()
         );
-        Call::new("POST", "/photos?delete", ALICE)
+        TestRequest::new("POST", "/photos?delete", ALICE)
             .header("x-amz-decoded-content-length", &list.len().to_string())
             .header("x-amz-trailer", "x-amz-checksum-sha512")
             .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER")

@@ -1,7 +1,7 @@
 //! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with days
 //! that last a few seconds.
 
-use crate::http_front::{has_boto3, text};
+use crate::http_front::{has_boto3, output_text};
 use crate::support::front::open_http;
 use crate::support::harness::{Cluster, put, read};
 use std::sync::atomic::Ordering;
@@ -46,7 +46,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let lock = BucketSettings {
+    let locked_settings = BucketSettings {
         versioning: Versioning::Enabled,
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
@@ -57,7 +57,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
             name,
             owner,
             created_ms: 1,
-            settings: lock,
+            settings: locked_settings,
         })
         .await;
     let gateway = gateway_with_short_days(&cluster).await;
@@ -79,14 +79,14 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         "--day",
         &DAY.as_secs().to_string(),
     ]);
-    let serving = tokio::spawn(server.run(std::future::pending()));
+    let server_task = tokio::spawn(server.run(std::future::pending()));
     let output = tokio::select! {
         output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()) => output,
         () = advance_cluster_time(&cluster) => unreachable!(),
     };
     let output = output.expect("the boto3 script timed out").unwrap();
-    println!("{}", text(&output));
-    assert!(output.status.success(), "{}", text(&output));
+    println!("{}", output_text(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
     let counters = gateway.counters();
     for (name, counter) in [
         ("objects", &counters.lifecycle_objects),
@@ -100,7 +100,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         );
     }
     drop(lifecycle_task);
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
@@ -151,10 +151,10 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         put(&gateway, key, vec![1]).await.unwrap();
     }
     let remaining = async || {
-        let found = keys
+        let reads = keys
             .iter()
             .map(|key| async { read(&gateway, key, ReadRange::All).await.is_ok() });
-        futures::future::join_all(found).await
+        futures::future::join_all(reads).await
     };
     let expiration = Some(Expiration {
         days: Some(1),
@@ -190,7 +190,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         })
         .await;
     let after = Some(ObjectKey::new(&keys[1]).unwrap());
-    let started = LifecycleRound {
+    let checkpoint = LifecycleRound {
         midnight_ms,
         bucket,
         after,
@@ -204,7 +204,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
     let envelope = Envelope {
         id,
         config: ConfigVersion(u64::MAX),
-        command: IndexCommand::RecordLifecycle(started),
+        command: IndexCommand::RecordLifecycle(checkpoint),
     };
     gateway
         .metadata()

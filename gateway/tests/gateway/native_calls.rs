@@ -17,12 +17,14 @@ async fn concurrent_calls_share_one_connection() {
         let calls = (0..200_usize).map(|number| {
             let client = client.clone();
             async move {
-                let bytes: Vec<u8> = (0..number * 137).map(|at| (at + number) as u8).collect();
+                let bytes: Vec<u8> = (0..number * 137)
+                    .map(|index| (index + number) as u8)
+                    .collect();
                 let key = format!("{number:03}");
                 store(&client, &key, &bytes).await.unwrap();
-                let into = client.buffer(bytes.len() + 5).await.unwrap();
+                let destination = client.buffer(bytes.len() + 5).await.unwrap();
                 let (buffer, result) = client
-                    .get_object("photos", &key, into, &GetOptions::default())
+                    .get_object("photos", &key, destination, &GetOptions::default())
                     .await;
                 let result = result.unwrap();
                 assert_eq!(&buffer.unwrap()[..result.bytes], &bytes[..]);
@@ -33,7 +35,7 @@ async fn concurrent_calls_share_one_connection() {
             }
         });
         futures::future::join_all(calls).await;
-        assert_eq!(listener.status.connections(), 1);
+        assert_eq!(listener.status.connection_permits(), 1);
         drop(client);
         listener.wait_until_empty().await;
     }
@@ -80,9 +82,9 @@ async fn reads_survive_connection_loss() {
         let reads = (0..4 * REQUESTS_MAX).map(|_| {
             let client = client.clone();
             async move {
-                let into = client.buffer(1000).await.unwrap();
+                let destination = client.buffer(1000).await.unwrap();
                 let (buffer, result) = client
-                    .get_object("photos", "k", into, &GetOptions::default())
+                    .get_object("photos", "k", destination, &GetOptions::default())
                     .await;
                 let buffer = buffer.expect("the buffer should be returned");
                 assert_eq!((result.unwrap().bytes, &buffer[..]), (1000, &[7; 1000][..]));
@@ -121,16 +123,16 @@ async fn client_fails_over_from_stopping_gateway() {
         client.buffer(100).await.unwrap().freeze(),
         PutOptions::default(),
     );
-    model.hangs_next.store(true, Relaxed);
+    model.hang_next_write.store(true, Relaxed);
     let mut long_put = Box::pin(client.put_object("photos", "long", &body, &options));
     tokio::select! {
         result = &mut long_put => panic!("{result:?}"),
         () = eventually("the object is stored", || model.puts.load(Relaxed) == 1) => {}
     }
     let status = first.status.clone();
-    let stopping = tokio::spawn(first.stop());
+    let stop_task = tokio::spawn(first.stop());
     let failover = async {
-        while second.status.connections() == 0 {
+        while second.status.connection_permits() == 0 {
             client
                 .head_object("photos", "long", &GetOptions::default())
                 .await
@@ -139,17 +141,17 @@ async fn client_fails_over_from_stopping_gateway() {
     };
     tokio::select! {
         result = &mut long_put => panic!("{result:?}"),
-        moved = timeout(rdma_front::scaled(Duration::from_secs(30)), failover) => moved.expect("the client should fail over to the second gateway"),
+        failover_result = timeout(rdma_front::scaled(Duration::from_secs(30)), failover) => failover_result.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
-        status.connections(),
+        status.connection_permits(),
         1,
         "the request in progress should continue"
     );
     client.disconnect().await;
     let result = long_put.await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
-    timeout(rdma_front::scaled(Duration::from_secs(30)), stopping)
+    timeout(rdma_front::scaled(Duration::from_secs(30)), stop_task)
         .await
         .expect("the gateway should stop once its connections are closed")
         .unwrap();
@@ -167,24 +169,24 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     config.answer_deadline = Duration::from_millis(300);
     let client = Client::connect(config.clone()).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
-    let with = |precondition| PutOptions {
+    let put_options = |precondition| PutOptions {
         precondition,
         ..PutOptions::default()
     };
     // An unconditional PUT is not retried, and reports an unknown outcome.
-    model.hangs_next.store(true, Relaxed);
-    let unknown = client
-        .put_object("photos", "a", &body, &with(Precondition::None))
+    model.hang_next_write.store(true, Relaxed);
+    let result = client
+        .put_object("photos", "a", &body, &put_options(Precondition::None))
         .await;
-    assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
+    assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.puts.load(Relaxed), 1);
     // A conditional PUT is retried, but the object that it then finds could be its own or another
     // client's.
-    model.hangs_next.store(true, Relaxed);
-    let unknown = client
-        .put_object("photos", "b", &body, &with(Precondition::Absent))
+    model.hang_next_write.store(true, Relaxed);
+    let result = client
+        .put_object("photos", "b", &body, &put_options(Precondition::Absent))
         .await;
-    assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
+    assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(
         model.puts.load(Relaxed),
         2,
@@ -196,36 +198,38 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .unwrap()
         .object;
     let newer = client.buffer(50).await.unwrap().freeze();
-    model.hangs_next.store(true, Relaxed);
-    let replaced = with(Precondition::Match(vec![stored.etag]));
-    let unknown = client.put_object("photos", "b", &newer, &replaced).await;
-    assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
+    model.hang_next_write.store(true, Relaxed);
+    let if_match_options = put_options(Precondition::Match(vec![stored.etag]));
+    let result = client
+        .put_object("photos", "b", &newer, &if_match_options)
+        .await;
+    assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.puts.load(Relaxed), 3);
     // A conflict on the first attempt is a definite failure.
     let conflict = client
-        .put_object("photos", "b", &body, &with(Precondition::Absent))
+        .put_object("photos", "b", &body, &put_options(Precondition::Absent))
         .await
         .unwrap_err();
     assert_eq!(conflict.code(), Some("PreconditionFailed"));
     // An unconditional delete is not retried either.
-    model.hangs_next.store(true, Relaxed);
-    let unknown = client
+    model.hang_next_write.store(true, Relaxed);
+    let result = client
         .delete_object("photos", "a", &Precondition::None)
         .await;
-    assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
+    assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     // With `retry.overwrite`, an unconditional PUT is retried.
     config.retry.overwrite = true;
-    let overwriting = Client::connect(config).await.unwrap();
-    let body = overwriting.buffer(100).await.unwrap().freeze();
-    model.hangs_next.store(true, Relaxed);
-    overwriting
-        .put_object("photos", "a", &body, &with(Precondition::None))
+    let overwrite_client = Client::connect(config).await.unwrap();
+    let body = overwrite_client.buffer(100).await.unwrap().freeze();
+    model.hang_next_write.store(true, Relaxed);
+    overwrite_client
+        .put_object("photos", "a", &body, &put_options(Precondition::None))
         .await
         .unwrap();
     assert_eq!(model.puts.load(Relaxed), 5);
     // A push that fails before its last byte has no effect, and is retried regardless of its
     // condition.
-    drop((overwriting, client));
+    drop((overwrite_client, client));
     listener.wait_until_empty().await;
     listener.stop().await;
 }
@@ -239,13 +243,16 @@ async fn rejected_retry_leaves_outcome_unknown() {
     config.retry.overwrite = true;
     let client = Client::connect(config).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
-    model.hangs_next.store(true, Relaxed);
+    model.hang_next_write.store(true, Relaxed);
     let options = PutOptions::default();
-    let disabled = async {
+    let disable_user = async {
         eventually("the object is stored", || model.puts.load(Relaxed) == 1).await;
-        model.change(|config| config.users.get_mut("ALICE").unwrap().enabled = false);
+        model.update_config(|config| config.users.get_mut("ALICE").unwrap().enabled = false);
     };
-    let (stored, ()) = tokio::join!(client.put_object("photos", "a", &body, &options), disabled);
+    let (stored, ()) = tokio::join!(
+        client.put_object("photos", "a", &body, &options),
+        disable_user
+    );
     assert!(matches!(stored, Err(Error::OutcomeUnknown)), "{stored:?}");
     let rejected = client
         .put_object("photos", "a", &body, &options)
@@ -268,7 +275,7 @@ async fn push_waits_for_client_memory_until_request_timeout() {
     (config.pool_bytes, config.answer_deadline) = (1 << 20, Duration::from_millis(300));
     config.retry.attempts_max = 1;
     let client = Client::connect(config).await.unwrap();
-    let all = client.buffer(1 << 20).await.unwrap();
+    let whole_pool = client.buffer(1 << 20).await.unwrap();
     let source = client
         .adopt_bytes(vec![7; 3 << 20].into_boxed_slice())
         .freeze();
@@ -279,7 +286,7 @@ async fn push_waits_for_client_memory_until_request_timeout() {
     )
     .await;
     assert!(matches!(put, Ok(Err(Error::Memory(_)))), "{put:?}");
-    drop(all);
+    drop(whole_pool);
     client
         .put_object("photos", "k", &source, &options)
         .await

@@ -1,7 +1,7 @@
 //! Tests the SDK over RDMA against an in-process gateway, nodes and metadata replicas, and reads
 //! the same objects over HTTP.
 
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::front::open_http;
 use crate::support::harness::{Cluster, pattern};
 use crate::support::rdma_front::{self, RdmaFront};
@@ -30,7 +30,7 @@ pub struct ClusterFixture {
     pub http: SocketAddr,
     listener: RdmaFront,
     stop: oneshot::Sender<()>,
-    running: tokio::task::JoinHandle<()>,
+    server_task: tokio::task::JoinHandle<()>,
 }
 
 impl ClusterFixture {
@@ -49,7 +49,7 @@ impl ClusterFixture {
         let server = open_http(gateway.clone(), config).await.unwrap();
         let http = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.run(async move {
+        let server_task = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         let listener = RdmaFront::for_gateway(gateway.clone()).await;
@@ -59,7 +59,7 @@ impl ClusterFixture {
             http,
             listener,
             stop,
-            running,
+            server_task,
         }
     }
 
@@ -70,7 +70,7 @@ impl ClusterFixture {
     }
 
     async fn read_over_http(&self, key: &str) -> Vec<u8> {
-        let response = Call::new("GET", &format!("/bucket/{key}"), ROOT)
+        let response = TestRequest::new("GET", &format!("/bucket/{key}"), ROOT)
             .send(self.http)
             .await;
         assert!(
@@ -86,7 +86,7 @@ impl ClusterFixture {
         self.listener.wait_until_empty().await;
         self.listener.stop().await;
         let _ = self.stop.send(());
-        self.running.await.unwrap();
+        self.server_task.await.unwrap();
         self.gateway.shutdown().await;
     }
 }
@@ -98,12 +98,14 @@ pub async fn body(client: &Client, bytes: &[u8]) -> Frozen {
 }
 
 async fn read(client: &Client, key: &str, capacity: usize, range: Range) -> Result<Vec<u8>, Error> {
-    let into = client.buffer(capacity).await.unwrap();
+    let destination = client.buffer(capacity).await.unwrap();
     let options = GetOptions {
         range,
         ..GetOptions::default()
     };
-    let (buffer, result) = client.get_object("bucket", key, into, &options).await;
+    let (buffer, result) = client
+        .get_object("bucket", key, destination, &options)
+        .await;
     let result = result?;
     assert_eq!(result.range.1 - result.range.0, result.bytes as u64);
     Ok(buffer.unwrap()[..result.bytes].to_vec())
@@ -142,8 +144,8 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                     read(&client, &key, size + 7, Range::All).await.unwrap() == bytes,
                     "{key}"
                 );
-                let end = read(&client, &key, 5, Range::Last(5)).await.unwrap();
-                assert_eq!(end, bytes[size.saturating_sub(5)..], "{key}");
+                let tail = read(&client, &key, 5, Range::Last(5)).await.unwrap();
+                assert_eq!(tail, bytes[size.saturating_sub(5)..], "{key}");
                 assert!(
                     fixture.read_over_http(&key).await == bytes,
                     "{key} over HTTP"
@@ -160,7 +162,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
         }
         // Read an object that was stored over HTTP.
         let bytes = pattern(77, 3_000_000);
-        let call = Call::new("PUT", "/bucket/by-http", ROOT)
+        let call = TestRequest::new("PUT", "/bucket/by-http", ROOT)
             .header("content-length", "3000000")
             .body(bytes.clone());
         assert!(call.send(fixture.http).await.status.is_success());
@@ -182,25 +184,25 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
             let part = read(&client, "by-http", 1_500_000, range).await.unwrap();
             assert!(part == bytes[expected.clone()], "{range:?}");
         }
-        let rejected = |error: Result<Vec<u8>, Error>| {
+        let error_code = |error: Result<Vec<u8>, Error>| {
             error.unwrap_err().code().unwrap_or_default().to_owned()
         };
         assert_eq!(
-            rejected(read(&client, "by-http", 100, Range::All).await),
+            error_code(read(&client, "by-http", 100, Range::All).await),
             "InvalidRequest"
         );
         assert_eq!(
-            rejected(read(&client, "by-http", 100, Range::From(3_000_000, None)).await),
+            error_code(read(&client, "by-http", 100, Range::From(3_000_000, None)).await),
             "InvalidRange"
         );
         assert_eq!(
-            rejected(read(&client, "absent", 100, Range::All).await),
+            error_code(read(&client, "absent", 100, Range::All).await),
             "NoSuchKey"
         );
     }
     assert_eq!(
         fixture.gateway.free_bytes(),
-        fixture.cluster.gateway_config().pool_bytes - held_bytes(&fixture).await
+        fixture.cluster.gateway_config().pool_bytes - baseline_reserved_bytes(&fixture).await
     );
     fixture.stop().await;
 }
@@ -233,17 +235,19 @@ async fn caller_memory_is_used_in_place() {
                     fixture.read_over_http(&key).await == bytes,
                     "{key} over HTTP"
                 );
-                let into = client.adopt_bytes(vec![0xee; size + 9].into_boxed_slice());
-                let at = into.as_ptr();
-                let (into, result) = client
-                    .get_object("bucket", &key, into, &GetOptions::default())
+                let destination = client.adopt_bytes(vec![0xee; size + 9].into_boxed_slice());
+                let original_ptr = destination.as_ptr();
+                let (destination, result) = client
+                    .get_object("bucket", &key, destination, &GetOptions::default())
                     .await;
-                let (into, result) = (into.unwrap(), result.unwrap());
+                let (destination, result) = (destination.unwrap(), result.unwrap());
                 assert!(
-                    result.bytes == size && into[..size] == bytes[..] && into[size..] == [0xee; 9],
+                    result.bytes == size
+                        && destination[..size] == bytes[..]
+                        && destination[size..] == [0xee; 9],
                     "{key}"
                 );
-                assert_eq!(into.as_ptr(), at);
+                assert_eq!(destination.as_ptr(), original_ptr);
                 transferred += 2 * size as u64;
             }
         }
@@ -262,10 +266,10 @@ async fn caller_memory_is_used_in_place() {
             let options = PutOptions::default();
             let put = client.put_object("bucket", "given-up", &source, &options);
             let _ = tokio::time::timeout(wait, put).await;
-            let into = client.adopt_bytes(vec![0; 5 << 20].into_boxed_slice());
+            let destination = client.adopt_bytes(vec![0; 5 << 20].into_boxed_slice());
             let key = format!("own-{provider}-{}-Pull", 5 << 20);
             let options = GetOptions::default();
-            let get = client.get_object("bucket", &key, into, &options);
+            let get = client.get_object("bucket", &key, destination, &options);
             let _ = tokio::time::timeout(wait, get).await;
         }
         drop(source);
@@ -289,11 +293,11 @@ async fn caller_memory_is_used_in_place() {
 }
 
 /// Returns the memory that a gateway reserves at startup. Any more in use would be a leak.
-async fn held_bytes(fixture: &ClusterFixture) -> usize {
-    let fresh = fixture.cluster.gateway().await;
-    let held = fixture.cluster.gateway_config().pool_bytes - fresh.free_bytes();
-    fresh.shutdown().await;
-    held
+async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
+    let new_gateway = fixture.cluster.gateway().await;
+    let reserved = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();
+    new_gateway.shutdown().await;
+    reserved
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -337,14 +341,14 @@ async fn conditions_checksums_and_headers_match_s3() {
         .await
         .unwrap_err();
     assert_eq!(code(conflict), "PreconditionFailed");
-    let with = |change: fn(&mut PutOptions)| {
+    let put_options = |change: fn(&mut PutOptions)| {
         let mut options = PutOptions::default();
         change(&mut options);
         options
     };
     for (options, expected) in [
         (
-            with(|options| {
+            put_options(|options| {
                 options.checksum = Some(Checksum {
                     kind: ChecksumKind::Crc32,
                     value: vec![0; 4],
@@ -354,7 +358,7 @@ async fn conditions_checksums_and_headers_match_s3() {
             "BadDigest",
         ),
         (
-            with(|options| {
+            put_options(|options| {
                 options.checksum = Some(Checksum {
                     kind: ChecksumKind::Sha1,
                     value: vec![0; 4],
@@ -363,13 +367,16 @@ async fn conditions_checksums_and_headers_match_s3() {
             }),
             "InvalidRequest",
         ),
-        (with(|options| options.md5 = Some([0; 16])), "BadDigest"),
         (
-            with(|options| options.headers.0.push(("host".into(), "x".into()))),
+            put_options(|options| options.md5 = Some([0; 16])),
+            "BadDigest",
+        ),
+        (
+            put_options(|options| options.headers.0.push(("host".into(), "x".into()))),
             "InvalidArgument",
         ),
         (
-            with(|options| {
+            put_options(|options| {
                 options
                     .headers
                     .0
@@ -401,14 +408,17 @@ async fn conditions_checksums_and_headers_match_s3() {
             keep: Some(kind),
             ..PutOptions::default()
         };
-        let kept = client
+        let stored_checksums = client
             .put_object("bucket", "kept", &text, &options)
             .await
             .unwrap()
             .checksums;
-        assert_eq!((kept[0].kind, kept[0].value.len()), (kind, kind.bytes()));
+        assert_eq!(
+            (stored_checksums[0].kind, stored_checksums[0].value.len()),
+            (kind, kind.bytes())
+        );
         let options = PutOptions {
-            checksum: Some(kept[0].clone()),
+            checksum: Some(stored_checksums[0].clone()),
             ..PutOptions::default()
         };
         assert_eq!(
@@ -417,7 +427,7 @@ async fn conditions_checksums_and_headers_match_s3() {
                 .await
                 .unwrap()
                 .checksums,
-            kept
+            stored_checksums
         );
     }
     let conditions = |matches, none_matches| GetOptions {
@@ -428,11 +438,13 @@ async fn conditions_checksums_and_headers_match_s3() {
         },
         ..GetOptions::default()
     };
-    let into = client.buffer(100).await.unwrap();
+    let destination = client.buffer(100).await.unwrap();
     let if_none_match = conditions(None, Some(Tag::OneOf(vec![stored.etag])));
-    let (into, result) = client.get_object("bucket", "k", into, &if_none_match).await;
+    let (destination, result) = client
+        .get_object("bucket", "k", destination, &if_none_match)
+        .await;
     assert!(matches!(result, Err(Error::NotModified)));
-    let other = tenfour_client::native::ETag {
+    let wrong_etag = tenfour_client::native::ETag {
         md5: [0; 16],
         parts: None,
     };
@@ -440,13 +452,13 @@ async fn conditions_checksums_and_headers_match_s3() {
         .get_object(
             "bucket",
             "k",
-            into.unwrap(),
-            &conditions(Some(Tag::OneOf(vec![other])), None),
+            destination.unwrap(),
+            &conditions(Some(Tag::OneOf(vec![wrong_etag])), None),
         )
         .await;
     assert_eq!(code(result.unwrap_err()), "PreconditionFailed");
     let mismatch = client
-        .delete_object("bucket", "k", &Precondition::Match(vec![other]))
+        .delete_object("bucket", "k", &Precondition::Match(vec![wrong_etag]))
         .await
         .unwrap_err();
     assert_eq!(code(mismatch), "PreconditionFailed");
@@ -474,7 +486,7 @@ async fn listings_stream_and_uploads_complete() {
         fixture.client(Provider::Shm).await,
         fixture.client(Provider::Tcp).await,
     ];
-    let [client, other] = &clients;
+    let [client, tcp_client] = &clients;
     let empty = body(client, b"").await;
     // Use long keys, so that a listing spans many messages.
     let keys: Vec<String> = (0..300)
@@ -487,27 +499,30 @@ async fn listings_stream_and_uploads_complete() {
     for put in futures::future::join_all(puts).await {
         put.unwrap();
     }
-    let all = ListOptions {
+    let list_all = ListOptions {
         prefix: "list/".into(),
         most: u64::MAX,
         ..ListOptions::default()
     };
-    let key_of = |entry: &Entry| match entry {
+    let entry_key = |entry: &Entry| match entry {
         Entry::Object { key, .. } => key.clone(),
         Entry::CommonPrefix(prefix) => prefix.clone(),
     };
     for client in &clients {
-        let listed = client.list("bucket", &all).await.unwrap();
-        assert_eq!(listed.entries.iter().map(key_of).collect::<Vec<_>>(), keys);
+        let listed = client.list("bucket", &list_all).await.unwrap();
+        assert_eq!(
+            listed.entries.iter().map(entry_key).collect::<Vec<_>>(),
+            keys
+        );
         assert_eq!(listed.next, None);
         let delimited = ListOptions {
             delimiter: "/".into(),
             most: 3,
-            ..all.clone()
+            ..list_all.clone()
         };
         let first = client.list("bucket", &delimited).await.unwrap();
         assert_eq!(
-            first.entries.iter().map(key_of).collect::<Vec<_>>(),
+            first.entries.iter().map(entry_key).collect::<Vec<_>>(),
             ["list/0000/", "list/0001/", "list/0002/"]
         );
         let rest = ListOptions {
@@ -521,18 +536,22 @@ async fn listings_stream_and_uploads_complete() {
         );
         let after = ListOptions {
             from: From::After(keys[297].clone()),
-            ..all.clone()
+            ..list_all.clone()
         };
         assert_eq!(
             client.list("bucket", &after).await.unwrap().entries.len(),
             2
         );
-        let bad = ListOptions {
+        let invalid_token = ListOptions {
             from: From::Token("?".into()),
-            ..all.clone()
+            ..list_all.clone()
         };
         assert_eq!(
-            client.list("bucket", &bad).await.unwrap_err().code(),
+            client
+                .list("bucket", &invalid_token)
+                .await
+                .unwrap_err()
+                .code(),
             Some("InvalidArgument")
         );
     }
@@ -547,7 +566,7 @@ async fn listings_stream_and_uploads_complete() {
     let mut parts = Vec::new();
     for (number, (client, mode)) in [
         (client, PutMode::Push),
-        (other, PutMode::Pull),
+        (tcp_client, PutMode::Pull),
         (client, PutMode::Auto),
     ]
     .into_iter()
@@ -576,25 +595,31 @@ async fn listings_stream_and_uploads_complete() {
             checksum: stored.checksums.first().cloned(),
         });
     }
-    let wrong = [parts[1].clone(), parts[0].clone()];
+    let unordered_parts = [parts[1].clone(), parts[0].clone()];
     let rejected = client
         .complete_upload(
             "bucket",
             "big",
             &upload,
-            &wrong,
+            &unordered_parts,
             &CompleteOptions::default(),
         )
         .await;
     assert_eq!(rejected.unwrap_err().code(), Some("InvalidPartOrder"));
-    let many: Vec<NamedPart> = (1..=1000)
+    let too_many_parts: Vec<NamedPart> = (1..=1000)
         .map(|number| NamedPart {
             number,
             ..parts[0].clone()
         })
         .collect();
     let rejected = client
-        .complete_upload("bucket", "big", &upload, &many, &CompleteOptions::default())
+        .complete_upload(
+            "bucket",
+            "big",
+            &upload,
+            &too_many_parts,
+            &CompleteOptions::default(),
+        )
         .await;
     assert_eq!(
         rejected.unwrap_err().code(),
@@ -605,11 +630,11 @@ async fn listings_stream_and_uploads_complete() {
         size: Some((10 << 20) + 1000),
         ..CompleteOptions::default()
     };
-    let done = other
+    let completed = tcp_client
         .complete_upload("bucket", "big", &upload, &parts, &options)
         .await
         .unwrap();
-    assert_eq!(done.etag.parts, Some(3));
+    assert_eq!(completed.etag.parts, Some(3));
     let repeated = client
         .complete_upload(
             "bucket",
@@ -621,13 +646,18 @@ async fn listings_stream_and_uploads_complete() {
         .await
         .unwrap();
     assert_eq!(
-        repeated.etag, done.etag,
+        repeated.etag, completed.etag,
         "a repeated completion should return the same ETag"
     );
-    let whole = [&large[..], &large, &small].concat();
-    assert!(fixture.read_over_http("big").await == whole);
-    assert!(read(client, "big", whole.len(), Range::All).await.unwrap() == whole);
-    assert!(read(other, "big", 1000, Range::Part(3)).await.unwrap() == small);
+    let expected = [&large[..], &large, &small].concat();
+    assert!(fixture.read_over_http("big").await == expected);
+    assert!(
+        read(client, "big", expected.len(), Range::All)
+            .await
+            .unwrap()
+            == expected
+    );
+    assert!(read(tcp_client, "big", 1000, Range::Part(3)).await.unwrap() == small);
     let upload = client
         .create_upload("bucket", "gone", &Headers::default(), None)
         .await
@@ -770,7 +800,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         etag: part.etag,
         checksum: None,
     }];
-    let done = client
+    let completed = client
         .complete_upload(
             "bucket",
             "parts",
@@ -780,7 +810,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         )
         .await
         .unwrap();
-    assert_eq!(done.etag.parts, Some(1));
+    assert_eq!(completed.etag.parts, Some(1));
     assert!(read(&native, "parts", 300_000, Range::All).await.unwrap() == bytes);
     client
         .delete_object("bucket", "parts", &Precondition::None)
@@ -863,16 +893,16 @@ async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
         }
     }
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = listener.local_addr().unwrap();
+    let proxy_address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (from, back) = client.into_split();
-            let (responses, onwards) = TcpStream::connect(to).await.unwrap().into_split();
-            tokio::spawn(tamper(from, onwards));
-            tokio::spawn(tamper(responses, back));
+            let (from, to_client) = client.into_split();
+            let (from_server, to_server) = TcpStream::connect(to).await.unwrap().into_split();
+            tokio::spawn(tamper(from, to_server));
+            tokio::spawn(tamper(from_server, to_client));
         }
     });
-    at
+    proxy_address
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,7 @@
 
 use crate::native_cluster::body;
 use crate::native_front::{ALICE, PROVIDERS, model, store};
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::{Cluster, pattern};
 use crate::support::model::Model;
@@ -17,7 +17,7 @@ use tenfour_client::native::{
 use tenfour_gateway::GatewayConfig;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::Backend as _;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::requester::POLICY;
 use tenfour_rdma::Provider;
 use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
@@ -26,7 +26,7 @@ const ROOT: (&str, &str) = ("root", "secret");
 const KEY: CustomerKey = CustomerKey([0; 32]);
 const ALGORITHM: &str = "x-amz-server-side-encryption-customer-algorithm";
 
-async fn with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Error> {
+async fn connect_with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Error> {
     Client::connect(ClientConfig {
         customer_key: Some(key),
         ..config
@@ -35,8 +35,8 @@ async fn with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Erro
 }
 
 /// Builds an HTTP request with the SSE-C headers for `KEY`.
-fn http_call(method: &'static str, key: &str) -> Call {
-    Call::new(method, &format!("/bucket/{key}"), ROOT)
+fn http_call(method: &'static str, key: &str) -> TestRequest {
+    TestRequest::new(method, &format!("/bucket/{key}"), ROOT)
         .header(ALGORITHM, "AES256")
         .header(
             "x-amz-server-side-encryption-customer-key",
@@ -53,14 +53,14 @@ async fn read(
     (bucket, key): (&str, &str),
     range: Range,
 ) -> Result<Vec<u8>, Error> {
-    let (into, options) = (
+    let (destination, options) = (
         client.buffer(6 << 20).await?,
         GetOptions {
             range,
             ..GetOptions::default()
         },
     );
-    let (buffer, result) = client.get_object(bucket, key, into, &options).await;
+    let (buffer, result) = client.get_object(bucket, key, destination, &options).await;
     Ok(buffer.unwrap()[..result?.bytes].to_vec())
 }
 
@@ -75,9 +75,9 @@ fn code<T>(result: Result<T, Error>) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_and_parts_need_their_key_over_rdma_and_http() {
     let cluster = Cluster::start(14, 1).await;
-    let encryption = EncryptionRules {
+    let encryption = EncryptionSettings {
         allow_sse_c_over_http: true,
-        ..EncryptionRules::default()
+        ..EncryptionSettings::default()
     };
     let gateway = cluster
         .gateway_with(GatewayConfig {
@@ -85,21 +85,22 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             ..cluster.gateway_config()
         })
         .await;
-    let ((http, serving), listener) = (
+    let ((http, server_task), listener) = (
         serve(&gateway).await,
         RdmaFront::for_gateway(gateway.clone()).await,
     );
-    let (bytes, plain) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
+    let (bytes, put_options) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
     let stored = http_call("PUT", "theirs").body("hello").send(http).await;
     assert!(stored.status.is_success(), "{}", stored.text());
     for provider in PROVIDERS {
-        let client = with_key(listener.config(provider, ROOT), KEY)
+        let client = connect_with_key(listener.config(provider, ROOT), KEY)
             .await
             .unwrap();
-        let other = with_key(listener.config(provider, ROOT), CustomerKey([1; 32]))
-            .await
-            .unwrap();
-        let keyless = listener.client(provider, ROOT).await;
+        let wrong_key_client =
+            connect_with_key(listener.config(provider, ROOT), CustomerKey([1; 32]))
+                .await
+                .unwrap();
+        let keyless_client = listener.client(provider, ROOT).await;
         assert_eq!(
             read(&client, ("bucket", "theirs"), Range::All)
                 .await
@@ -112,7 +113,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         for length in [0, 1000, 70_000, 1 << 20] {
             let content = body(&client, &bytes[..length]).await;
             client
-                .put_object("bucket", &length.to_string(), &content, &plain)
+                .put_object("bucket", &length.to_string(), &content, &put_options)
                 .await
                 .unwrap();
         }
@@ -123,16 +124,16 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .unwrap();
         let mut parts = Vec::new();
         for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
-            for wrong_client in [&other, &keyless] {
+            for wrong_client in [&wrong_key_client, &keyless_client] {
                 let content = body(wrong_client, b"x").await;
                 let rejected = wrong_client
-                    .upload_part("bucket", key, &upload, number, &content, &plain)
+                    .upload_part("bucket", key, &upload, number, &content, &put_options)
                     .await;
                 assert_eq!(code(rejected), "InvalidRequest");
             }
             let content = body(&client, part).await;
             let stored = client
-                .upload_part("bucket", key, &upload, number, &content, &plain)
+                .upload_part("bucket", key, &upload, number, &content, &put_options)
                 .await;
             parts.push(NamedPart {
                 number,
@@ -146,7 +147,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .unwrap();
 
         for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
-            let (key, all) = (&*length.to_string(), GetOptions::default());
+            let (key, get_options) = (&*length.to_string(), GetOptions::default());
             assert!(
                 read(&client, ("bucket", key), Range::All).await.unwrap() == bytes[..length],
                 "{key}"
@@ -155,20 +156,25 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 http_call("GET", key).send(http).await.body.unwrap() == bytes[..length],
                 "{key}"
             );
-            let head = client.head_object("bucket", key, &all).await.unwrap();
+            let head = client
+                .head_object("bucket", key, &get_options)
+                .await
+                .unwrap();
             assert_eq!(
                 (head.object.size, head.object.headers.get(ALGORITHM)),
                 (length as u64, Some("AES256"))
             );
-            for (wrong_client, rejected) in [(&other, "AccessDenied"), (&keyless, "InvalidRequest")]
-            {
+            for (wrong_client, rejected) in [
+                (&wrong_key_client, "AccessDenied"),
+                (&keyless_client, "InvalidRequest"),
+            ] {
                 assert_eq!(
                     code(read(wrong_client, ("bucket", key), Range::All).await),
                     rejected,
                     "{key}"
                 );
                 assert_eq!(
-                    code(wrong_client.head_object("bucket", key, &all).await),
+                    code(wrong_client.head_object("bucket", key, &get_options).await),
                     rejected,
                     "{key}"
                 );
@@ -180,8 +186,13 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             bytes[(5 << 20) - 2..(5 << 20) + 2]
         );
 
-        keyless
-            .put_object("bucket", "plain", &body(&keyless, b"x").await, &plain)
+        keyless_client
+            .put_object(
+                "bucket",
+                "plain",
+                &body(&keyless_client, b"x").await,
+                &put_options,
+            )
             .await
             .unwrap();
         assert_eq!(
@@ -218,7 +229,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
     }
     listener.wait_until_empty().await;
     listener.stop().await;
-    serving.abort();
+    server_task.abort();
     gateway.shutdown().await;
 }
 
@@ -247,7 +258,7 @@ async fn customer_key_requires_encrypted_connection() {
                 "is unencrypted",
             ),
         ] {
-            let rejected = code(with_key(config, KEY).await);
+            let rejected = code(connect_with_key(config, KEY).await);
             assert!(rejected.contains(reason), "{rejected}");
         }
         let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
@@ -282,12 +293,12 @@ async fn customer_key_requires_encrypted_connection() {
 }
 
 /// Sets a bucket policy that denies all object actions under `condition`.
-async fn deny(model: &Model, condition: Value) {
+async fn set_deny_policy(model: &Model, condition: Value) {
     let statement = json!({
         "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::photos/*", "Condition": condition,
     });
     let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
-    model.change(|config| {
+    model.update_config(|config| {
         let documents = [(POLICY.to_owned(), policy)].into();
         let settings = Arc::new(BucketSettings {
             documents,
@@ -315,7 +326,7 @@ async fn policies_can_require_encrypted_connection_and_key() {
         })
         .await
         .unwrap(),
-        with_key(config(), KEY).await.unwrap(),
+        connect_with_key(config(), KEY).await.unwrap(),
     ];
     for (condition, expected) in [
         (
@@ -327,7 +338,7 @@ async fn policies_can_require_encrypted_connection_and_key() {
             ["AccessDenied", "AccessDenied", "none"],
         ),
     ] {
-        deny(&model, condition.clone()).await;
+        set_deny_policy(&model, condition.clone()).await;
         for (client, expected) in clients.iter().zip(expected) {
             assert_eq!(
                 code(store(client, "k", b"hello").await),
@@ -339,10 +350,10 @@ async fn policies_can_require_encrypted_connection_and_key() {
                 expected,
                 "{condition}"
             );
-            let started = client
+            let result = client
                 .create_upload("photos", "k", &Headers::default(), None)
                 .await;
-            assert_eq!(code(started), expected, "{condition}");
+            assert_eq!(code(result), expected, "{condition}");
         }
     }
     drop(clients);

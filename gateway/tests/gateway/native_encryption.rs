@@ -16,9 +16,9 @@ use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
 /// Returns a client configuration for the endpoint `at`.
-fn config(at: Endpoint, encryption: WireEncryption) -> ClientConfig {
+fn config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig {
     let mut config = ClientConfig::new(ALICE.0, ALICE.1);
-    (config.endpoints, config.encryption) = (vec![at], encryption);
+    (config.endpoints, config.encryption) = (vec![endpoint], encryption);
     config.retry.attempts_max = 1;
     config
 }
@@ -29,8 +29,8 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
     let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
-    let text: Vec<u8> = (0..100_000_u32)
-        .flat_map(|at| at.wrapping_mul(0x9e37_79b9).to_le_bytes())
+    let data: Vec<u8> = (0..100_000_u32)
+        .flat_map(|index| index.wrapping_mul(0x9e37_79b9).to_le_bytes())
         .collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_readable) in [(Always, false), (Never, true)] {
@@ -39,17 +39,17 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
             .await
             .unwrap();
         // Cover an inline PUT in a slot, and one that the gateway READs from the client's memory.
-        for bytes in [2_000, text.len()] {
-            store(&client, key, &text[..bytes]).await.unwrap();
-            let into = client.buffer(bytes).await.unwrap();
+        for bytes in [2_000, data.len()] {
+            store(&client, key, &data[..bytes]).await.unwrap();
+            let destination = client.buffer(bytes).await.unwrap();
             let (buffer, result) = client
-                .get_object("photos", key, into, &GetOptions::default())
+                .get_object("photos", key, destination, &GetOptions::default())
                 .await;
             assert_eq!(result.unwrap().bytes, bytes);
-            assert!(buffer.unwrap()[..] == text[..bytes]);
+            assert!(buffer.unwrap()[..] == data[..bytes]);
         }
         assert_eq!(
-            recorder.count_leaked_chunks(&text) > 0,
+            recorder.count_leaked_chunks(&data) > 0,
             is_readable,
             "{encryption}"
         );
@@ -94,7 +94,7 @@ async fn customer_key_forces_encryption_on_loopback() {
 async fn one_sided_writes_arrive_decrypted() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     let bytes: Vec<u8> = (0..3_000_000_u32)
-        .map(|at| (at ^ (at >> 9)) as u8)
+        .map(|index| (index ^ (index >> 9)) as u8)
         .collect();
     let device = listener.verbs.as_ref().map(|_| Provider::Verbs);
     for provider in [Provider::Shm].into_iter().chain(device) {
@@ -105,9 +105,9 @@ async fn one_sided_writes_arrive_decrypted() {
         for length in [0, 1, 10_000, 70_000, bytes.len()] {
             let key = format!("{provider}-{length}");
             store(&client, &key, &bytes[..length]).await.unwrap();
-            let into = client.buffer(length + 9).await.unwrap();
+            let destination = client.buffer(length + 9).await.unwrap();
             let (buffer, result) = client
-                .get_object("photos", &key, into, &GetOptions::default())
+                .get_object("photos", &key, destination, &GetOptions::default())
                 .await;
             assert!(
                 buffer.unwrap()[..result.unwrap().bytes] == bytes[..length],
@@ -118,10 +118,10 @@ async fn one_sided_writes_arrive_decrypted() {
         let plain = Client::connect(config(listener.endpoint(provider), Never))
             .await
             .unwrap();
-        let into = plain.buffer(70_000).await.unwrap();
+        let destination = plain.buffer(70_000).await.unwrap();
         let key = format!("{provider}-70000");
         let (buffer, result) = plain
-            .get_object("photos", &key, into, &GetOptions::default())
+            .get_object("photos", &key, destination, &GetOptions::default())
             .await;
         assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..70_000]);
         drop((client, plain));
@@ -135,21 +135,23 @@ async fn one_sided_writes_arrive_decrypted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_side_can_require_encryption() {
     let listener = RdmaFront::open(model().await, |config| config.encryption = Always).await;
-    let at = listener.endpoint(Provider::Tcp);
+    let endpoint = listener.endpoint(Provider::Tcp);
     store(
-        &Client::connect(config(at.clone(), Auto)).await.unwrap(),
+        &Client::connect(config(endpoint.clone(), Auto))
+            .await
+            .unwrap(),
         "k",
         b"said in private",
     )
     .await
     .unwrap();
-    let rejected = Client::connect(config(at.clone(), Never))
+    let error = Client::connect(config(endpoint.clone(), Never))
         .await
         .err()
         .unwrap();
     assert!(
-        rejected.to_string().contains("supports only plain text"),
-        "{rejected}"
+        error.to_string().contains("supports only plain text"),
+        "{error}"
     );
     store(
         &listener.client(Provider::Shm, ALICE).await,
@@ -158,23 +160,26 @@ async fn either_side_can_require_encryption() {
     )
     .await
     .unwrap();
-    let rejected = Client::connect(config(listener.endpoint(Provider::Shm), Never))
+    let error = Client::connect(config(listener.endpoint(Provider::Shm), Never))
         .await
         .err()
         .unwrap();
     assert!(
-        rejected.to_string().contains("supports only plain text"),
-        "{rejected}"
+        error.to_string().contains("supports only plain text"),
+        "{error}"
     );
     listener.stop().await;
 
     let listener = RdmaFront::open(model().await, |config| config.encryption = Never).await;
-    let at = listener.endpoint(Provider::Tcp);
-    drop(connect_unauthenticated(&domain(Provider::Tcp), &at).await);
-    let rejected = Client::connect(config(at, Always)).await.err().unwrap();
+    let endpoint = listener.endpoint(Provider::Tcp);
+    drop(connect_unauthenticated(&domain(Provider::Tcp), &endpoint).await);
+    let error = Client::connect(config(endpoint, Always))
+        .await
+        .err()
+        .unwrap();
     assert!(
-        rejected.to_string().contains("supports only plain text"),
-        "{rejected}"
+        error.to_string().contains("supports only plain text"),
+        "{error}"
     );
     listener.stop().await;
 }
@@ -190,7 +195,7 @@ async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> E
         .listen(&"tcp:127.0.0.1:0".parse().unwrap())
         .await
         .unwrap();
-    let at = listener.local_endpoint();
+    let proxy_endpoint = listener.local_endpoint();
     tokio::spawn(async move {
         while let Ok(incoming) = listener.accept().await {
             let private_data = incoming.private_data().to_vec();
@@ -207,7 +212,7 @@ async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> E
             tokio::spawn(relay(upstream, downstream));
         }
     });
-    at
+    proxy_endpoint
 }
 
 async fn relay(from: Connection, to: Connection) {
@@ -222,17 +227,27 @@ async fn relay(from: Connection, to: Connection) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_detects_man_in_the_middle() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Always).await;
-    let rejected = Client::connect(config(at, Auto)).await.err().unwrap();
+    let proxy_endpoint = reencrypting_proxy(listener.endpoint(Provider::Tcp), Always).await;
+    let rejected = Client::connect(config(proxy_endpoint, Auto))
+        .await
+        .err()
+        .unwrap();
     assert!(
         matches!(&rejected, Error::Refused(rejection) if rejection.code == "AccessDenied"),
         "{rejected}"
     );
     // Without encryption the proxy goes undetected: it can read the messages, although they are
     // signed.
-    let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Never).await;
-    drop(Client::connect(config(at.clone(), Auto)).await.unwrap());
-    let rejected = Client::connect(config(at, Always)).await.err().unwrap();
+    let proxy_endpoint = reencrypting_proxy(listener.endpoint(Provider::Tcp), Never).await;
+    drop(
+        Client::connect(config(proxy_endpoint.clone(), Auto))
+            .await
+            .unwrap(),
+    );
+    let rejected = Client::connect(config(proxy_endpoint, Always))
+        .await
+        .err()
+        .unwrap();
     assert!(
         matches!(&rejected, Error::Connect(error) if matches!(**error, ConnectError::Setup(_))),
         "{rejected}"

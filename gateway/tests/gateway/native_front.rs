@@ -34,7 +34,7 @@ pub async fn model() -> Model {
     model.add_user(BOB.0, BOB.1, false);
     let name = BucketName::new("photos").unwrap();
     model
-        .cluster(ClusterCommand::CreateBucket {
+        .commit_cluster_command(ClusterCommand::CreateBucket {
             name,
             owner: ALICE.0.into(),
             created_ms: 1,
@@ -102,7 +102,7 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
                 .await
                 .is_ok()
         );
-        let mut texts = Vec::new();
+        let mut errors = Vec::new();
         for user in [
             ("ALICE", "another secret"),
             ("NOBODY", "alice-secret-key"),
@@ -113,13 +113,13 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
                 .await
                 .err()
                 .unwrap();
-            texts.push(error);
+            errors.push(error);
         }
         assert!(
-            texts
+            errors
                 .iter()
-                .all(|text| text.code == "AccessDenied" && *text == texts[0]),
-            "{texts:?}"
+                .all(|text| text.code == "AccessDenied" && *text == errors[0]),
+            "{errors:?}"
         );
         let domain = rdma_front::domain(provider);
         for date in ["19700101", "nonsense", "99999999"] {
@@ -243,7 +243,10 @@ async fn silent_or_malformed_client_is_disconnected() {
             .unwrap();
     }
     drop(raw);
-    eventually("there is room again", || listener.status.connections() == 0).await;
+    eventually("there is room again", || {
+        listener.status.connection_permits() == 0
+    })
+    .await;
     assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_ok());
     listener.stop().await;
 }
@@ -254,13 +257,13 @@ async fn out_of_sequence_frame_ends_session() {
     for provider in PROVIDERS {
         let endpoint = listener.endpoint(provider);
         // Tampered: one flipped bit, at various positions.
-        for flipped in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
+        for byte_index in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
             let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
             let mut frame = raw.frame(&ToGateway::Request {
                 id: 1,
                 request: request("k", head()),
             });
-            frame[flipped] ^= 1;
+            frame[byte_index] ^= 1;
             raw.assert_disconnected_by(frame).await;
         }
         // Replayed.
@@ -359,7 +362,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             request("slot", put(b"hello", 5, TransferMode::Inline)),
             b"hello",
         );
-        let source = raw.frozen(&bytes).await;
+        let source = raw.frozen_buffer(&bytes).await;
         raw.connection
             .write(source.clone(), slot.remote, Some(0))
             .await
@@ -384,7 +387,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         raw.assert_disconnected().await;
         // An immediate value that names a nonexistent slot, and then a truncated slot.
         let raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let zeros = raw.frozen(&[0; 64]).await;
+        let zeros = raw.frozen_buffer(&[0; 64]).await;
         let _ = raw
             .connection
             .write(zeros, raw.welcome.slots[1].remote, Some(99))
@@ -400,7 +403,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             request("cut", put(b"hello", 5, TransferMode::Inline)),
             b"hell",
         );
-        let source = raw.frozen(&bytes).await;
+        let source = raw.frozen_buffer(&bytes).await;
         raw.connection
             .write(source, slot.remote, Some(0))
             .await
@@ -423,7 +426,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             request("forged", put(b"hello", 5, TransferMode::Inline)),
             b"hallo",
         );
-        let source = raw.frozen(&bytes).await;
+        let source = raw.frozen_buffer(&bytes).await;
         raw.connection
             .write(source, next.remote, Some(0))
             .await
@@ -483,9 +486,9 @@ async fn assert_isolation(providers: &[Provider]) {
         let alice = listener.client(provider, ALICE).await;
         store(&alice, "mine", &[1; 1000]).await.unwrap();
         let bob = listener.client(provider, BOB).await;
-        let into = bob.buffer(1000).await.unwrap();
+        let destination = bob.buffer(1000).await.unwrap();
         let (_, result) = bob
-            .get_object("photos", "mine", into, &GetOptions::default())
+            .get_object("photos", "mine", destination, &GetOptions::default())
             .await;
         assert_eq!(result.unwrap_err().code(), Some("AccessDenied"));
         assert_eq!(
@@ -501,7 +504,7 @@ async fn assert_isolation(providers: &[Provider]) {
             let raw = RawClient::log_in(&listener.endpoint(provider), user)
                 .await
                 .unwrap();
-            let source = raw.frozen(&[9; 64]).await;
+            let source = raw.frozen_buffer(&[9; 64]).await;
             assert_eq!(
                 raw.connection.write(source, slot, None).await,
                 Err(OperationError::RemoteAccess)
@@ -509,10 +512,10 @@ async fn assert_isolation(providers: &[Provider]) {
             let raw = RawClient::log_in(&listener.endpoint(provider), user)
                 .await
                 .unwrap();
-            let into = raw.domain.pool().lease(64).await.unwrap();
+            let destination = raw.domain.pool().lease(64).await.unwrap();
             let read = raw
                 .connection
-                .read(into, Remote { bytes: 64, ..slot })
+                .read(destination, Remote { bytes: 64, ..slot })
                 .await;
             assert!(
                 matches!(read, Err(OperationError::RemoteAccess)),
@@ -552,13 +555,15 @@ async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
                 },
                 |slot| slot.remote,
             );
-            let to = Remote {
+            let random_remote = Remote {
                 key: rand::random(),
                 bytes: 64,
                 ..slot
             };
             granted += usize::from(
-                raw.connection.write(source.clone(), to, None).await
+                raw.connection
+                    .write(source.clone(), random_remote, None)
+                    .await
                     != Err(OperationError::RemoteAccess),
             );
         }
@@ -587,7 +592,7 @@ async fn hundred_thousand_random_keys_grant_no_access() {
 
 type Change = fn(&mut tenfour_metadata_client::api::Config);
 
-/// Applies `change`, and returns the time until Alice's sessions receive a closing notice.
+/// Applies `update_config`, and returns the time until Alice's sessions receive a closing notice.
 async fn time_to_termination(change: Change) -> Duration {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
@@ -600,7 +605,7 @@ async fn time_to_termination(change: Change) -> Duration {
         );
     }
     let bob = RawClient::log_in(&listener.tcp, BOB).await.unwrap();
-    model.change(change);
+    model.update_config(change);
     let started = Instant::now();
     for raw in &mut clients {
         let notice = timeout(Duration::from_secs(60), raw.receive())
@@ -642,20 +647,21 @@ async fn revoked_user_is_disconnected_within_a_second() {
 async fn assert_granted_memory_zeroed(providers: &[Provider]) {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     for &provider in providers {
-        let earlier = listener.client(provider, ALICE).await;
+        let previous_client = listener.client(provider, ALICE).await;
         let secret = [0xa5; 60_000];
-        futures::future::join_all((0..16).map(|_| store(&earlier, "secret", &secret))).await;
-        let mut large = earlier.buffer(6 << 20).await.unwrap();
+        futures::future::join_all((0..16).map(|_| store(&previous_client, "secret", &secret)))
+            .await;
+        let mut large = previous_client.buffer(6 << 20).await.unwrap();
         large.fill(0xa5);
         let push = PutOptions {
             mode: PutMode::Push,
             ..PutOptions::default()
         };
-        earlier
+        previous_client
             .put_object("photos", "secret", &large.freeze(), &push)
             .await
             .unwrap();
-        drop(earlier);
+        drop(previous_client);
         listener.wait_until_empty().await;
         // A push of which only the first bytes are written.
         let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
@@ -671,7 +677,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
         )
         .await;
-        let hello = raw.frozen(b"hello").await;
+        let hello = raw.frozen_buffer(b"hello").await;
         let reply = loop {
             match raw.receive().await {
                 Some(ToClient::WriteHere { chunk, remote, .. }) => {
@@ -699,19 +705,22 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         // A slot whose declared body was never written: the notifying WRITE targets the end of the
         // slot.
         let slot = raw.welcome.slots[0].remote;
-        let whole = slot_contents(
+        let contents = slot_contents(
             &mut raw,
             2,
             request("in-slot", put(&[0; 1000], 1000, TransferMode::Inline)),
             &[0; 1000],
         );
-        let head = raw.frozen(&whole[..whole.len() - 1000]).await;
+        let head = raw.frozen_buffer(&contents[..contents.len() - 1000]).await;
         raw.connection.write(head, slot, None).await.unwrap();
-        let rest = raw.frozen(&vec![9; whole.len()]).await;
-        let end = slot
-            .sub((SLOT_BYTES - whole.len()) as u32, whole.len() as u32)
+        let rest = raw.frozen_buffer(&vec![9; contents.len()]).await;
+        let slot_tail = slot
+            .sub((SLOT_BYTES - contents.len()) as u32, contents.len() as u32)
             .unwrap();
-        raw.connection.write(rest, end, Some(0)).await.unwrap();
+        raw.connection
+            .write(rest, slot_tail, Some(0))
+            .await
+            .unwrap();
         let reply = raw.receive().await;
         assert!(
             matches!(
@@ -726,9 +735,9 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         drop(raw);
         let client = listener.client(provider, ALICE).await;
         for (key, expected) in [("pushed", &expected[..]), ("in-slot", &[0; 1000][..])] {
-            let into = client.buffer(expected.len()).await.unwrap();
+            let destination = client.buffer(expected.len()).await.unwrap();
             let (buffer, result) = client
-                .get_object("photos", key, into, &GetOptions::default())
+                .get_object("photos", key, destination, &GetOptions::default())
                 .await;
             assert!(
                 &buffer.unwrap()[..result.unwrap().bytes] == expected,
@@ -754,7 +763,7 @@ async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sen
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
-    let (open, opened) = oneshot::channel();
+    let (open_gate, gate_opened) = oneshot::channel();
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
         let (mut from_listener, mut to_listener) =
@@ -763,19 +772,19 @@ async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sen
         tokio::io::copy(&mut (&mut from_client).take(bytes), &mut to_listener)
             .await
             .unwrap();
-        opened.await.unwrap();
+        gate_opened.await.unwrap();
         tokio::io::copy(&mut from_client, &mut to_listener).await
     });
-    (endpoint, open)
+    (endpoint, open_gate)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_rejection_waits_for_pending_reads() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let (endpoint, open) = gated_proxy(&listener.tcp, 256 << 10).await;
+    let (endpoint, open_gate) = gated_proxy(&listener.tcp, 256 << 10).await;
     let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
-    let source = raw.frozen(&bytes).await;
+    let source = raw.frozen_buffer(&bytes).await;
     let grant = raw
         .connection
         .grant_read(source, 0..bytes.len(), Duration::from_secs(60))
@@ -792,9 +801,9 @@ async fn pull_rejection_waits_for_pending_reads() {
     tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_millis(200)) => {}
-        early = raw.receive() => panic!("{early:?}"),
+        early_reply = raw.receive() => panic!("{early_reply:?}"),
     }
-    open.send(()).unwrap();
+    open_gate.send(()).unwrap();
     let reply = raw.receive().await;
     assert!(
         matches!(&reply, Some(ToClient::Reply { result: Err(_), .. })),
@@ -819,7 +828,7 @@ async fn victim() {
     let Some(ToClient::WriteHere { chunk, remote, .. }) = raw.receive().await else {
         panic!()
     };
-    let source = raw.frozen(&vec![5; remote.bytes as usize]).await;
+    let source = raw.frozen_buffer(&vec![5; remote.bytes as usize]).await;
     let written = raw.frame(&ToGateway::Written { id: 1, chunk });
     raw.connection
         .post_write_then_send(source, remote, written.into())
@@ -874,13 +883,16 @@ async fn killed_client_leaks_nothing() {
     listener.stop().await;
 }
 
-/// Opens `connections` connections per provider and ends them in various ways, killing a client
+/// Opens `connection_permits` connections per provider and ends them in various ways, killing a client
 /// process after every hundred.
 async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
     assert_eq!(
-        (listener.status.used_bytes(), listener.status.connections()),
+        (
+            listener.status.used_bytes(),
+            listener.status.connection_permits()
+        ),
         (0, 0)
     );
     for &provider in providers {
@@ -908,7 +920,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
                         b"hello",
                     );
                     assert!(bytes.len() < SLOT_BYTES);
-                    let source = raw.frozen(&bytes).await;
+                    let source = raw.frozen_buffer(&bytes).await;
                     raw.connection
                         .write(source, slot.remote, Some(0))
                         .await
@@ -960,25 +972,25 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn nobody_gets_at_somebody_elses_objects_or_memory() {
+    async fn users_are_isolated() {
         assert_isolation(&DEVICE).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn random_keys_open_nothing() {
+    async fn random_keys_are_denied() {
         assert_random_keys_denied(&DEVICE, 500).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn granted_memory_begins_as_zeros() {
+    async fn granted_memory_is_zero_filled() {
         assert_granted_memory_zeroed(&DEVICE).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn memory_is_at_its_baseline_after_a_thousand_connections() {
+    async fn connections_leak_no_memory() {
         assert_no_memory_leak(&DEVICE, 1000).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Tests object versioning with the SDK, over RDMA and HTTP, against a real gateway.
 
 use crate::native_cluster::{ClusterFixture, body};
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use tenfour_client::native::{
     Client, ClientConfig, Error, From, GetOptions, Headers, ListOptions, Precondition, PutOptions,
     VersionEntry,
@@ -11,9 +11,9 @@ use tenfour_rdma::Provider;
 const BUCKET: &str = "bucket";
 
 async fn read(client: &Client, key: &str, version: &str) -> Result<Vec<u8>, Error> {
-    let into = client.buffer(100).await.unwrap();
+    let destination = client.buffer(100).await.unwrap();
     let (buffer, result) = client
-        .get_version(BUCKET, key, version, into, &GetOptions::default())
+        .get_version(BUCKET, key, version, destination, &GetOptions::default())
         .await;
     let result = result?;
     assert_eq!(result.object.version_id(), Some(version));
@@ -35,7 +35,7 @@ async fn list_all_versions(
         most: limit,
         ..ListOptions::default()
     };
-    let mut all = Vec::new();
+    let mut versions = Vec::new();
     loop {
         let page = client.list_versions(BUCKET, &options).await.unwrap();
         assert!(page.entries.len() as u64 <= limit);
@@ -50,11 +50,11 @@ async fn list_all_versions(
             else {
                 panic!("unexpected common prefix without a delimiter")
             };
-            all.push((key, version, is_latest, is_marker));
+            versions.push((key, version, is_latest, is_marker));
         }
         match page.next {
             Some(next) => options.from = From::Token(next),
-            None => return all,
+            None => return versions,
         }
     }
 }
@@ -201,7 +201,7 @@ async fn versions_are_written_read_listed_and_removed() {
         "an unversioned bucket should return no version id"
     );
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    let enable = Call::new("PUT", "/bucket?versioning", ("root", "secret")).body(enabled);
+    let enable = TestRequest::new("PUT", "/bucket?versioning", ("root", "secret")).body(enabled);
     let response = enable.send(fixture.http).await;
     assert!(response.status.is_success(), "{}", response.text());
     let mut config = ClientConfig::new("root", "secret");

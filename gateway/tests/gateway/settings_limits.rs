@@ -1,6 +1,6 @@
 //! Tests of large bucket settings against a real cluster.
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use aws_lc_rs::digest::{SHA256, digest};
@@ -22,14 +22,14 @@ async fn put_rules(address: SocketAddr, bucket: &str, prefix_bytes: usize) -> Te
         "<LifecycleConfiguration>{}</LifecycleConfiguration>",
         (0..1000).map(rule).collect::<String>()
     );
-    Call::new("PUT", &format!("/{bucket}?lifecycle="), TEAM)
+    TestRequest::new("PUT", &format!("/{bucket}?lifecycle="), TEAM)
         .body(body)
         .send(address)
         .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_lifecycle_rules_fit_and_root_can_still_deny_their_owner() {
+async fn large_lifecycle_configs_do_not_block_policy_changes() {
     let cluster = Cluster::start(14, 1).await;
     let [access_key, secret_key, display_name] = [TEAM.0, TEAM.1, TEAM.0].map(str::to_owned);
     let user = User {
@@ -41,57 +41,57 @@ async fn thousands_of_lifecycle_rules_fit_and_root_can_still_deny_their_owner() 
     };
     cluster.command(ClusterCommand::PutUser { user }).await;
     let (gateway, other) = (cluster.gateway().await, cluster.gateway().await);
-    let ((address, serving), (other_address, other_serving)) =
+    let ((address, server_task), (other_address, other_server_task)) =
         (serve(&gateway).await, serve(&other).await);
-    let succeeds =
+    let assert_success =
         |response: TestResponse| assert!(response.status.is_success(), "{}", response.text());
 
     // Together these exceed the maximum message size.
     for (number, prefix_bytes) in [55, 700, 700, 700, 700, 700].into_iter().enumerate() {
-        succeeds(
-            Call::new("PUT", &format!("/team-{number}"), TEAM)
+        assert_success(
+            TestRequest::new("PUT", &format!("/team-{number}"), TEAM)
                 .send(address)
                 .await,
         );
-        succeeds(put_rules(address, &format!("team-{number}"), prefix_bytes).await);
+        assert_success(put_rules(address, &format!("team-{number}"), prefix_bytes).await);
     }
     assert_eq!(
         put_rules(address, "team-0", 1000).await.code(),
         "EntityTooLarge"
     );
-    let rules = Call::new("GET", "/team-0?lifecycle=", TEAM)
+    let rules = TestRequest::new("GET", "/team-0?lifecycle=", TEAM)
         .send(other_address)
         .await;
     assert_eq!(rules.text().matches("<Rule>").count(), 1000);
 
     let get = async || {
-        Call::new("GET", "/team-5/key", TEAM)
+        TestRequest::new("GET", "/team-5/key", TEAM)
             .send(other_address)
             .await
             .code()
     };
     assert_eq!(get().await, "NoSuchKey");
     let deny = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::team-5/*"}}"#;
-    succeeds(
-        Call::new("PUT", "/team-5?policy=", ROOT)
+    assert_success(
+        TestRequest::new("PUT", "/team-5?policy=", ROOT)
             .body(deny)
             .send(address)
             .await,
     );
     assert_eq!(get().await, "AccessDenied");
     let form = "Action=CreateUser&Version=2010-05-08&UserName=new";
-    let call = Call::new("POST", "/", ROOT)
+    let call = TestRequest::new("POST", "/", ROOT)
         .service("iam")
         .payload(&hex::encode(digest(&SHA256, form.as_bytes())));
-    succeeds(
+    assert_success(
         call.header("content-type", "application/x-www-form-urlencoded")
             .body(form)
             .send(address)
             .await,
     );
 
-    serving.abort();
-    other_serving.abort();
+    server_task.abort();
+    other_server_task.abort();
     gateway.shutdown().await;
     other.shutdown().await;
 }

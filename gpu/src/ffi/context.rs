@@ -30,32 +30,32 @@ unsafe impl Sync for Context {}
 impl Context {
     /// Retains the primary context of a device. The driver must be present.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
-        result::init().in_call("cuInit")?;
-        let device = result::device::get(ordinal).in_call("cuDeviceGet")?;
+        result::init().with_call_name("cuInit")?;
+        let device = result::device::get(ordinal).with_call_name("cuDeviceGet")?;
         // SAFETY: the driver has just returned the device.
-        let context =
-            unsafe { result::primary_ctx::retain(device) }.in_call("cuDevicePrimaryCtxRetain")?;
+        let context = unsafe { result::primary_ctx::retain(device) }
+            .with_call_name("cuDevicePrimaryCtxRetain")?;
         Ok(Arc::new(Self { device, context }))
     }
 
     /// Makes the context current on the calling thread, which must be one that this crate owns.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         // SAFETY: the context is retained for the lifetime of `self`.
-        unsafe { result::ctx::set_current(self.context) }.in_call("cuCtxSetCurrent")
+        unsafe { result::ctx::set_current(self.context) }.with_call_name("cuCtxSetCurrent")
     }
 
     /// Makes the context current until the guard is dropped. For threads that this crate does not
     /// own.
     pub(super) fn enter_scoped(&self) -> Result<ContextGuard, DeviceError> {
-        let before = result::ctx::get_current().in_call("cuCtxGetCurrent")?;
+        let previous = result::ctx::get_current().with_call_name("cuCtxGetCurrent")?;
         self.make_current()?;
-        Ok(ContextGuard(before.unwrap_or(ptr::null_mut())))
+        Ok(ContextGuard(previous.unwrap_or(ptr::null_mut())))
     }
 
     pub(super) fn attribute(&self, attribute: sys::CUdevice_attribute) -> Result<i32, DeviceError> {
         // SAFETY: the device handle came from the driver.
         unsafe { result::device::get_attribute(self.device, attribute) }
-            .in_call("cuDeviceGetAttribute")
+            .with_call_name("cuDeviceGetAttribute")
     }
 
     /// Whether a pointer's context is compatible with this one. Pool memory has no context.
@@ -111,14 +111,14 @@ impl LoadedModule {
     pub(super) fn function(&self, name: &str) -> Result<sys::CUfunction, DeviceError> {
         // SAFETY: the module is loaded.
         unsafe { result::module::get_function(self.module, c_string(name)) }
-            .in_call("cuModuleGetFunction")
+            .with_call_name("cuModuleGetFunction")
     }
 }
 
 impl Drop for LoadedModule {
     fn drop(&mut self) {
         // Driver errors during cleanup are ignored.
-        let Ok(_entered) = self.context.enter_scoped() else {
+        let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
         // SAFETY: loaded in `new`, and every holder of its functions also holds this module.
@@ -135,7 +135,8 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
         let load_ptx = c_string(ptx);
         // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call
         // returns.
-        unsafe { result::module::load_data(load_ptx.as_ptr().cast()) }.in_call("cuModuleLoadData")
+        unsafe { result::module::load_data(load_ptx.as_ptr().cast()) }
+            .with_call_name("cuModuleLoadData")
     };
     let err = match load_ptx(source.ptx) {
         Err(err) if super::probe::compiler_is_present() => err,
@@ -145,8 +146,8 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
         refused = %err,
         "the driver rejected the bundled PTX; compiling the kernels from source"
     );
-    let found = super::probe::device(device)?;
-    let (major, minor) = found.compute_capability;
+    let device_info = super::probe::device(device)?;
+    let (major, minor) = device_info.compute_capability;
     let options = CompileOptions {
         options: vec![format!("--gpu-architecture=compute_{major}{minor}")],
         ..CompileOptions::default()

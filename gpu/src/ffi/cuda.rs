@@ -71,11 +71,11 @@ impl Device for Cuda {
         self.module.name().to_owned()
     }
 
-    fn slot(&mut self) -> Result<CudaSlot, DeviceError> {
+    fn allocate_slot(&mut self) -> Result<CudaSlot, DeviceError> {
         let bytes = TOTAL_SHARDS * SHARD_BYTES_MAX;
         let host = Pinned::new(self.module.context(), bytes)?;
         // SAFETY: the context is current.
-        let device = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
+        let device = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
         Ok(CudaSlot {
             host,
             device,
@@ -107,10 +107,16 @@ impl Device for Cuda {
                 ..
             } = &mut job.slot;
             let start = DATA_SHARDS * *shard_bytes;
-            let to = &mut host[start..start + *rows * *shard_bytes];
+            let destination = &mut host[start..start + *rows * *shard_bytes];
             // SAFETY: `to` belongs to the slot, which the batch holds until the copy has completed,
             // or forever.
-            unsafe { stream.copy_out(to.as_mut_ptr(), *device + start as u64, to.len())? };
+            unsafe {
+                stream.copy_out(
+                    destination.as_mut_ptr(),
+                    *device + start as u64,
+                    destination.len(),
+                )?
+            };
         }
         stream.record_event()
     }
@@ -132,8 +138,8 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
     (slot.shard_bytes, slot.rows) = (*shard_bytes, work.requested().len());
     let mut index = 0;
     while index < DATA_SHARDS {
-        let to = slot.device + (index * *shard_bytes) as u64;
-        let (from, shard_count) = match inputs[index] {
+        let destination = slot.device + (index * *shard_bytes) as u64;
+        let (source_ptr, shard_count) = match inputs[index] {
             Input::Registered(source) => (source.address as *const u8, 1),
             Input::Staged => {
                 let staged = inputs[index..]
@@ -145,7 +151,7 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
         // SAFETY: `from` is valid for this length, by the slot's size or because a whole shard is
         // registered. Both are pinned, so the driver can read them even if their owner has stopped
         // waiting.
-        unsafe { stream.copy_in(to, from, shard_count * *shard_bytes)? };
+        unsafe { stream.copy_in(destination, source_ptr, shard_count * *shard_bytes)? };
         index += shard_count;
     }
     Ok(())

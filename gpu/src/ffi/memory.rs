@@ -37,10 +37,10 @@ unsafe impl Sync for Pinned {}
 impl Pinned {
     /// Allocates zeroed memory.
     pub(crate) fn new(context: &Arc<Context>, bytes: usize) -> Result<Self, DeviceError> {
-        let _entered = context.enter_scoped()?;
+        let _context_guard = context.enter_scoped()?;
         // SAFETY: a context is current; the flag makes the memory usable from all contexts.
         let start = unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }
-            .in_call("cuMemHostAlloc")?;
+            .with_call_name("cuMemHostAlloc")?;
         let allocation_error = DeviceError::Driver {
             call: "cuMemHostAlloc",
             reason: "out of memory".to_owned(),
@@ -75,7 +75,7 @@ impl DerefMut for Pinned {
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_scoped() else {
+        let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
         // SAFETY: allocated in `new`.
@@ -90,13 +90,13 @@ impl fmt::Debug for Pinned {
 }
 
 /// A host memory registration, and the owner that keeps the memory mapped.
-struct Registered {
+struct HostRegistration {
     module: Arc<Module>,
     start: usize,
     _owner: Box<dyn Any + Send + Sync>,
 }
 
-impl Drop for Registered {
+impl Drop for HostRegistration {
     fn drop(&mut self) {
         let _ = self.module.make_current();
         // SAFETY: registered at that address, and still mapped: the owner is dropped after this.
@@ -119,11 +119,11 @@ pub(crate) fn register(
     // SAFETY: the call either pins pages of this process or fails; it reads and writes nothing.
     unsafe { sys::cuMemHostRegister_v2(start as *mut _, bytes, sys::CU_MEMHOSTREGISTER_PORTABLE) }
         .result()
-        .in_call("cuMemHostRegister")?;
+        .with_call_name("cuMemHostRegister")?;
     list.add(
         start,
         bytes,
-        Registered {
+        HostRegistration {
             module: module.clone(),
             start,
             _owner: owner,
@@ -148,7 +148,7 @@ impl DeviceMemory {
         module.make_current()?;
         let stream = Stream::new(module.context())?;
         // SAFETY: a context is current.
-        let start = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
+        let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
         Ok(Self {
             stream,
             module: module.clone(),
@@ -205,13 +205,16 @@ impl DeviceMemory {
     /// Copies the first `bytes` bytes to the host.
     pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
         self.check_capacity(bytes)?;
-        let mut to = Pinned::new(self.module.context(), bytes)?;
+        let mut destination = Pinned::new(self.module.context(), bytes)?;
         // SAFETY: both ranges are valid for `bytes`; if `finish` fails, the destination is leaked.
-        unsafe { self.stream.copy_out(to.as_mut_ptr(), self.start, bytes)? };
+        unsafe {
+            self.stream
+                .copy_out(destination.as_mut_ptr(), self.start, bytes)?
+        };
         match self.finish() {
-            Ok(()) => Ok(to.to_vec()),
+            Ok(()) => Ok(destination.to_vec()),
             Err(error) => {
-                std::mem::forget(to);
+                std::mem::forget(destination);
                 Err(error)
             }
         }
@@ -235,9 +238,9 @@ impl DeviceMemory {
         requested: &[usize],
     ) -> Result<bool, DeviceError> {
         let is_lost = |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
-        let is_enough =
+        let has_enough_shards =
             present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
-        let Some(work) = (is_enough && requested.iter().all(is_lost))
+        let Some(work) = (has_enough_shards && requested.iter().all(is_lost))
             .then(|| Work::rebuild(present, requested))
             .flatten()
         else {
@@ -290,11 +293,11 @@ impl DeviceMemory {
 
     /// Waits for all launched work.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
-        let finished = self.stream.finish(BATCH_TIMEOUT.scaled());
+        let result = self.stream.finish(BATCH_TIMEOUT.scaled());
         // Leak the memory after a failure: freeing it would block while the device may still use
         // it.
-        self.is_owned &= finished.is_ok();
-        finished
+        self.is_owned &= result.is_ok();
+        result
     }
 
     fn check_capacity(&self, bytes: usize) -> Result<(), DeviceError> {

@@ -30,11 +30,11 @@ use crate::device::DeviceError;
 
 /// Attaches the name of a driver call to its error.
 trait DriverResultExt<T> {
-    fn in_call(self, call: &'static str) -> Result<T, DeviceError>;
+    fn with_call_name(self, call: &'static str) -> Result<T, DeviceError>;
 }
 
 impl<T> DriverResultExt<T> for Result<T, DriverError> {
-    fn in_call(self, call: &'static str) -> Result<T, DeviceError> {
+    fn with_call_name(self, call: &'static str) -> Result<T, DeviceError> {
         self.map_err(|error| DeviceError::Driver {
             call,
             reason: error.to_string(),

@@ -34,7 +34,7 @@ impl Module {
     /// Loads the kernels on a device. The driver must be present.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         let context = Context::open(ordinal)?;
-        let name = result::device::get_name(context.device).in_call("cuDeviceGetName")?;
+        let name = result::device::get_name(context.device).with_call_name("cuDeviceGetName")?;
         context.make_current()?;
         let loaded = LoadedModule::new(&context, &CODE)?;
         let mut functions = [ptr::null_mut(); _];
@@ -69,7 +69,7 @@ impl Module {
 pub(crate) struct Stream {
     context: Arc<Context>,
     stream: sys::CUstream,
-    end: sys::CUevent,
+    end_event: sys::CUevent,
 }
 
 // SAFETY: driver handles may be used from any thread.
@@ -79,14 +79,14 @@ impl Stream {
     /// Creates a stream. `context` must be current on the calling thread.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
         let stream = result::stream::create(result::stream::StreamKind::NonBlocking)
-            .in_call("cuStreamCreate")?;
+            .with_call_name("cuStreamCreate")?;
         let mut created = Self {
             context: context.clone(),
             stream,
-            end: ptr::null_mut(),
+            end_event: ptr::null_mut(),
         };
-        created.end = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
-            .in_call("cuEventCreate")?;
+        created.end_event = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
+            .with_call_name("cuEventCreate")?;
         Ok(created)
     }
 
@@ -103,7 +103,7 @@ impl Stream {
         // SAFETY: guaranteed by the caller.
         unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.cast(), bytes, self.stream) }
             .result()
-            .in_call("cuMemcpyHtoDAsync")
+            .with_call_name("cuMemcpyHtoDAsync")
     }
 
     /// # Safety
@@ -118,7 +118,7 @@ impl Stream {
         // SAFETY: guaranteed by the caller.
         unsafe { sys::cuMemcpyDtoHAsync_v2(to.cast(), from, bytes, self.stream) }
             .result()
-            .in_call("cuMemcpyDtoHAsync")
+            .with_call_name("cuMemcpyDtoHAsync")
     }
 
     /// # Safety
@@ -131,7 +131,7 @@ impl Stream {
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
         unsafe { result::memcpy_dtod_async(to, from, bytes, self.stream) }
-            .in_call("cuMemcpyDtoDAsync")
+            .with_call_name("cuMemcpyDtoDAsync")
     }
 
     /// Launches the same work on several stripes. `module` must belong to this stream's context.
@@ -145,7 +145,7 @@ impl Stream {
         work: &Work,
         stripes: &[Stripe],
     ) -> Result<(), DeviceError> {
-        let plan = work.plan();
+        let plan = work.plan_parameter();
         let function = module.functions[work.kernel as usize];
         for Launch {
             blocks,
@@ -181,30 +181,31 @@ impl Stream {
         let (grid, block) = ((columns, rows, 1), (THREADS, 1, 1));
         // SAFETY: guaranteed by the caller.
         unsafe { result::launch_kernel(function, grid, block, 0, self.stream, parameters) }
-            .in_call("cuLaunchKernel")
+            .with_call_name("cuLaunchKernel")
     }
 
     /// Records the event after all work launched so far.
     pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
         // SAFETY: the event and the stream live as long as `self`.
-        unsafe { result::event::record(self.end, self.stream) }.in_call("cuEventRecord")
+        unsafe { result::event::record(self.end_event, self.stream) }
+            .with_call_name("cuEventRecord")
     }
 
     /// Whether all work before the recorded event has completed.
     pub(crate) fn is_done(&self) -> Result<bool, DeviceError> {
         // SAFETY: the event is alive as long as `self`.
-        match unsafe { result::event::query(self.end) } {
+        match unsafe { result::event::query(self.end_event) } {
             Err(error) if error.0 == sys::CUresult::CUDA_ERROR_NOT_READY => Ok(false),
-            other => other.map(|()| true).in_call("cuEventQuery"),
+            other => other.map(|()| true).with_call_name("cuEventQuery"),
         }
     }
 
     /// Waits for all launched work, for at most `timeout`.
     pub(crate) fn finish(&self, timeout: std::time::Duration) -> Result<(), DeviceError> {
         self.record_event()?;
-        let since = Instant::now();
+        let started = Instant::now();
         while !self.is_done()? {
-            if since.elapsed() > timeout {
+            if started.elapsed() > timeout {
                 return Err(DeviceError::Hung(timeout));
             }
             std::hint::spin_loop();
@@ -215,13 +216,13 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_scoped() else {
+        let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
         // SAFETY: created in `new`; the driver keeps a stream until its work has completed.
         unsafe {
-            if !self.end.is_null() {
-                let _ = result::event::destroy(self.end);
+            if !self.end_event.is_null() {
+                let _ = result::event::destroy(self.end_event);
             }
             let _ = result::stream::destroy(self.stream);
         }

@@ -46,7 +46,7 @@ pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> 
             "-shared",
             "-fPIC",
         ]);
-        let Ok(done) = command
+        let Ok(output) = command
             .arg("-o")
             .arg(dir.path().join(library))
             .arg(&source)
@@ -55,9 +55,9 @@ pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> 
             continue;
         };
         assert!(
-            done.status.success(),
+            output.status.success(),
             "{compiler}: {}",
-            String::from_utf8_lossy(&done.stderr)
+            String::from_utf8_lossy(&output.stderr)
         );
         return Some(dir);
     }
@@ -136,7 +136,7 @@ impl Device for HostDevice {
         "host CPU".to_owned()
     }
 
-    fn slot(&mut self) -> Result<HostSlot, DeviceError> {
+    fn allocate_slot(&mut self) -> Result<HostSlot, DeviceError> {
         Ok(HostSlot::new())
     }
 
@@ -157,7 +157,7 @@ impl Device for HostDevice {
             bases.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
         }
         for (work, stripes) in group_by_work(jobs, |number, _| bases[number]) {
-            let plan = work.plan();
+            let plan = work.plan_parameter();
             for Launch {
                 blocks,
                 stripes,

@@ -37,24 +37,24 @@ pub(crate) fn compiler_is_present() -> bool {
 
 /// Returns the CUDA version that the driver supports.
 pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
-    result::init().in_call("cuInit")?;
+    result::init().with_call_name("cuInit")?;
     let mut version = 0;
     // SAFETY: the library is loaded and initialised; the pointer is to a live integer.
     unsafe { sys::cuDriverGetVersion(&raw mut version) }
         .result()
-        .in_call("cuDriverGetVersion")?;
+        .with_call_name("cuDriverGetVersion")?;
     Ok((version / 1000, version % 1000 / 10))
 }
 
 /// Lists the driver's devices.
 pub(crate) fn devices() -> Result<Vec<FoundDevice>, DeviceError> {
-    let count = result::device::get_count().in_call("cuDeviceGetCount")?;
+    let count = result::device::get_count().with_call_name("cuDeviceGetCount")?;
     (0..count).map(device).collect()
 }
 
 /// Describes the device with this ordinal.
 pub(super) fn device(ordinal: i32) -> Result<FoundDevice, DeviceError> {
-    describe(ordinal).in_call("cuDeviceGetAttribute")
+    describe(ordinal).with_call_name("cuDeviceGetAttribute")
 }
 
 fn describe(ordinal: i32) -> Result<FoundDevice, result::DriverError> {

@@ -123,7 +123,7 @@ impl CudaDevices {
                 }
                 DRIVER_LOADED.get_or_init(|| ());
             }
-            result::init().in_call("cuInit")?;
+            result::init().with_call_name("cuInit")?;
             Ok(locate_range(address, bytes))
         })??;
         let worker = self.worker(info.ordinal)?;
@@ -203,12 +203,12 @@ impl CudaRegion {
         }
         let to = self.range_address(offset..offset.saturating_add(from.len()))?;
         // SAFETY: as above.
-        let written = catch_driver_panic(|| unsafe { self.worker.write(to, from) });
-        if matches!(written, Err(DeviceError::Hung(_))) {
+        let result = catch_driver_panic(|| unsafe { self.worker.write(to, from) });
+        if matches!(result, Err(DeviceError::Hung(_))) {
             // The copy may still happen, so leak the memory to prevent its reuse.
             std::mem::forget(self.memory.clone());
         }
-        Ok(written?)
+        Ok(result?)
     }
 
     /// Exports the memory to other drivers, such as a network card's. Fails unless it can also be
@@ -228,8 +228,8 @@ impl CudaRegion {
         if !self.address().is_multiple_of(VECTOR_BYTES) {
             return not_shared("the memory is not aligned to 16 bytes");
         }
-        let is_supported = Attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
-        if catch_driver_panic(|| self.worker.context.attribute(is_supported))? == 0 {
+        let dma_buf_attribute = Attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
+        if catch_driver_panic(|| self.worker.context.attribute(dma_buf_attribute))? == 0 {
             return not_shared(
                 "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
                  kernel modules",
@@ -238,7 +238,7 @@ impl CudaRegion {
         self.order_writes()?;
         Ok(catch_driver_panic(|| {
             self.worker.check_hash_kernels()?;
-            dma_buf(&self.worker, self.address(), self.bytes())
+            export_dma_buf(&self.worker, self.address(), self.bytes())
         })?)
     }
 
@@ -252,7 +252,7 @@ impl CudaRegion {
             if ordering >= OWNER as i32 {
                 return Ok(());
             }
-            let _entered = context.enter_scoped()?;
+            let _context_guard = context.enter_scoped()?;
             let target =
                 sys::CUflushGPUDirectRDMAWritesTarget::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX;
             let scope =
@@ -260,19 +260,23 @@ impl CudaRegion {
             // SAFETY: a context is current.
             unsafe { sys::cuFlushGPUDirectRDMAWrites(target, scope) }
                 .result()
-                .in_call("cuFlushGPUDirectRDMAWrites")
+                .with_call_name("cuFlushGPUDirectRDMAWrites")
         })
     }
 
     /// Computes the BLAKE3 hash of a range on the device. The range must start at a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
         let from = self.range_address(range.clone())?;
-        let whole = subtree_count(range.len());
+        let full_subtrees = subtree_count(range.len());
         // SAFETY: the range is within the region, whose owner keeps it allocated.
-        let values = catch_driver_panic(|| unsafe { self.worker.chaining_values(from, whole) })?;
-        let mut last = vec![0; range.len() - whole * SUBTREE_BYTES];
-        self.read(range.start + whole * SUBTREE_BYTES, &mut last)?;
-        Ok(digest(values, &last))
+        let values =
+            catch_driver_panic(|| unsafe { self.worker.chaining_values(from, full_subtrees) })?;
+        let mut last_subtree = vec![0; range.len() - full_subtrees * SUBTREE_BYTES];
+        self.read(
+            range.start + full_subtrees * SUBTREE_BYTES,
+            &mut last_subtree,
+        )?;
+        Ok(digest(values, &last_subtree))
     }
 
     /// Checks that `range` is within the region, and returns its address.
@@ -292,18 +296,18 @@ impl CudaRegion {
         let Some(stream) = self.memory.filled_by() else {
             return Ok(());
         };
-        let _entered = self.worker.context.enter_scoped()?;
-        let since = Instant::now();
+        let _context_guard = self.worker.context.enter_scoped()?;
+        let started = Instant::now();
         loop {
             // SAFETY: the owner guarantees that the handle is valid.
             match unsafe { sys::cuStreamQuery(stream as sys::CUstream) } {
                 sys::CUresult::CUDA_ERROR_NOT_READY
-                    if since.elapsed() > STARTUP_TIMEOUT.scaled() =>
+                    if started.elapsed() > STARTUP_TIMEOUT.scaled() =>
                 {
-                    return Err(DeviceError::Hung(since.elapsed()));
+                    return Err(DeviceError::Hung(started.elapsed()));
                 }
                 sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(POLL_INTERVAL),
-                response => return response.result().in_call("cuStreamQuery"),
+                response => return response.result().with_call_name("cuStreamQuery"),
             }
         }
     }
@@ -337,16 +341,18 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
         .checked_add(bytes as u64)
         .ok_or(PointerError::Unknown(address))?;
     let first = query_pointer(address)?;
-    let mut reached = first.end;
+    let mut mapped_end = first.end;
     // Contiguous mappings count as one allocation.
-    while reached < end {
-        match query_pointer(reached) {
-            Ok(next) if next.ordinal == first.ordinal && next.end > reached => reached = next.end,
+    while mapped_end < end {
+        match query_pointer(mapped_end) {
+            Ok(next) if next.ordinal == first.ordinal && next.end > mapped_end => {
+                mapped_end = next.end
+            }
             _ => {
                 return Err(PointerError::TooLong {
                     address,
                     bytes,
-                    room: reached - address,
+                    room: mapped_end - address,
                 });
             }
         }
@@ -385,7 +391,7 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     ];
     let (mut names, mut outputs) = (
         attributes.map(|(name, _)| name),
-        attributes.map(|(_, place)| place),
+        attributes.map(|(_, output)| output),
     );
     // SAFETY: each output has the size of its attribute, and the driver accepts any address.
     let response = unsafe {
@@ -420,18 +426,18 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
 }
 
 /// Exports a range as a DMA-BUF, rounded out to whole pages as the driver requires.
-fn dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, DeviceError> {
+fn export_dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, DeviceError> {
     let page = rustix::param::page_size() as u64;
     let start = address - address % page;
     let length = (address + bytes as u64).next_multiple_of(page) - start;
     let mut file = -1_i32;
     let kind = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
-    let _entered = worker.context.enter_scoped()?;
+    let _context_guard = worker.context.enter_scoped()?;
     // SAFETY: a context is current, and `file` can hold a descriptor.
     unsafe {
         sys::cuMemGetHandleForAddressRange((&raw mut file).cast(), start, length as usize, kind, 0)
             .result()
-            .in_call("cuMemGetHandleForAddressRange")?;
+            .with_call_name("cuMemGetHandleForAddressRange")?;
         // The descriptor is new, so we own it.
         Ok(DmaBuf {
             file: OwnedFd::from_raw_fd(file),

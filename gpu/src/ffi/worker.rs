@@ -27,7 +27,7 @@ const DIGEST: KernelSource = KernelSource {
 };
 
 /// Size of the staging buffer, and so of each copy.
-const STAGED_BYTES: usize = 4 << 20;
+const STAGING_BYTES: usize = 4 << 20;
 /// Number of subtrees hashed per batch.
 const SUBTREES_PER_BATCH: usize = 256;
 const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << LEVELS;
@@ -36,7 +36,7 @@ const VALUE_BYTES: usize = 32;
 /// Generous, because the application's own work on the device may run first.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to spin for completion, and the sleep interval after that.
-const SPIN: Duration = Duration::from_micros(50);
+const SPIN_DURATION: Duration = Duration::from_micros(50);
 
 /// One level of the hash tree. Must match the struct in `kernel/digest.cu` exactly.
 #[repr(C)]
@@ -72,7 +72,7 @@ impl ChainingValueBuffer {
         // the two.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * VALUE_BYTES;
         // SAFETY: a context is current.
-        let start = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
+        let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
         Ok(Self {
             start,
             context: context.clone(),
@@ -82,7 +82,7 @@ impl ChainingValueBuffer {
 
 impl Drop for ChainingValueBuffer {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_scoped() else {
+        let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
         // SAFETY: allocated in `new`; the stream has finished using it.
@@ -93,7 +93,7 @@ impl Drop for ChainingValueBuffer {
 /// A stream and its buffers, used by one caller at a time.
 struct Lane {
     stream: Stream,
-    staged: Pinned,
+    staging: Pinned,
     values: Option<ChainingValueBuffer>,
 }
 
@@ -101,11 +101,11 @@ impl Lane {
     /// Waits for all launched work.
     fn finish(&self) -> Result<(), DeviceError> {
         self.stream.record_event()?;
-        let since = Instant::now();
+        let started = Instant::now();
         while !self.stream.is_done()? {
-            match since.elapsed() {
+            match started.elapsed() {
                 waited if waited > TIMEOUT.scaled() => return Err(DeviceError::Hung(waited)),
-                waited if waited > SPIN => thread::sleep(SPIN),
+                waited if waited > SPIN_DURATION => thread::sleep(SPIN_DURATION),
                 _ => std::hint::spin_loop(),
             }
         }
@@ -136,16 +136,16 @@ impl Worker {
     /// `from` must point to `into.len()` bytes of device memory.
     pub(super) unsafe fn read(&self, from: u64, into: &mut [u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (number, chunk) in into.chunks_mut(STAGED_BYTES).enumerate() {
-                let from = from + (number * STAGED_BYTES) as u64;
+            for (number, chunk) in into.chunks_mut(STAGING_BYTES).enumerate() {
+                let from = from + (number * STAGING_BYTES) as u64;
                 // SAFETY: the staging buffer fits the largest chunk, and lives until the copy
                 // completes.
                 unsafe {
                     lane.stream
-                        .copy_out(lane.staged.as_mut_ptr(), from, chunk.len())?;
+                        .copy_out(lane.staging.as_mut_ptr(), from, chunk.len())?;
                 };
                 lane.finish()?;
-                chunk.copy_from_slice(&lane.staged[..chunk.len()]);
+                chunk.copy_from_slice(&lane.staging[..chunk.len()]);
             }
             Ok(())
         })
@@ -157,11 +157,14 @@ impl Worker {
     /// `to` must point to `from.len()` bytes of device memory.
     pub(super) unsafe fn write(&self, to: u64, from: &[u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (number, chunk) in from.chunks(STAGED_BYTES).enumerate() {
-                let to = to + (number * STAGED_BYTES) as u64;
-                lane.staged[..chunk.len()].copy_from_slice(chunk);
+            for (number, chunk) in from.chunks(STAGING_BYTES).enumerate() {
+                let to = to + (number * STAGING_BYTES) as u64;
+                lane.staging[..chunk.len()].copy_from_slice(chunk);
                 // SAFETY: as above.
-                unsafe { lane.stream.copy_in(to, lane.staged.as_ptr(), chunk.len())? };
+                unsafe {
+                    lane.stream
+                        .copy_in(to, lane.staging.as_ptr(), chunk.len())?
+                };
                 lane.finish()?;
             }
             Ok(())
@@ -192,7 +195,7 @@ impl Worker {
                 Some(values) => values.start,
                 none => none.insert(ChainingValueBuffer::new(&self.context)?).start,
             };
-            let mut found = Vec::with_capacity(subtrees);
+            let mut results = Vec::with_capacity(subtrees);
             for first in (0..subtrees).step_by(SUBTREES_PER_BATCH) {
                 let count = SUBTREES_PER_BATCH.min(subtrees - first);
                 // SAFETY: the caller guarantees the input; the lane owns the rest.
@@ -202,18 +205,18 @@ impl Worker {
                 // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe {
                     lane.stream
-                        .copy_out(lane.staged.as_mut_ptr(), values, bytes)?;
+                        .copy_out(lane.staging.as_mut_ptr(), values, bytes)?;
                 };
                 lane.finish()?;
-                found.extend(lane.staged[..bytes].as_chunks::<VALUE_BYTES>().0);
+                results.extend(lane.staging[..bytes].as_chunks::<VALUE_BYTES>().0);
             }
-            Ok(found)
+            Ok(results)
         })
     }
 
     fn kernels(&self) -> Result<&Kernels, DeviceError> {
         let load = || {
-            let _entered = self.context.enter_scoped()?;
+            let _context_guard = self.context.enter_scoped()?;
             let loaded = LoadedModule::new(&self.context, &DIGEST)?;
             let (chunks, parents) = (loaded.function("chunks")?, loaded.function("parents")?);
             Ok(Kernels {
@@ -233,13 +236,13 @@ impl Worker {
         &self,
         work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,
     ) -> Result<T, DeviceError> {
-        let _entered = self.context.enter_scoped()?;
-        let free = self.lanes.lock().pop();
-        let mut lane = match free {
+        let _context_guard = self.context.enter_scoped()?;
+        let idle_lane = self.lanes.lock().pop();
+        let mut lane = match idle_lane {
             Some(lane) => lane,
             None => Lane {
                 stream: Stream::new(&self.context)?,
-                staged: Pinned::new(&self.context, STAGED_BYTES)?,
+                staging: Pinned::new(&self.context, STAGING_BYTES)?,
                 values: None,
             },
         };
@@ -268,10 +271,10 @@ unsafe fn launch_levels(
     (first, subtrees): (usize, usize),
 ) -> Result<u64, DeviceError> {
     let mut count = (subtrees << LEVELS) as u64;
-    let (mut done, mut next) = (scratch, scratch + (CHUNKS_PER_BATCH * VALUE_BYTES) as u64);
+    let (mut current, mut next) = (scratch, scratch + (CHUNKS_PER_BATCH * VALUE_BYTES) as u64);
     let chunks = TreeLevel {
         from: from + (first * SUBTREE_BYTES) as u64,
-        to: done,
+        to: current,
         first: (first << LEVELS) as u64,
         count,
     };
@@ -286,16 +289,16 @@ unsafe fn launch_levels(
                 lane,
                 kernels.parents,
                 TreeLevel {
-                    from: done,
+                    from: current,
                     to: next,
                     first: 0,
                     count,
                 },
             )?;
         };
-        (done, next) = (next, done);
+        (current, next) = (next, current);
     }
-    Ok(done)
+    Ok(current)
 }
 
 /// # Safety

@@ -52,14 +52,14 @@ fn ptx_chaining_values_match_blake3() {
         [BASE + SUBTREE_BYTES as u64, first, count, count],
         &mut memory,
     );
-    let (mut done, mut next) = (first, second);
+    let (mut current, mut next) = (first, second);
     for _ in 0..LEVELS {
         count /= 2;
-        run(&parents, [done, next, 0, count], &mut memory);
-        (done, next) = (next, done);
+        run(&parents, [current, next, 0, count], &mut memory);
+        (current, next) = (next, current);
     }
-    let place = (done - BASE) as usize;
-    values.push(memory.0[place..place + 32].try_into().unwrap());
+    let offset = (current - BASE) as usize;
+    values.push(memory.0[offset..offset + 32].try_into().unwrap());
     assert_eq!(
         digest(values, &bytes[2 * SUBTREE_BYTES..]),
         *blake3::hash(&bytes).as_bytes()

@@ -16,14 +16,16 @@ fn check(
     let mut jobs: Vec<Job<HostSlot>> = batch
         .iter()
         .map(|(work, shards)| {
-            let mut slot = slots.pop().unwrap_or_else(|| device.slot().unwrap());
+            let mut slot = slots
+                .pop()
+                .unwrap_or_else(|| device.allocate_slot().unwrap());
             let shard_bytes = shards[0].len();
-            for (place, source) in slot
+            for (buffer, source) in slot
                 .inputs()
                 .chunks_exact_mut(shard_bytes)
                 .zip(work.sources)
             {
-                place.copy_from_slice(&shards[source]);
+                buffer.copy_from_slice(&shards[source]);
             }
             slot.inputs()[10 * shard_bytes..14 * shard_bytes].fill(0xee);
             Job {
@@ -58,7 +60,7 @@ fn check(
 }
 
 /// Tests every loss pattern, with every number of requested shards.
-fn all_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
+fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
     let (shards, mut slots) = (stripe(shard_bytes, 1), Vec::new());
     let (mut patterns, mut rebuilt) = (0, 0);
     for lost in loss_patterns() {
@@ -89,12 +91,12 @@ fn all_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
 #[test]
 fn every_loss_pattern() {
     let Some(kernels) = compiled() else { return };
-    all_patterns(HostDevice::new(kernels), 192);
+    check_all_loss_patterns(HostDevice::new(kernels), 192);
 }
 
 #[test]
 fn every_loss_pattern_in_ptx() {
-    all_patterns(PtxDevice::new(), 64);
+    check_all_loss_patterns(PtxDevice::new(), 64);
 }
 
 /// Tests lengths around thread, block and CRC block boundaries, up to the maximum.

@@ -13,7 +13,7 @@ use crate::work::{Kernel, Launch, THREADS, launches};
 
 const PTX: &str = include_str!("../kernel/code.ptx");
 /// Spacing of slots in the simulated address space: slot `n` starts at `n + 1` times this.
-const SLOT_ADDRESSES: u64 = 1 << 32;
+const SLOT_ADDRESS_STRIDE: u64 = 1 << 32;
 /// Address of a kernel's second parameter in the parameter space.
 const SECOND_PARAMETER: u64 = 1 << 16;
 
@@ -52,11 +52,11 @@ pub(super) trait Memory {
 
 impl Program {
     pub(super) fn parse(ptx: &'static str, kernel: &str) -> Self {
-        let begin = format!(".visible .entry {kernel}(");
-        let (_, text) = ptx.split_once(&begin).unwrap();
-        let (head, body) = text.split_once("{\n").unwrap();
+        let entry_prefix = format!(".visible .entry {kernel}(");
+        let (_, text) = ptx.split_once(&entry_prefix).unwrap();
+        let (signature, body) = text.split_once("{\n").unwrap();
         let (body, _) = body.split_once("\n}").unwrap();
-        let parameters = head.matches(".param").count() as u64;
+        let parameters = signature.matches(".param").count() as u64;
         let mut names: HashMap<&str, Operand> = HashMap::new();
         for (name, number) in [
             ("%ctaid.x", BLOCK),
@@ -71,11 +71,11 @@ impl Program {
                 .map(str::trim)
                 .filter(|line| !line.is_empty())
         };
-        let mut at = 0;
+        let mut pc = 0;
         for line in lines().filter(|line| !line.starts_with('.')) {
             match line.strip_suffix(':') {
-                Some(label) => drop(names.insert(label, Operand::Value(at))),
-                None => at += 1,
+                Some(label) => drop(names.insert(label, Operand::Value(pc))),
+                None => pc += 1,
             }
         }
         let parameter = |name: &str| {
@@ -88,8 +88,8 @@ impl Program {
         };
         let mut registers = 3;
         let mut operand = |text: &'static str| {
-            if let Some(known) = names.get(text) {
-                return *known;
+            if let Some(existing) = names.get(text) {
+                return *existing;
             }
             if let Some(value) = text
                 .strip_prefix("0x")
@@ -135,15 +135,15 @@ impl Program {
                         .strip_prefix('[')
                         .and_then(|word| word.strip_suffix(']'))
                     {
-                        Some(place) => {
-                            let (base, offset) = place.split_once('+').unwrap_or((place, "0"));
+                        Some(address) => {
+                            let (base, offset) = address.split_once('+').unwrap_or((address, "0"));
                             let offset = offset.parse().unwrap();
                             match operand(base) {
                                 Operand::Register(base) => Operand::Memory(base, offset),
                                 Operand::Value(value) => {
                                     Operand::Value(value.wrapping_add_signed(offset))
                                 }
-                                other => panic!("invalid address {place} with base {other:?}"),
+                                other => panic!("invalid address {address} with base {other:?}"),
                             }
                         }
                         None => operand(word),
@@ -188,14 +188,14 @@ impl Program {
         parameters: &[&[u8]; 2],
         memory: &mut (impl Memory + ?Sized),
     ) {
-        let mut at = 0;
+        let mut pc = 0;
         while let Some(Instruction {
             guard,
             opcode,
             operands,
-        }) = self.instructions.get(at)
+        }) = self.instructions.get(pc)
         {
-            at += 1;
+            pc += 1;
             if guard.is_some_and(|predicate| registers[predicate] == 0) {
                 continue;
             }
@@ -208,7 +208,7 @@ impl Program {
             let result = match *opcode {
                 "ret" => return,
                 "bra" => {
-                    at = value(0) as usize;
+                    pc = value(0) as usize;
                     continue;
                 }
                 "mov.b64" | "mov.u64" | "mov.u32" | "mov.pred" | "cvt.u64.u32"
@@ -231,7 +231,7 @@ impl Program {
                 "mul.lo.s64" => value(1).wrapping_mul(value(2)),
                 "mul.wide.u32" => u64::from(word(1)) * u64::from(word(2)),
                 "mul.wide.s32" => (i64::from(word(1) as i32) * i64::from(word(2) as i32)) as u64,
-                "prmt.b32" => u64::from(permuted(word(1), word(2), word(3))),
+                "prmt.b32" => u64::from(permute(word(1), word(2), word(3))),
                 "setp.ge.u64" => u64::from(value(1) >= value(2)),
                 "setp.eq.b32" | "setp.eq.s32" => u64::from(word(1) == word(2)),
                 "setp.ne.s32" => u64::from(word(1) != word(2)),
@@ -271,7 +271,7 @@ impl Program {
 
 /// Implements `prmt`: each selector nibble picks one of eight bytes, or replicates its sign if the
 /// nibble's top bit is set.
-fn permuted(low: u32, high: u32, selector: u32) -> u32 {
+fn permute(low: u32, high: u32, selector: u32) -> u32 {
     let bytes = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {
         let nibble = selector >> (4 * position);
@@ -297,8 +297,8 @@ fn parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> [u8; 
 impl Memory for [Job<HostSlot>] {
     fn vector(&mut self, address: u64) -> &mut [u8; 16] {
         let (slot, offset) = (
-            address / SLOT_ADDRESSES - 1,
-            (address % SLOT_ADDRESSES) as usize,
+            address / SLOT_ADDRESS_STRIDE - 1,
+            (address % SLOT_ADDRESS_STRIDE) as usize,
         );
         assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
         (&mut self[slot as usize].slot.memory[offset..offset + 16])
@@ -324,7 +324,7 @@ impl Device for PtxDevice {
         "an interpreter".to_owned()
     }
 
-    fn slot(&mut self) -> Result<HostSlot, DeviceError> {
+    fn allocate_slot(&mut self) -> Result<HostSlot, DeviceError> {
         Ok(HostSlot::new())
     }
 
@@ -335,11 +335,12 @@ impl Device for PtxDevice {
     fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
         jobs.iter_mut()
             .for_each(|job| job.slot.prepare(&job.work, job.shard_bytes));
-        for (work, stripes) in group_by_work(jobs, |number, _| (number as u64 + 1) * SLOT_ADDRESSES)
+        for (work, stripes) in
+            group_by_work(jobs, |number, _| (number as u64 + 1) * SLOT_ADDRESS_STRIDE)
         {
             let program = &self.0[work.kernel as usize];
             let plan: Vec<u8> = work
-                .plan()
+                .plan_parameter()
                 .iter()
                 .flat_map(|word| word.to_le_bytes())
                 .collect();
@@ -362,7 +363,7 @@ impl Device for PtxDevice {
 
 #[test]
 fn prmt_matches_specification() {
-    assert_eq!(permuted(0x8070_ff01, 0, 0xba98), 0xff00_ff00);
-    assert_eq!(permuted(0x4433_2211, 0x8877_6655, 0x7531), 0x8866_4422);
-    assert_eq!(permuted(0x4433_2211, 0x8877_6655, 0xf040), 0xff11_5511);
+    assert_eq!(permute(0x8070_ff01, 0, 0xba98), 0xff00_ff00);
+    assert_eq!(permute(0x4433_2211, 0x8877_6655, 0x7531), 0x8866_4422);
+    assert_eq!(permute(0x4433_2211, 0x8877_6655, 0xf040), 0xff11_5511);
 }

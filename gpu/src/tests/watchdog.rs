@@ -66,8 +66,8 @@ impl Device for FaultyDevice {
         "a device with faults".to_owned()
     }
 
-    fn slot(&mut self) -> Result<HostSlot, DeviceError> {
-        self.device.slot()
+    fn allocate_slot(&mut self) -> Result<HostSlot, DeviceError> {
+        self.device.allocate_slot()
     }
 
     fn registrations(&self) -> Registrations {
@@ -83,11 +83,11 @@ impl Device for FaultyDevice {
             Fault::LaunchFails => return Err(failed()),
             Fault::Panics => std::panic::panic_any("no cuFoo"),
             Fault::LaunchHangs => {
-                let stuck = self.switch.0.lock().unwrap();
+                let guard = self.switch.0.lock().unwrap();
                 drop(
                     self.switch
                         .1
-                        .wait_while(stuck, |fault| *fault == Fault::LaunchHangs)
+                        .wait_while(guard, |fault| *fault == Fault::LaunchHangs)
                         .unwrap(),
                 );
                 return Err(failed());
@@ -123,7 +123,7 @@ impl Device for FaultyDevice {
 }
 
 /// Returns a codec on a device with this fault, its counters, and a switch to change the fault.
-fn faulty(
+fn faulty_codec(
     fault: Fault,
     timeout: Duration,
 ) -> Option<(DeviceCodec<FaultyDevice>, Arc<Counters>, Arc<FaultSwitch>)> {
@@ -148,17 +148,18 @@ fn faulty(
 
 fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
-    let mut sums = [const { BlockSums::new() }; 14];
+    let mut checksums = [const { BlockSums::new() }; 14];
     codec.encode(
         &data(shards),
         &mut parity.each_mut().map(|shard| &mut shard[..]),
-        Some(&mut sums),
+        Some(&mut checksums),
     )?;
     assert!(parity[..] == shards[10..]);
     assert!(
-        sums.iter()
+        checksums
+            .iter()
             .zip(shards)
-            .all(|(sums, shard)| *sums == block_sums(shard))
+            .all(|(checksums, shard)| *checksums == block_sums(shard))
     );
     Ok(())
 }
@@ -182,10 +183,10 @@ fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost: &[usize]) {
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
-    let since = Instant::now();
+    let started = Instant::now();
     while !condition() {
         assert!(
-            since.elapsed() < Duration::from_secs(20),
+            started.elapsed() < Duration::from_secs(20),
             "timed out waiting for the condition"
         );
         thread::sleep(Duration::from_millis(1));
@@ -198,7 +199,7 @@ fn load(counter: &std::sync::atomic::AtomicU64) -> u64 {
 
 #[test]
 fn healthy_device_is_used() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
         return;
     };
     for number in 1..=66 {
@@ -247,7 +248,8 @@ fn device_faults_are_invisible_to_callers() {
     let shards = stripe(20_480, 7);
     for (fault, reason) in faults {
         for healthy_first in [0, 3] {
-            let Some((codec, counters, switch)) = faulty(Fault::None, Duration::from_millis(300))
+            let Some((codec, counters, switch)) =
+                faulty_codec(Fault::None, Duration::from_millis(300))
             else {
                 return;
             };
@@ -260,8 +262,8 @@ fn device_faults_are_invisible_to_callers() {
                     scope.spawn(|| check_encode(&codec, &shards).unwrap());
                 }
             });
-            let lost = codec.engine().failure().unwrap().to_string();
-            assert!(lost.starts_with(reason), "{fault:?}: {lost}");
+            let failure = codec.engine().failure().unwrap().to_string();
+            assert!(failure.starts_with(reason), "{fault:?}: {failure}");
             assert!(
                 (1..=4).contains(&load(&counters.cpu_fallbacks)),
                 "{fault:?}"
@@ -281,7 +283,8 @@ fn device_faults_are_invisible_to_callers() {
 /// no slot is free.
 #[test]
 fn batches_form_under_load_only() {
-    let Some((codec, counters, switch)) = faulty(Fault::NeverDone, Duration::from_secs(60)) else {
+    let Some((codec, counters, switch)) = faulty_codec(Fault::NeverDone, Duration::from_secs(60))
+    else {
         return;
     };
     let shards = stripe(4096, 9);
@@ -311,7 +314,7 @@ fn batches_form_under_load_only() {
 
 #[test]
 fn invalid_arguments_fail_as_on_the_cpu() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
         return;
     };
     let shards = stripe(128, 3);
@@ -334,10 +337,13 @@ fn invalid_arguments_fail_as_on_the_cpu() {
     let present = std::array::from_fn(|shard| (shard != 4).then_some(&shards[shard][..]));
     let mut buffers = [[0; 128]; 2];
     let [first, second] = &mut buffers;
-    let mut rebuild = |one: usize, other: usize| {
+    let mut rebuild = |first_index: usize, second_index: usize| {
         codec.reconstruct(
             &present,
-            &mut [(one, &mut first[..]), (other, &mut second[..])],
+            &mut [
+                (first_index, &mut first[..]),
+                (second_index, &mut second[..]),
+            ],
         )
     };
     assert_eq!(rebuild(4, 4), Err(CodecError::AskedTwice { index: 4 }));
@@ -363,14 +369,14 @@ fn invalid_arguments_fail_as_on_the_cpu() {
 
 #[test]
 fn selection_follows_measured_costs() {
-    let Some((codec, counters, switch)) = faulty(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, switch)) = faulty_codec(Fault::None, TIMEOUT) else {
         return;
     };
     let selector = CodecSelector::new(codec, When::Measured, 2, counters.clone());
     let shards = stripe(8192, 6);
     check_encode(&selector, &shards).unwrap();
     assert_eq!(
-        (load(&counters.stripes), load(&counters.on_cpu)),
+        (load(&counters.stripes), load(&counters.cpu_stripes)),
         (0, 1),
         "nothing was measured yet"
     );
@@ -391,7 +397,10 @@ fn selection_follows_measured_costs() {
     check_encode(&selector, &shards).unwrap();
     check_encode(&selector, &stripe(4096, 6)).unwrap();
     check_rebuild(&selector, &shards, &[2]);
-    assert_eq!((load(&counters.stripes), load(&counters.on_cpu)), (1, 3));
+    assert_eq!(
+        (load(&counters.stripes), load(&counters.cpu_stripes)),
+        (1, 3)
+    );
     switch.set(Fault::LaunchFails);
     check_encode(&selector, &shards).unwrap();
     check_encode(&selector, &shards).unwrap();
@@ -399,7 +408,7 @@ fn selection_follows_measured_costs() {
         (
             load(&counters.stripes),
             load(&counters.cpu_fallbacks),
-            load(&counters.on_cpu)
+            load(&counters.cpu_stripes)
         ),
         (1, 1, 4)
     );
@@ -408,7 +417,7 @@ fn selection_follows_measured_costs() {
 #[test]
 fn machine_is_busy_when_all_cpus_encode() {
     for (processors, on_device) in [(1, 1), (2, 0)] {
-        let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+        let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
             return;
         };
         let selector = CodecSelector::new(codec, When::Measured, processors, counters.clone());
@@ -434,7 +443,7 @@ fn machine_is_busy_when_all_cpus_encode() {
 fn stopped_with_a_stripe_under_way() {
     // Long enough for the threads to be scheduled after the process resumes.
     let timeout = Duration::from_secs(6);
-    let Some((codec, counters, _switch)) = faulty(Fault::Slow, timeout) else {
+    let Some((codec, counters, _switch)) = faulty_codec(Fault::Slow, timeout) else {
         return;
     };
     thread::scope(|scope| {
@@ -463,21 +472,21 @@ fn stopped_with_a_stripe_under_way() {
 #[test]
 fn suspended_process_keeps_its_device() {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    let done = command
+    let process_output = command
         .args(["--ignored", "stopped_with_a_stripe_under_way"])
         .output()
         .unwrap();
-    let output = String::from_utf8_lossy(&done.stdout);
+    let output = String::from_utf8_lossy(&process_output.stdout);
     assert!(
         output.contains("1 passed; 0 failed"),
         "{output}{}",
-        String::from_utf8_lossy(&done.stderr)
+        String::from_utf8_lossy(&process_output.stderr)
     );
 }
 
 #[test]
 fn both_sides_are_measured() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+    let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
         return;
     };
     let Costs(costs) = measure::costs(&codec, &mut vec![0x5a; measure::STRIPE_BYTES]).unwrap();
@@ -488,8 +497,15 @@ fn both_sides_are_measured() {
             && cost.device > Duration::ZERO)
     );
     assert!(load(&counters.stripes) >= 50 && codec.engine().failure().is_none());
-    let mut memories = vec![vec![1; measure::STRIPE_BYTES]; 2];
-    let mut memories: Vec<&mut [u8]> = memories.iter_mut().map(|memory| &mut memory[..]).collect();
-    let rate = measure::rate(&codec, &mut memories, 4096, true, Duration::from_millis(5)).unwrap();
+    let mut buffers = vec![vec![1; measure::STRIPE_BYTES]; 2];
+    let mut buffers: Vec<&mut [u8]> = buffers.iter_mut().map(|memory| &mut memory[..]).collect();
+    let rate = measure::measure_encode_throughput(
+        &codec,
+        &mut buffers,
+        4096,
+        true,
+        Duration::from_millis(5),
+    )
+    .unwrap();
     assert!(rate > 0.0);
 }

@@ -90,15 +90,15 @@ mod with_another_driver {
     #[ignore = "needs the driver that the test below provides"]
     fn hang_during_measurement_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
-        let measured = must_return({
+        let measure_result = must_return({
             let gpu = gpu.clone();
             move || gpu.measure()
         });
         assert!(
-            matches!(measured, Err(DeviceError::Hung(_))),
-            "{measured:?}"
+            matches!(measure_result, Err(DeviceError::Hung(_))),
+            "{measure_result:?}"
         );
-        assert_eq!(gpu.lost(), measured.err());
+        assert_eq!(gpu.lost(), measure_result.err());
     }
 
     #[test]
@@ -106,15 +106,18 @@ mod with_another_driver {
     fn hang_during_registration_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
         shorten_timeouts();
-        let (registered, measured) = must_return({
+        let (register_result, measure_result) = must_return({
             let gpu = gpu.clone();
             move || (gpu.register((), 4096, 40 << 30), gpu.measure())
         });
         // The timeout grows with the amount of memory.
-        assert_eq!(registered, Err(DeviceError::Hung(Duration::from_secs(10))));
         assert_eq!(
-            (measured.err(), gpu.lost()),
-            (registered.clone().err(), registered.err())
+            register_result,
+            Err(DeviceError::Hung(Duration::from_secs(10)))
+        );
+        assert_eq!(
+            (measure_result.err(), gpu.lost()),
+            (register_result.clone().err(), register_result.err())
         );
     }
 
@@ -127,11 +130,11 @@ mod with_another_driver {
         gpu.register(pages, start, 4096).unwrap();
         let codec = gpu.codec();
         gpu.release();
-        let released = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
-        let since = Instant::now();
-        while !released.exists() {
+        let release_marker = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
+        let started = Instant::now();
+        while !release_marker.exists() {
             assert!(
-                since.elapsed() < Duration::from_secs(120),
+                started.elapsed() < Duration::from_secs(120),
                 "the context was not released"
             );
             thread::sleep(Duration::from_millis(5));
@@ -164,7 +167,7 @@ fn driver() -> Option<tempfile::TempDir> {
             "-fPIC",
             "-o",
         ]);
-        let Ok(done) = command
+        let Ok(output) = command
             .arg(dir.path().join("libcuda.so"))
             .arg(&source)
             .output()
@@ -172,9 +175,9 @@ fn driver() -> Option<tempfile::TempDir> {
             continue;
         };
         assert!(
-            done.status.success(),
+            output.status.success(),
             "{compiler}: {}",
-            String::from_utf8_lossy(&done.stderr)
+            String::from_utf8_lossy(&output.stderr)
         );
         return Some(dir);
     }
@@ -198,7 +201,7 @@ fn run(driver: &Path, tests: &str, (name, value): (&str, &str)) -> Output {
 #[test]
 fn runs_against_mock_driver() {
     let Some(dir) = driver() else { return };
-    let released = dir.path().join("released");
+    let release_marker = dir.path().join("released");
     for (tests, variable, passed) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
         (
@@ -223,14 +226,18 @@ fn runs_against_mock_driver() {
         ),
         (
             "release_frees_all_resources",
-            ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()),
+            ("TENFOUR_TEST_RELEASED", release_marker.to_str().unwrap()),
             1,
         ),
     ] {
-        let done = run(dir.path(), tests, variable);
-        let stdout = String::from_utf8_lossy(&done.stdout);
-        let is_good =
-            done.status.success() && stdout.contains(&format!("{passed} passed; 0 failed"));
-        assert!(is_good, "{stdout}{}", String::from_utf8_lossy(&done.stderr));
+        let output = run(dir.path(), tests, variable);
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let all_passed =
+            output.status.success() && stdout.contains(&format!("{passed} passed; 0 failed"));
+        assert!(
+            all_passed,
+            "{stdout}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }

@@ -17,7 +17,7 @@ fn gpu() -> Gpu {
 fn counter(gpu: &Gpu, name: &str) -> u64 {
     gpu.counted()
         .into_iter()
-        .find(|(known, _)| *known == name)
+        .find(|(counter_name, _)| *counter_name == name)
         .unwrap()
         .1
 }
@@ -40,19 +40,20 @@ fn stripe(shard_bytes: usize, seed: u64) -> Shards {
 fn encode(gpu: &Gpu, shards: &Shards) {
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &shards[shard][..]);
     let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
-    let mut sums = [const { BlockSums::new() }; 14];
+    let mut checksums = [const { BlockSums::new() }; 14];
     gpu.codec()
         .encode(
             &data,
             &mut parity.each_mut().map(|shard| &mut shard[..]),
-            Some(&mut sums),
+            Some(&mut checksums),
         )
         .unwrap();
     assert!(parity[..] == shards[10..], "{} bytes", shards[0].len());
     assert!(
-        sums.iter()
+        checksums
+            .iter()
             .zip(shards)
-            .all(|(sums, shard)| *sums == block_sums(shard))
+            .all(|(checksums, shard)| *checksums == block_sums(shard))
     );
 }
 
@@ -137,19 +138,21 @@ pub fn registered_memory_is_read_where_it_is() {
 pub fn memory_of_the_device() {
     let gpu = gpu();
     let stripes: Vec<Shards> = (0..30).map(|seed| stripe(1 << 16, seed)).collect();
-    let whole: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
-    let mut memory = gpu.device_memory(whole.len()).unwrap();
-    let without = |lost: &[usize]| {
-        let mut bytes = whole.clone();
+    let all_shards: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
+    let mut memory = gpu.device_memory(all_shards.len()).unwrap();
+    let with_shards_zeroed = |lost: &[usize]| {
+        let mut bytes = all_shards.clone();
         for stripe in bytes.chunks_exact_mut(14 << 16) {
             lost.iter()
                 .for_each(|shard| stripe[shard << 16..][..1 << 16].fill(0));
         }
         bytes
     };
-    memory.write(&without(&[10, 11, 12, 13])).unwrap();
+    memory
+        .write(&with_shards_zeroed(&[10, 11, 12, 13]))
+        .unwrap();
     memory.encode(stripes.len(), 1 << 16).unwrap();
-    assert!(memory.read(whole.len()).unwrap() == whole);
+    assert!(memory.read(all_shards.len()).unwrap() == all_shards);
     for lost in [
         &[4][..],
         &[0, 12],
@@ -157,14 +160,17 @@ pub fn memory_of_the_device() {
         &[6, 7, 8, 9],
         &[0, 5, 10, 13],
     ] {
-        memory.write(&without(lost)).unwrap();
+        memory.write(&with_shards_zeroed(lost)).unwrap();
         let present = std::array::from_fn(|shard| !lost.contains(&shard));
         assert!(
             memory
                 .rebuild(stripes.len(), 1 << 16, present, lost)
                 .unwrap()
         );
-        assert!(memory.read(whole.len()).unwrap() == whole, "{lost:?}");
+        assert!(
+            memory.read(all_shards.len()).unwrap() == all_shards,
+            "{lost:?}"
+        );
     }
     assert!(memory.encode(stripes.len() + 1, 1 << 16).is_err());
 }

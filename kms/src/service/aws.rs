@@ -120,20 +120,20 @@ impl Aws {
             .authority()
             .map_or("", hyper::http::uri::Authority::as_str);
         let target = format!("TrentService.{operation}");
-        let mut signed = vec![
+        let mut signed_headers = vec![
             ("content-type", "application/x-amz-json-1.1"),
             ("host", host),
             ("x-amz-date", timestamp.as_str()),
             ("x-amz-target", target.as_str()),
         ];
-        signed.extend(
+        signed_headers.extend(
             credentials
                 .session_token
                 .map(|token| ("x-amz-security-token", token.trim())),
         );
-        signed.sort_unstable();
+        signed_headers.sort_unstable();
         let mut headers = HeaderMap::new();
-        for (name, value) in &signed {
+        for (name, value) in &signed_headers {
             headers.insert(*name, HeaderValue::from_str(value)?);
         }
         let Credentials {
@@ -151,7 +151,7 @@ impl Aws {
             method: "POST",
             path: "/",
             query: "",
-            headers: &signed,
+            headers: &signed_headers,
             payload_hash: &sha256_hex(body.as_bytes()),
         };
         let authorization = HeaderValue::from_str(&signer.authorization(&request, &timestamp))?;
@@ -194,16 +194,16 @@ impl<'a> Credentials<'a> {
                 _ => {}
             }
         }
-        let only = profiles
+        let only_profile = profiles
             .keys()
             .next()
             .copied()
             .filter(|_| profiles.len() == 1);
-        let name = profile.or(only).unwrap_or(DEFAULT_PROFILE);
-        let found = profiles
-            .get(name)
-            .filter(|found| !found.access_key.is_empty() && !found.secret_key.is_empty());
-        found
+        let name = profile.or(only_profile).unwrap_or(DEFAULT_PROFILE);
+        let credentials = profiles.get(name).filter(|credentials| {
+            !credentials.access_key.is_empty() && !credentials.secret_key.is_empty()
+        });
+        credentials
             .copied()
             .ok_or_else(|| IncompleteProfile(name.to_owned()))
     }
@@ -290,12 +290,12 @@ mod tests {
         let other = "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = \
              t\n";
         let parse_profile = |text: &str, profile| {
-            let found = Credentials::parse(text, profile).ok()?;
+            let credentials = Credentials::parse(text, profile).ok()?;
             Some(
                 [
-                    found.access_key,
-                    found.secret_key,
-                    found.session_token.unwrap_or("-"),
+                    credentials.access_key,
+                    credentials.secret_key,
+                    credentials.session_token.unwrap_or("-"),
                 ]
                 .concat(),
             )

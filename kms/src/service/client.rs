@@ -108,9 +108,12 @@ impl Client {
     }
 
     /// Sends a request, retrying on transport errors, timeouts, 429 and 5xx responses.
-    pub async fn send(&self, call: &ServiceRequest) -> Result<ServiceResponse, KeyError> {
-        if let Some((at, reason)) = &*self.last_failure.lock()
-            && at.elapsed() < FAILURE_COOLDOWN
+    pub async fn send(
+        &self,
+        service_request: &ServiceRequest,
+    ) -> Result<ServiceResponse, KeyError> {
+        if let Some((failed_at, reason)) = &*self.last_failure.lock()
+            && failed_at.elapsed() < FAILURE_COOLDOWN
         {
             return Err(KeyError::Unavailable(reason.clone()));
         }
@@ -118,7 +121,7 @@ impl Client {
         for attempt in 1..=ATTEMPTS_MAX {
             let attempt_future = timeout(self.attempt_timeout.scaled(), async {
                 let _permit = self.permits.acquire().await?;
-                self.attempt(call).await
+                self.attempt(service_request).await
             });
             match attempt_future.await {
                 Ok(Ok(response)) => {
@@ -146,12 +149,15 @@ impl Client {
         Err(KeyError::Unavailable(reason))
     }
 
-    async fn attempt(&self, call: &ServiceRequest) -> Result<ServiceResponse, AttemptError> {
-        let mut request = Request::new(Full::new(call.body.clone()));
-        let url = format!("{}{}", self.url, call.path);
+    async fn attempt(
+        &self,
+        service_request: &ServiceRequest,
+    ) -> Result<ServiceResponse, AttemptError> {
+        let mut request = Request::new(Full::new(service_request.body.clone()));
+        let url = format!("{}{}", self.url, service_request.path);
         *request.method_mut() = Method::POST;
         *request.uri_mut() = url.parse().map_err(|_| AttemptError::Url)?;
-        *request.headers_mut() = call.headers.clone();
+        *request.headers_mut() = service_request.headers.clone();
         let response = self.pool.send(request).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)

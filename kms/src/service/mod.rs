@@ -111,9 +111,9 @@ struct Service {
     engine: Engine,
     client: Client,
     /// Unwrapped keys, by wrapped form and context.
-    unwrapped: TtlCache<DataKey>,
+    unwrapped_keys: TtlCache<DataKey>,
     /// Keys shared by objects with `BucketKeyEnabled`, by key id and context.
-    shared: TtlCache<GeneratedKey>,
+    bucket_keys: TtlCache<GeneratedKey>,
 }
 
 /// A key, and the service that holds it.
@@ -200,7 +200,7 @@ impl Services {
     /// Generates and unwraps a test key with each listed key of each service. Returns the duration
     /// or error for each, labelled by URL and key.
     pub async fn check(&self) -> Vec<(String, Result<Duration, KeyError>)> {
-        let mut responses = Vec::new();
+        let mut results = Vec::new();
         for service in &self.0 {
             let ids = service
                 .keys
@@ -217,17 +217,17 @@ impl Services {
                         .map(|_| started.elapsed()),
                     Err(error) => Err(error),
                 };
-                responses.push((format!("{}, key {id}", service.client.url()), response));
+                results.push((format!("{}, key {id}", service.client.url()), response));
             }
         }
-        responses
+        results
     }
 
     /// Clears expired keys from the caches.
     pub fn sweep(&self) {
         for service in &self.0 {
-            service.unwrapped.sweep();
-            service.shared.sweep();
+            service.unwrapped_keys.sweep();
+            service.bucket_keys.sweep();
         }
     }
 }
@@ -256,8 +256,8 @@ impl Service {
             default_key: config.default_key.clone(),
             engine,
             client: Client::new(&config.url, config.ca_file.as_deref(), config.timeout)?,
-            unwrapped: TtlCache::new(config.cache_ttl.scaled()),
-            shared: TtlCache::new(config.cache_ttl.scaled()),
+            unwrapped_keys: TtlCache::new(config.cache_ttl.scaled()),
+            bucket_keys: TtlCache::new(config.cache_ttl.scaled()),
         })
     }
 }
@@ -274,18 +274,18 @@ impl ServiceKey<'_> {
     ) -> Result<Vec<u8>, KeyError> {
         let cache_key = digest(&[self.id.as_bytes(), associated_data]);
         let cached = is_shared
-            .then(|| self.service.shared.get(&cache_key))
+            .then(|| self.service.bucket_keys.get(&cache_key))
             .flatten();
         let generated = match cached {
             Some(generated) => generated,
             None => {
                 let generated = self.generate(associated_data, client_context).await?;
-                self.service.unwrapped.put(
+                self.service.unwrapped_keys.put(
                     digest(&[&generated.wrapped, associated_data]),
                     generated.key.clone(),
                 );
                 if is_shared {
-                    self.service.shared.put(cache_key, generated.clone());
+                    self.service.bucket_keys.put(cache_key, generated.clone());
                 }
                 generated
             }
@@ -304,17 +304,17 @@ impl ServiceKey<'_> {
         associated_data: &[u8],
         client_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
-        let (wrapped, wrapped_key) = wrapped
+        let (wrapped, wrapped_service_key) = wrapped
             .split_at_checked(WRAPPED_BYTES)
             .ok_or(KeyError::Damaged)?;
-        let cache_key = digest(&[wrapped_key, associated_data]);
-        let key = match self.service.unwrapped.get(&cache_key) {
+        let cache_key = digest(&[wrapped_service_key, associated_data]);
+        let key = match self.service.unwrapped_keys.get(&cache_key) {
             Some(key) => key,
             None => {
                 let key = self
-                    .decrypt(wrapped_key, associated_data, client_context)
+                    .decrypt(wrapped_service_key, associated_data, client_context)
                     .await?;
-                self.service.unwrapped.put(cache_key, key.clone());
+                self.service.unwrapped_keys.put(cache_key, key.clone());
                 key
             }
         };

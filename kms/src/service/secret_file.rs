@@ -35,23 +35,23 @@ impl SecretFile {
     pub async fn text(&self) -> Result<SecretText, KeyError> {
         let cached = self.cached.lock().clone();
         match cached {
-            Some((at, text)) if at.elapsed() < RELOAD_INTERVAL => Ok(text),
+            Some((read_at, text)) if read_at.elapsed() < RELOAD_INTERVAL => Ok(text),
             _ => self.read().await,
         }
     }
 
     /// Re-reads the file, and returns its contents if they differ from `known`.
-    pub async fn reload_if_changed(&self, known: &SecretText) -> Option<SecretText> {
-        self.read().await.ok().filter(|text| text != known)
+    pub async fn reload_if_changed(&self, current: &SecretText) -> Option<SecretText> {
+        self.read().await.ok().filter(|text| text != current)
     }
 
     async fn read(&self) -> Result<SecretText, KeyError> {
         let path = self.path.clone();
         // Read on a blocking thread, since the file may be on a hung network file system.
-        let read =
+        let read_task =
             tokio::task::spawn_blocking(move || std::fs::read_to_string(path).map(Zeroizing::new));
         let display_path = self.path.display();
-        let text = match read.await {
+        let text = match read_task.await {
             Ok(Ok(text)) if text.len() <= BYTES_MAX => text,
             Ok(Ok(_)) => {
                 return Err(KeyError::Unavailable(format!(

@@ -112,7 +112,7 @@ impl MockKeyService {
         let error = |status, reason: &str| (status, json!({ "errors": [reason] }));
         match &*self.token.lock() {
             None => return error(StatusCode::SERVICE_UNAVAILABLE, "Vault is sealed"),
-            Some(known) if known != token => {
+            Some(valid_token) if valid_token != token => {
                 return error(StatusCode::FORBIDDEN, "permission denied");
             }
             Some(_) => {}
@@ -262,9 +262,12 @@ async fn vault_wraps_keys_and_results_are_cached() {
         1,
         "a generated key should be cached"
     );
-    let other = gateway(&config);
+    let other_gateway = gateway(&config);
     for _ in 0..3 {
-        assert_eq!(unwrap_data_key(&other, &encryption).await.unwrap(), key);
+        assert_eq!(
+            unwrap_data_key(&other_gateway, &encryption).await.unwrap(),
+            key
+        );
     }
     assert_eq!(
         *service.requests.lock(),
@@ -278,7 +281,7 @@ async fn vault_wraps_keys_and_results_are_cached() {
         ..encryption.clone()
     };
     assert_eq!(
-        unwrap_data_key(&other, &without_context).await,
+        unwrap_data_key(&other_gateway, &without_context).await,
         Err(KeyError::Damaged)
     );
     assert_eq!(
@@ -326,26 +329,26 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
     let file = token(dir.path(), "t1");
     let keys = gateway(&vault(&service.listen().await, &file));
-    let object = kms_request("orders", None, false);
-    let (key, encryption) = generate_key(&keys, &object).await.unwrap();
+    let request = kms_request("orders", None, false);
+    let (key, encryption) = generate_key(&keys, &request).await.unwrap();
     *service.token.lock() = Some("t2".into());
-    let rejected = generate_key(&keys, &object).await.unwrap_err().to_string();
+    let error_text = generate_key(&keys, &request).await.unwrap_err().to_string();
     assert!(
-        rejected.contains("403") && rejected.contains("permission denied"),
-        "{rejected}"
+        error_text.contains("403") && error_text.contains("permission denied"),
+        "{error_text}"
     );
     fs::write(&file, "t2").unwrap();
-    generate_key(&keys, &object).await.unwrap();
+    generate_key(&keys, &request).await.unwrap();
 
     *service.token.lock() = None;
     let before = service.requests.lock().len();
-    let error = generate_key(&keys, &object).await.unwrap_err();
+    let error = generate_key(&keys, &request).await.unwrap_err();
     assert!(
         matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")),
         "{error}"
     );
     assert_eq!(service.requests.lock().len(), before + 3);
-    assert_eq!(generate_key(&keys, &object).await.unwrap_err(), error);
+    assert_eq!(generate_key(&keys, &request).await.unwrap_err(), error);
     assert_eq!(
         service.requests.lock().len(),
         before + 3,
@@ -358,16 +361,16 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     );
     *service.token.lock() = Some("t2".into());
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    generate_key(&keys, &object).await.unwrap();
+    generate_key(&keys, &request).await.unwrap();
 }
 
 #[tokio::test]
 async fn unresponsive_service_times_out() {
-    let (silent, dir) = (
+    let (silent_listener, dir) = (
         TcpListener::bind("127.0.0.1:0").await.unwrap(),
         tempfile::tempdir().unwrap(),
     );
-    let url = format!("http://{}", silent.local_addr().unwrap());
+    let url = format!("http://{}", silent_listener.local_addr().unwrap());
     let config = ServiceConfig {
         timeout: Duration::from_millis(50),
         ..vault(&url, &token(dir.path(), "t"))
@@ -473,29 +476,35 @@ async fn service_certificate_is_verified() {
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let serving = service.clone();
+    let server = service.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                tokio::spawn(serving.clone().serve(stream));
+                tokio::spawn(server.clone().serve(stream));
             }
         }
     });
-    let untrusting = vault(&url, &token(dir.path(), "t"));
-    let error = generate_key(&gateway(&untrusting), &kms_request("orders", None, false))
-        .await
-        .unwrap_err()
-        .to_string();
+    let config_without_ca = vault(&url, &token(dir.path(), "t"));
+    let error = generate_key(
+        &gateway(&config_without_ca),
+        &kms_request("orders", None, false),
+    )
+    .await
+    .unwrap_err()
+    .to_string();
     assert!(error.contains("certificate"), "{error}");
     let ca_file = dir.path().join("ca.pem");
     fs::write(&ca_file, cert.pem()).unwrap();
-    let trusting = ServiceConfig {
+    let config_with_ca = ServiceConfig {
         ca_file: Some(ca_file),
-        ..untrusting
+        ..config_without_ca
     };
-    generate_key(&gateway(&trusting), &kms_request("orders", None, false))
-        .await
-        .unwrap();
+    generate_key(
+        &gateway(&config_with_ca),
+        &kms_request("orders", None, false),
+    )
+    .await
+    .unwrap();
 }
 
 /// A child process that is killed on drop.
@@ -540,7 +549,7 @@ async fn works_with_real_vault() {
     let url = format!("http://127.0.0.1:{port}");
     let file = token(dir.path(), "root");
     let client = client::Client::new(&url, None, Duration::from_secs(10)).unwrap();
-    let set = async |path: &str, body: Value| {
+    let vault_post = async |path: &str, body: Value| {
         let mut headers = hyper::HeaderMap::new();
         headers.insert("x-vault-token", "root".parse().unwrap());
         let body = body.to_string().into();
@@ -558,14 +567,14 @@ async fn works_with_real_vault() {
             String::from_utf8_lossy(&response.body)
         );
     };
-    set("sys/mounts/transit", json!({ "type": "transit" })).await;
-    set("transit/keys/orders", json!({ "derived": true })).await;
+    vault_post("sys/mounts/transit", json!({ "type": "transit" })).await;
+    vault_post("transit/keys/orders", json!({ "derived": true })).await;
 
     let config = vault(&url, &file);
     let keys = gateway(&config);
-    let object = kms_request("orders", Some("{\"a\":\"b\"}"), false);
-    let (key, encryption) = generate_key(&keys, &object).await.unwrap();
-    set("transit/keys/orders/rotate", json!({})).await;
+    let request = kms_request("orders", Some("{\"a\":\"b\"}"), false);
+    let (key, encryption) = generate_key(&keys, &request).await.unwrap();
+    vault_post("transit/keys/orders/rotate", json!({})).await;
     assert_eq!(
         unwrap_data_key(&gateway(&config), &encryption)
             .await
@@ -584,7 +593,7 @@ async fn works_with_real_vault() {
         generate_key(&keys, &kms_request("none", None, false)).await,
         Err(KeyError::NoSuchKey("none".into()))
     );
-    set(
+    vault_post(
         "transit/keys/orders/config",
         json!({ "min_decryption_version": 2 }),
     )

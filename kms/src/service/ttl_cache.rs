@@ -29,8 +29,8 @@ impl<V: Clone> TtlCache<V> {
     /// Returns the entry's value, unless it has expired.
     pub fn get(&self, key: &Digest) -> Option<V> {
         let entries = self.entries.lock();
-        let (until, value) = entries.get(key)?;
-        (Instant::now() < *until).then(|| value.clone())
+        let (expires_at, value) = entries.get(key)?;
+        (Instant::now() < *expires_at).then(|| value.clone())
     }
 
     /// Inserts an entry. If the cache is full, evicts expired entries, or else an arbitrary one.
@@ -41,12 +41,12 @@ impl<V: Clone> TtlCache<V> {
         let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX {
             let now = Instant::now();
-            entries.retain(|_, (until, _)| now < *until);
+            entries.retain(|_, (expires_at, _)| now < *expires_at);
         }
         if entries.len() >= ENTRIES_MAX
-            && let Some(any) = entries.keys().next().copied()
+            && let Some(victim) = entries.keys().next().copied()
         {
-            entries.remove(&any);
+            entries.remove(&victim);
         }
         entries.insert(key, (Instant::now() + self.ttl, value));
     }
@@ -54,7 +54,9 @@ impl<V: Clone> TtlCache<V> {
     /// Removes expired entries.
     pub fn sweep(&self) {
         let now = Instant::now();
-        self.entries.lock().retain(|_, (until, _)| now < *until);
+        self.entries
+            .lock()
+            .retain(|_, (expires_at, _)| now < *expires_at);
     }
 }
 
@@ -84,15 +86,15 @@ mod tests {
             cache.get(&digest(&[&(ENTRIES_MAX + 4).to_le_bytes()])),
             Some(ENTRIES_MAX + 4)
         );
-        let short = TtlCache::new(Duration::from_millis(1));
-        short.put([0; 32], ());
+        let short_lived = TtlCache::new(Duration::from_millis(1));
+        short_lived.put([0; 32], ());
         std::thread::sleep(Duration::from_millis(5));
-        assert_eq!(short.get(&[0; 32]), None);
-        short.sweep();
-        assert!(short.entries.lock().is_empty());
-        let none = TtlCache::new(Duration::ZERO);
-        none.put([0; 32], ());
-        assert!(none.entries.lock().is_empty());
+        assert_eq!(short_lived.get(&[0; 32]), None);
+        short_lived.sweep();
+        assert!(short_lived.entries.lock().is_empty());
+        let disabled_cache = TtlCache::new(Duration::ZERO);
+        disabled_cache.put([0; 32], ());
+        assert!(disabled_cache.entries.lock().is_empty());
         assert_ne!(digest(&[b"a", b"bc"]), digest(&[b"ab", b"c"]));
     }
 }

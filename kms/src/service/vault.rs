@@ -25,13 +25,13 @@ pub struct Vault {
 #[derive(Deserialize)]
 struct VaultResponse<'a> {
     #[serde(default, borrow)]
-    data: Data<'a>,
+    data: TransitData<'a>,
     #[serde(default)]
     errors: Vec<String>,
 }
 
 #[derive(Deserialize, Default)]
-struct Data<'a> {
+struct TransitData<'a> {
     #[serde(default, borrow)]
     plaintext: Cow<'a, str>,
     #[serde(default, borrow)]
@@ -112,20 +112,20 @@ impl Vault {
         let token = self.token.text().await?;
         let response = client.send(&build_request(&token)?).await?;
         if response.status == StatusCode::FORBIDDEN
-            && let Some(newer) = self.token.reload_if_changed(&token).await
+            && let Some(renewed_token) = self.token.reload_if_changed(&token).await
         {
-            return client.send(&build_request(&newer)?).await;
+            return client.send(&build_request(&renewed_token)?).await;
         }
         Ok(response)
     }
 
     fn headers(&self, token: &SecretText) -> Result<HeaderMap, KeyError> {
-        let unusable = |_| {
+        let invalid_token_error = |_| {
             KeyError::Unavailable(
                 "the token contains characters that are not allowed in an HTTP header".to_owned(),
             )
         };
-        let mut token = HeaderValue::from_str(token.trim()).map_err(unusable)?;
+        let mut token = HeaderValue::from_str(token.trim()).map_err(invalid_token_error)?;
         token.set_sensitive(true);
         let mut headers = HeaderMap::new();
         headers.insert("x-vault-token", token);
@@ -141,7 +141,7 @@ impl Vault {
         &self,
         response: &'a ServiceResponse,
         key: &str,
-    ) -> Result<Data<'a>, KeyError> {
+    ) -> Result<TransitData<'a>, KeyError> {
         let data: Option<VaultResponse<'_>> = serde_json::from_slice(&response.body).ok();
         if response.status.is_success() {
             let malformed = || {

@@ -28,7 +28,7 @@ pub fn create(dir: &Path) -> io::Result<()> {
             break;
         }
         match File::open(&parent) {
-            Ok(opened) => opened.sync_all().map_err(with_path(&parent))?,
+            Ok(file) => file.sync_all().map_err(with_path(&parent))?,
             // The parent belongs to another user, who also created its entries.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             Err(error) => return Err(with_path(&parent)(error)),
@@ -55,7 +55,7 @@ pub fn create_private(dir: &Path) -> io::Result<()> {
     }
     let private = Permissions::from_mode(0o700);
     File::open(dir)
-        .and_then(|opened| opened.set_permissions(private))
+        .and_then(|file| file.set_permissions(private))
         .map_err(with_path(dir))
 }
 
@@ -89,21 +89,21 @@ mod tests {
             return;
         }
         let parent = tempfile::tempdir().unwrap();
-        let (ours, theirs, link) = (
+        let (own_dir, foreign_dir, link) = (
             parent.path().join("a"),
             parent.path().join("b"),
             parent.path().join("c"),
         );
-        create_private(&ours).unwrap();
-        fs::create_dir(&theirs).unwrap();
-        symlink(&ours, &link).unwrap();
-        for path in [&theirs, &link] {
+        create_private(&own_dir).unwrap();
+        fs::create_dir(&foreign_dir).unwrap();
+        symlink(&own_dir, &link).unwrap();
+        for path in [&foreign_dir, &link] {
             lchown(path, Some(65534), None).unwrap();
             // Accepted, because only the parent's owner could have created it.
             create_private(path).unwrap();
         }
         fs::set_permissions(parent.path(), Permissions::from_mode(0o1777)).unwrap();
-        for path in [&theirs, &link] {
+        for path in [&foreign_dir, &link] {
             assert!(
                 create_private(path)
                     .unwrap_err()
@@ -112,6 +112,6 @@ mod tests {
                 "{path:?}"
             );
         }
-        create_private(&ours).unwrap();
+        create_private(&own_dir).unwrap();
     }
 }

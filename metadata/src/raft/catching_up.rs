@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
 /// A replica that lags by at most this many entries has caught up.
-pub(super) const LAG_ENTRIES: u64 = 100;
+pub(super) const CAUGHT_UP_LAG_MAX: u64 = 100;
 /// The log is no longer retained for a replica that has its snapshot but makes no progress for this
 /// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ pub(crate) struct CatchUpTracker(Mutex<BTreeMap<u64, CatchUpProgress>>);
 /// Progress of a replica that was sent a snapshot.
 struct CatchUpProgress {
     /// The index of the last entry in the snapshot.
-    snapshot: u64,
+    snapshot_index: u64,
     /// The replica's matched index, and when it last changed.
     matched: (u64, Instant),
     /// When the snapshot transfer was interrupted, if it was.
@@ -41,7 +41,7 @@ impl CatchUpTracker {
         self.0.lock().insert(
             replica,
             CatchUpProgress {
-                snapshot,
+                snapshot_index: snapshot,
                 matched: (0, Instant::now()),
                 interrupted_at: None,
             },
@@ -62,7 +62,7 @@ impl CatchUpTracker {
     pub(super) fn min_matched(
         &self,
         matching: &BTreeMap<u64, Option<LogId>>,
-        last: u64,
+        last_index: u64,
         retained_from: u64,
         now: Instant,
     ) -> Option<u64> {
@@ -77,13 +77,13 @@ impl CatchUpTracker {
             }
             let is_abandoned = progress
                 .interrupted_at
-                .is_some_and(|since| now - since > RESUME_TIMEOUT.scaled());
-            let is_in_transfer = index < progress.snapshot && !is_abandoned;
-            let is_behind = index >= progress.snapshot
-                && index + LAG_ENTRIES < last
+                .is_some_and(|interrupted_at| now - interrupted_at > RESUME_TIMEOUT.scaled());
+            let is_in_transfer = index < progress.snapshot_index && !is_abandoned;
+            let is_behind = index >= progress.snapshot_index
+                && index + CAUGHT_UP_LAG_MAX < last_index
                 && now - progress.matched.1 < STALL_TIMEOUT.scaled();
             let is_catching_up = is_in_transfer || is_behind;
-            let is_retained = index.max(progress.snapshot) >= retained_from;
+            let is_retained = index.max(progress.snapshot_index) >= retained_from;
             if is_catching_up && !is_retained {
                 tracing::warn!(
                     replica,
@@ -95,7 +95,7 @@ impl CatchUpTracker {
         });
         replicas
             .values()
-            .map(|progress| progress.matched.0.max(progress.snapshot))
+            .map(|progress| progress.matched.0.max(progress.snapshot_index))
             .min()
     }
 }
@@ -104,25 +104,25 @@ impl CatchUpTracker {
 #[derive(Default)]
 pub(super) struct LogRetention {
     /// Log index and total bytes appended, at each checkpoint.
-    ends: VecDeque<(u64, u64)>,
+    checkpoints: VecDeque<(u64, u64)>,
     oldest_index: u64,
 }
 
 impl LogRetention {
     /// Records the current end of the log.
-    pub(super) fn record(&mut self, last: u64, appended: u64) {
-        self.ends.push_back((last, appended));
+    pub(super) fn record(&mut self, last_index: u64, appended: u64) {
+        self.checkpoints.push_back((last_index, appended));
     }
 
     /// Returns the oldest index to retain. The retained log is limited to `free_disk` bytes, so
     /// that it never takes more space than remains for everything else.
     pub(super) fn retained_from(&mut self, appended: u64, free_disk: u64) -> u64 {
         let bytes_max = free_disk.min(RETAINED_BYTES_MAX);
-        while let Some((end, appended_then)) = self.ends.front()
-            && appended - appended_then > bytes_max
+        while let Some((last_index, appended_at_checkpoint)) = self.checkpoints.front()
+            && appended - appended_at_checkpoint > bytes_max
         {
-            self.oldest_index = *end;
-            self.ends.pop_front();
+            self.oldest_index = *last_index;
+            self.checkpoints.pop_front();
         }
         self.oldest_index
     }

@@ -30,11 +30,11 @@ pub(super) fn leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
 pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
-    let is_later = metrics
+    let is_after_leaving = metrics
         .membership_config
         .log_id()
         .is_some_and(|entry| entry.index > left_at);
-    is_later
+    is_after_leaving
         && metrics
             .membership_config
             .membership()

@@ -4,7 +4,7 @@
 //! flight share the next entry or confirmation round. The queues are bounded, and overflow is
 //! rejected at once. Replies are written directly to the requesting connection.
 
-use crate::raft::catching_up::{LAG_ENTRIES, LogRetention};
+use crate::raft::catching_up::{CAUGHT_UP_LAG_MAX, LogRetention};
 use crate::raft::election::{self, has_rejoined, leader};
 use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, survey};
 use crate::raft::proposer::Proposer;
@@ -110,7 +110,7 @@ impl Group {
         let network = factory.shared();
         let left_at = log.left_at();
         let raft_config = raft_config(group, timing, left_at.is_none())?;
-        let starting = Box::pin(Raft::new(
+        let start_future = Box::pin(Raft::new(
             replica,
             Arc::new(raft_config),
             factory,
@@ -120,7 +120,7 @@ impl Group {
         let raft = network
             .supervisor
             .clone()
-            .run(starting)
+            .run(start_future)
             .await
             .map_err(|error| GroupError::Start(error.into()))?;
         let liveness = GroupLiveness::start(
@@ -129,8 +129,8 @@ impl Group {
             machine.applied(),
             timing,
         );
-        let (commands, waiting_commands) = mpsc::channel(QUEUE_MAX);
-        let (reads, waiting_reads) = mpsc::channel(QUEUE_MAX);
+        let (commands, command_receiver) = mpsc::channel(QUEUE_MAX);
+        let (reads, read_receiver) = mpsc::channel(QUEUE_MAX);
         let commit_latency = Arc::<Histogram>::default();
         let proposer = Proposer {
             group,
@@ -145,8 +145,8 @@ impl Group {
             cluster_query_handler,
         };
         let tasks = vec![
-            tokio::spawn(proposer.run(waiting_commands)),
-            tokio::spawn(reader.run(waiting_reads)),
+            tokio::spawn(proposer.run(command_receiver)),
+            tokio::spawn(reader.run(read_receiver)),
             tokio::spawn(survey(raft.clone(), Arc::clone(&network), replica, timing)),
             tokio::spawn(election::run_elections(
                 raft.clone(),
@@ -351,13 +351,13 @@ impl Group {
         if self.is_paused() {
             return None;
         }
-        let failed = self.liveness.failure();
+        let failure = self.liveness.failure();
         // Tasks exit only when the group stops, or on a panic.
-        let has_ended =
+        let has_task_exited =
             || self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadCoreIgnored);
-        let ended = || has_ended().then(|| "a task exited unexpectedly".to_owned());
-        failed
-            .or_else(ended)
+        let task_exit_error = || has_task_exited().then(|| "a task exited unexpectedly".to_owned());
+        failure
+            .or_else(task_exit_error)
             .map(|error| format!("Raft group {}: {error}", self.id.0))
     }
 
@@ -368,7 +368,7 @@ impl Group {
 
     /// Checkpoints the table if enough has been appended, and purges the log below the checkpoint.
     /// Entries after `needed` are kept.
-    pub(crate) async fn checkpoint_if_due(&self, needed: Option<u64>) {
+    pub(crate) async fn checkpoint_if_due(&self, needed_index: Option<u64>) {
         let mut checkpoint = self.last_checkpoint.lock().await;
         let (applied, last_checkpoint) = {
             let metrics = self.raft.metrics();
@@ -379,20 +379,20 @@ impl Group {
             )
         };
         let bytes = self.log.appended_bytes();
-        let due = applied.saturating_sub(last_checkpoint.max(checkpoint.applied))
+        let is_due = applied.saturating_sub(last_checkpoint.max(checkpoint.applied))
             >= CHECKPOINT_ENTRIES
             || (bytes - checkpoint.bytes >= CHECKPOINT_BYTES && applied > last_checkpoint);
-        if due && self.raft.trigger().snapshot().await.is_ok() {
+        if is_due && self.raft.trigger().snapshot().await.is_ok() {
             (checkpoint.applied, checkpoint.bytes) = (applied, bytes);
             checkpoint.retention.record(applied, bytes);
         }
-        self.purge(bytes, &mut checkpoint, needed).await;
+        self.purge(bytes, &mut checkpoint, needed_index).await;
     }
 
     /// Purges the log below the last checkpoint, except for the newest entries and those that
     /// catching-up replicas need.
-    async fn purge(&self, bytes: u64, checkpoint: &mut LastCheckpoint, needed: Option<u64>) {
-        let (purged, upto, min_matched) = {
+    async fn purge(&self, bytes: u64, checkpoint: &mut LastCheckpoint, needed_index: Option<u64>) {
+        let (purged, purge_index, min_matched) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
@@ -417,11 +417,11 @@ impl Group {
                 min_matched,
             )
         };
-        let upto = upto
+        let purge_index = purge_index
             .min(min_matched.unwrap_or(u64::MAX))
-            .min(needed.unwrap_or(u64::MAX));
-        if upto > purged {
-            let _ = self.raft.trigger().purge_log(upto).await;
+            .min(needed_index.unwrap_or(u64::MAX));
+        if purge_index > purged {
+            let _ = self.raft.trigger().purge_log(purge_index).await;
         }
     }
 
@@ -469,7 +469,7 @@ fn raft_config(
         install_snapshot_timeout: 10_000,
         enable_elect: may_campaign,
         max_payload_entries: ENTRIES_PER_MESSAGE,
-        replication_lag_threshold: LAG_ENTRIES,
+        replication_lag_threshold: CAUGHT_UP_LAG_MAX,
         snapshot_policy: SnapshotPolicy::Never,
         // Only `Group::purge` purges the log.
         max_in_snapshot_log_to_keep: u64::MAX,

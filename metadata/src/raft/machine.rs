@@ -6,7 +6,7 @@
 //! no copy; data is streamed from a frozen view only when a replica needs it. All of this runs on
 //! blocking threads.
 
-use crate::raft::tables::{APPLIED, MEMBERSHIP, Tables, raft_row};
+use crate::raft::tables::{APPLIED_KEY, MEMBERSHIP_KEY, Tables, read_raft_row};
 use crate::raft_types::{
     Entry, LogId, Replies, SnapshotMeta, SnapshotStream, StorageError, StoredMembership, TypeConfig,
 };
@@ -28,7 +28,7 @@ pub(crate) struct StateMachine {
     group: MetaGroupId,
     tables: Arc<Tables>,
     /// Path of the file for an incoming snapshot.
-    incoming: PathBuf,
+    incoming_snapshot_path: PathBuf,
     /// The index of the last applied entry.
     applied: Arc<watch::Sender<u64>>,
     /// Archive for applied entries.
@@ -41,7 +41,7 @@ impl StateMachine {
     pub(crate) fn open(group: MetaGroupId, tables: Tables, dir: &Path) -> Result<Self, TableError> {
         if matches!(tables, Tables::Index(_))
             && tables
-                .read(|table| raft_row::<LogId>(table, APPLIED))?
+                .read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?
                 .is_none()
         {
             let changes = tables.read(|table| {
@@ -53,14 +53,14 @@ impl StateMachine {
         }
         tables.checkpoint()?;
         // Read everything that openraft needs at startup, to detect damage now.
-        tables.read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP))?;
-        let applied = tables.read(|table| raft_row::<LogId>(table, APPLIED))?;
+        tables.read(|table| read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY))?;
+        let applied = tables.read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
         let applied = watch::Sender::new(applied.map_or(0, |log_id| log_id.index));
         let incoming = dir.join(format!("incoming-{}.snapshot", group.0));
         Ok(Self {
             group,
             tables: Arc::new(tables),
-            incoming,
+            incoming_snapshot_path: incoming,
             applied: Arc::new(applied),
             archive: None,
         })
@@ -80,7 +80,7 @@ impl StateMachine {
         read: impl FnOnce(&dyn Table, u64) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
         self.tables.read(|table| {
-            let applied = raft_row::<LogId>(table, APPLIED)?;
+            let applied = read_raft_row::<LogId>(table, APPLIED_KEY)?;
             read(table, applied.map_or(0, |log_id| log_id.index))
         })
     }
@@ -89,14 +89,14 @@ impl StateMachine {
     /// on every replica. Blocks while it scans a frozen view.
     pub(crate) fn digest(&self) -> Result<(u64, [u8; 16]), TableError> {
         let table = self.tables.freeze()?;
-        let applied = raft_row::<LogId>(&*table, APPLIED)?;
+        let applied = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
         Ok((applied.map_or(0, |log_id| log_id.index), digest(&*table)?))
     }
 
     /// Returns an immutable view and its last applied index. Blocks.
     pub(crate) fn freeze(&self) -> Result<(Box<dyn Table + Send>, u64), TableError> {
         let table = self.tables.freeze()?;
-        let applied = raft_row::<LogId>(&*table, APPLIED)?;
+        let applied = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
         Ok((table, applied.map_or(0, |log_id| log_id.index)))
     }
 
@@ -112,30 +112,30 @@ impl StateMachine {
 
     /// Returns the id of the last applied entry. Blocks.
     pub(crate) fn last_applied(&self) -> Result<Option<LogId>, TableError> {
-        self.tables.read(|table| raft_row(table, APPLIED))
+        self.tables.read(|table| read_raft_row(table, APPLIED_KEY))
     }
 
     /// Whether the group has other voters, which may respond when this replica cannot. Blocks.
     pub(crate) fn has_other_voters(&self) -> bool {
         let membership = self
             .tables
-            .read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP));
+            .read(|table| read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY));
         membership.is_ok_and(|stored| stored.is_some_and(|stored| stored.voter_ids().count() > 1))
     }
 
     /// Creates the file for an incoming snapshot. Blocks.
     pub(crate) fn create_snapshot_file(&self) -> std::io::Result<SnapshotStream> {
-        SnapshotStream::incoming(&self.incoming)
+        SnapshotStream::incoming(&self.incoming_snapshot_path)
     }
 
     fn apply_all(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
-        let last = entries.last().map(|entry| entry.log_id.index);
+        let last_index = entries.last().map(|entry| entry.log_id.index);
         if let Some(archive) = &self.archive {
             archive.append(&entries);
         }
         let replies = self.tables.apply(entries)?;
-        if let Some(last) = last {
-            self.applied.send_replace(last);
+        if let Some(last_index) = last_index {
+            self.applied.send_replace(last_index);
         }
         Ok(replies)
     }
@@ -143,8 +143,9 @@ impl StateMachine {
     /// Wraps a frozen view of the tables as a snapshot, without reading it yet.
     fn frozen_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let table = self.tables.freeze()?;
-        let last_log_id: Option<LogId> = raft_row(&*table, APPLIED)?;
-        let last_membership: StoredMembership = raft_row(&*table, MEMBERSHIP)?.unwrap_or_default();
+        let last_log_id: Option<LogId> = read_raft_row(&*table, APPLIED_KEY)?;
+        let last_membership: StoredMembership =
+            read_raft_row(&*table, MEMBERSHIP_KEY)?.unwrap_or_default();
         let last = last_log_id.map_or_else(String::new, |last| last.to_string());
         let meta = SnapshotMeta {
             last_log_id,
@@ -162,7 +163,7 @@ impl StateMachine {
     }
 
     /// openraft purges the log up to the returned snapshot, so it must be durable.
-    fn build(&self) -> Result<Snapshot<TypeConfig>, TableError> {
+    fn checkpoint_and_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let frozen_snapshot = self.frozen_snapshot()?;
         self.tables.checkpoint()?;
         Ok(frozen_snapshot)
@@ -173,13 +174,13 @@ impl StateMachine {
         self.tables.checkpoint()?;
         let applied = self
             .tables
-            .read(|table| raft_row::<LogId>(table, APPLIED))?;
+            .read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
         self.applied
             .send_replace(applied.map_or(0, |log_id| log_id.index));
         Ok(())
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         verb: ErrorVerb,
         work: impl FnOnce(Self) -> Result<T, TableError> + Send + 'static,
@@ -200,11 +201,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        self.blocking(ErrorVerb::Read, |this| {
+        self.run_blocking(ErrorVerb::Read, |this| {
             this.tables.read(|table| {
                 Ok((
-                    raft_row(table, APPLIED)?,
-                    raft_row(table, MEMBERSHIP)?.unwrap_or_default(),
+                    read_raft_row(table, APPLIED_KEY)?,
+                    read_raft_row(table, MEMBERSHIP_KEY)?.unwrap_or_default(),
                 ))
             })
         })
@@ -217,7 +218,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.blocking(ErrorVerb::Write, move |this| this.apply_all(entries))
+        self.run_blocking(ErrorVerb::Write, move |this| this.apply_all(entries))
             .await
     }
 
@@ -226,7 +227,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotStream>, StorageError> {
-        self.blocking(ErrorVerb::Write, |this| {
+        self.run_blocking(ErrorVerb::Write, |this| {
             Ok(Box::new(this.create_snapshot_file()?))
         })
         .await
@@ -237,18 +238,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _: &SnapshotMeta,
         snapshot: Box<SnapshotStream>,
     ) -> Result<(), StorageError> {
-        self.blocking(ErrorVerb::Write, move |this| this.install(*snapshot))
+        self.run_blocking(ErrorVerb::Write, move |this| this.install(*snapshot))
             .await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        self.blocking(ErrorVerb::Read, |this| this.current_snapshot())
+        self.run_blocking(ErrorVerb::Read, |this| this.current_snapshot())
             .await
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
-        self.blocking(ErrorVerb::Write, |this| this.build()).await
+        self.run_blocking(ErrorVerb::Write, |this| this.checkpoint_and_snapshot())
+            .await
     }
 }

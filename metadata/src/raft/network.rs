@@ -53,8 +53,8 @@ type PeerMap = BTreeMap<(u64, HostPort), (u128, Arc<Peer>)>;
 struct Peer {
     link: Arc<Link>,
     /// For large batches of entries.
-    bulk: Link,
-    limit: SizeLimit,
+    bulk_link: Link,
+    size_limit: SizeLimit,
 }
 
 impl Peer {
@@ -62,8 +62,8 @@ impl Peer {
         let link = || Link::new(address.clone(), identity.clone(), expected);
         Arc::new(Self {
             link: Arc::new(link()),
-            bulk: link(),
-            limit: SizeLimit::default(),
+            bulk_link: link(),
+            size_limit: SizeLimit::default(),
         })
     }
 }
@@ -110,8 +110,8 @@ impl PeerLinks {
         };
         let incarnation = replica.incarnation;
         let mut peers = self.peers.lock();
-        if let Some((found, peer)) = peers.get(&(id, address.clone()))
-            && *found == incarnation
+        if let Some((known_incarnation, peer)) = peers.get(&(id, address.clone()))
+            && *known_incarnation == incarnation
         {
             return Ok(Arc::clone(peer));
         }
@@ -254,8 +254,8 @@ impl Client {
     ) {
         match response {
             AppendEntriesResponse::Success => self.acknowledged = self.acknowledged.max(last),
-            AppendEntriesResponse::PartialSuccess(upto) => {
-                self.acknowledged = self.acknowledged.max(*upto);
+            AppendEntriesResponse::PartialSuccess(matched) => {
+                self.acknowledged = self.acknowledged.max(*matched);
             }
             AppendEntriesResponse::Conflict if prev <= self.acknowledged => tracing::warn!(
                 group = self.shared.group,
@@ -604,7 +604,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut client = Client::new(2, Ok(peer), shared(dir.path()));
         let mut send = async |number: u8| {
-            let (chunks, arriving) = tokio::sync::mpsc::channel(3);
+            let (chunks, chunk_receiver) = tokio::sync::mpsc::channel(3);
             for part in 0..3 {
                 chunks
                     .send(Ok(Bytes::from(vec![number + part; 10])))
@@ -618,7 +618,7 @@ mod tests {
             };
             let snapshot = Snapshot {
                 meta,
-                snapshot: Box::new(SnapshotStream::from_chunks(arriving)),
+                snapshot: Box::new(SnapshotStream::from_chunks(chunk_receiver)),
             };
             let option = RPCOption::new(TIMEOUT);
             client
@@ -720,16 +720,18 @@ mod tests {
     #[test]
     fn groups_with_different_peer_addresses_keep_their_connections() {
         let links = PeerLinks::new(identity(), BTreeMap::new());
-        let at = |port: u16| {
+        let link_to_port = |port: u16| {
             let replica = Replica {
                 address: format!("127.0.0.1:{port}"),
                 incarnation: 1,
             };
             links.link(3, &replica).unwrap()
         };
-        let (one, other) = (at(1), at(2));
-        assert!(!Arc::ptr_eq(&one, &other));
-        assert!(Arc::ptr_eq(&one, &at(1)) && Arc::ptr_eq(&other, &at(2)));
+        let (first_link, other) = (link_to_port(1), link_to_port(2));
+        assert!(!Arc::ptr_eq(&first_link, &other));
+        assert!(
+            Arc::ptr_eq(&first_link, &link_to_port(1)) && Arc::ptr_eq(&other, &link_to_port(2))
+        );
     }
 
     #[tokio::test]
@@ -738,7 +740,7 @@ mod tests {
         let shared = shared(dir.path());
         *shared.vote.lock() = Some(Vote::new(2, 3));
         let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), shared);
-        let mut sent = async |vote| {
+        let mut attempts_send = async |vote| {
             let rpc = AppendEntriesRequest {
                 vote,
                 prev_log_id: None,
@@ -751,7 +753,7 @@ mod tests {
                 .unwrap_err();
             !error.to_string().contains("another leader")
         };
-        assert!(!sent(Vote::new_committed(1, 1)).await);
-        assert!(sent(Vote::new_committed(2, 3)).await);
+        assert!(!attempts_send(Vote::new_committed(1, 1)).await);
+        assert!(attempts_send(Vote::new_committed(2, 3)).await);
     }
 }

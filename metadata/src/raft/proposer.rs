@@ -4,7 +4,7 @@
 //! Commands are opaque here, except that undecodable ones are never proposed.
 
 use crate::raft::election::leader;
-use crate::raft::reply::{fail, respond, respond_and_flush};
+use crate::raft::reply::{fail_all, respond, respond_and_flush};
 use crate::raft::{CommandReply, ReplyTo, RequestError};
 use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
 use bytes::Bytes;
@@ -30,24 +30,24 @@ pub(super) struct Proposer {
 impl Proposer {
     /// Runs until the group stops.
     pub(super) async fn run(self, mut queue: mpsc::Receiver<(Bytes, ReplyTo)>) {
-        let mut waiting = Vec::new();
+        let mut pending = Vec::new();
         loop {
-            let capacity = COMMANDS_PER_ENTRY_MAX.saturating_sub(waiting.len()).max(1);
-            if waiting.is_empty() {
-                if queue.recv_many(&mut waiting, capacity).await == 0 {
+            let capacity = COMMANDS_PER_ENTRY_MAX.saturating_sub(pending.len()).max(1);
+            if pending.is_empty() {
+                if queue.recv_many(&mut pending, capacity).await == 0 {
                     return;
                 }
             } else {
-                while waiting.len() < COMMANDS_PER_ENTRY_MAX
-                    && let Ok(next) = queue.try_recv()
+                while pending.len() < COMMANDS_PER_ENTRY_MAX
+                    && let Ok(command) = queue.try_recv()
                 {
-                    waiting.push(next);
+                    pending.push(command);
                 }
             }
             let mut batch = BatchBuilder::new();
-            let mut senders = Vec::with_capacity(waiting.len());
+            let mut senders = Vec::with_capacity(pending.len());
             let mut deferred = Vec::new();
-            for (envelope, reply) in waiting.drain(..) {
+            for (envelope, reply) in pending.drain(..) {
                 if !deferred.is_empty() {
                     deferred.push((envelope, reply));
                 } else if !self.is_decodable(&envelope) {
@@ -59,7 +59,7 @@ impl Proposer {
                     deferred.push((envelope, reply));
                 }
             }
-            waiting = deferred;
+            pending = deferred;
             if !senders.is_empty() {
                 self.propose(batch, senders).await;
             }
@@ -82,38 +82,38 @@ impl Proposer {
     }
 
     async fn propose(&self, batch: BatchBuilder, senders: Vec<ReplyTo>) {
-        let mut touched = Vec::new();
+        let mut to_flush = Vec::new();
         let mut metrics = self.raft.server_metrics();
         let (vote, redirect) = {
             let current = metrics.borrow();
             (current.vote, not_leader_error(&current))
         };
         if let Some(redirect) = redirect {
-            fail(self.group.0, senders, &redirect, &mut touched);
-            for outbox in touched {
+            fail_all(self.group.0, senders, &redirect, &mut to_flush);
+            for outbox in to_flush {
                 outbox.schedule_flush();
             }
             return;
         }
         let started = Instant::now();
-        let written = tokio::select! {
+        let write_result = tokio::select! {
             biased;
-            written = self.raft.client_write(batch.build()) => written.ok(),
+            write_result = self.raft.client_write(batch.build()) => write_result.ok(),
             // openraft may never respond after a leader change: a snapshot may replace the entry,
             // or this replica may have left the group.
             _ = metrics.wait_for(|current| current.vote != vote || current.state != ServerState::Leader) => None,
         };
-        if written.is_some() {
+        if write_result.is_some() {
             self.commit_latency.record(started.elapsed());
         }
-        match written.map(|written| written.data) {
+        match write_result.map(|write_result| write_result.data) {
             Some(Replies::Index(replies)) => {
                 for (sender, reply) in senders.into_iter().zip(replies) {
                     respond(
                         self.group.0,
                         sender,
                         Ok(CommandReply::Index(reply)),
-                        &mut touched,
+                        &mut to_flush,
                     );
                 }
             }
@@ -123,20 +123,20 @@ impl Proposer {
                         self.group.0,
                         sender,
                         Ok(CommandReply::Cluster(reply, fence)),
-                        &mut touched,
+                        &mut to_flush,
                     );
                 }
             }
             // The outcome is unknown even if openraft reports another leader: an entry truncated
             // from this log may survive in another, and be committed later.
-            Some(Replies::None) | None => fail(
+            Some(Replies::None) | None => fail_all(
                 self.group.0,
                 senders,
                 &RequestError::OutcomeUnknown,
-                &mut touched,
+                &mut to_flush,
             ),
         }
-        for outbox in touched {
+        for outbox in to_flush {
             outbox.try_flush();
         }
     }

@@ -6,7 +6,7 @@
 //! few separate threads serve them and clients never wait behind them.
 
 use crate::raft::network::GroupLiveness;
-use crate::raft::reply::{enqueue_read_response, enqueue_response, touch};
+use crate::raft::reply::{enqueue_read_response, enqueue_response, mark_for_flush};
 use crate::raft::{ReadReply, RequestError, StateMachine};
 use crate::raft_types::{Raft, Replica};
 use crate::state::query_index;
@@ -84,41 +84,41 @@ impl Reader {
             machine,
             cluster_query_handler,
         } = self;
-        let (background, waiting) = mpsc::channel(BACKGROUND_QUEUE_MAX);
+        let (background, background_receiver) = mpsc::channel(BACKGROUND_QUEUE_MAX);
         let executor = ReadExecutor {
             group: group.0,
             machine,
             cluster_query_handler,
         };
         tokio::select! {
-            () = confirm((&raft, &liveness), queue, &executor, &background) => {}
-            () = executor.serve_background(waiting) => {}
+            () = confirm_and_dispatch((&raft, &liveness), queue, &executor, &background) => {}
+            () = executor.serve_background(background_receiver) => {}
         }
     }
 }
 
 /// Confirms leadership for each round of reads, and then dispatches or rejects them.
-async fn confirm(
+async fn confirm_and_dispatch(
     (raft, liveness): (&Raft, &GroupLiveness),
     mut queue: mpsc::Receiver<PendingRead>,
     executor: &ReadExecutor,
     background: &mpsc::Sender<QueuedRead>,
 ) {
-    let mut waiting = Vec::new();
-    while queue.recv_many(&mut waiting, READS_PER_ROUND_MAX).await > 0 {
-        let round = std::mem::take(&mut waiting);
+    let mut pending = Vec::new();
+    while queue.recv_many(&mut pending, READS_PER_ROUND_MAX).await > 0 {
+        let round = std::mem::take(&mut pending);
         if is_planted(Bug::FollowerRead) {
             executor.dispatch(round, background);
             continue;
         }
-        let confirmed = async {
+        let confirmation = async {
             if liveness.confirm_leadership().await {
                 Ok(())
             } else {
                 raft.ensure_linearizable().await.map(drop)
             }
         };
-        match tokio::time::timeout(ROUND_TIMEOUT.scaled(), confirmed).await {
+        match tokio::time::timeout(ROUND_TIMEOUT.scaled(), confirmation).await {
             Ok(Ok(())) => executor.dispatch(round, background),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward)))) => {
                 executor.reject(round, &not_leader(forward));
@@ -153,13 +153,13 @@ impl ReadExecutor {
 
     /// Executes each read separately, so that no response waits for another. Reads whose callers
     /// have timed out are rejected, since they will be retried.
-    async fn serve_background(&self, mut waiting: mpsc::Receiver<QueuedRead>) {
+    async fn serve_background(&self, mut receiver: mpsc::Receiver<QueuedRead>) {
         let threads = Arc::new(Semaphore::new(BACKGROUND_THREADS));
-        while let Some((since, read)) = waiting.recv().await {
+        while let Some((queued_at, read)) = receiver.recv().await {
             let Ok(permit) = Arc::clone(&threads).acquire_owned().await else {
                 return;
             };
-            if since.elapsed() > ATTEMPT_TIMEOUT.scaled() {
+            if queued_at.elapsed() > ATTEMPT_TIMEOUT.scaled() {
                 self.reject(vec![read], &RequestError::Busy);
                 continue;
             }
@@ -173,7 +173,7 @@ impl ReadExecutor {
 
     /// Executes the reads and sends their responses. Blocks.
     fn respond(&self, round: Vec<PendingRead>) {
-        let mut touched: Vec<Arc<Outbox>> = Vec::new();
+        let mut to_flush: Vec<Arc<Outbox>> = Vec::new();
         for (
             query,
             ReadReply {
@@ -213,9 +213,9 @@ impl ReadExecutor {
                     });
                 }
             }
-            touch(&mut touched, outbox);
+            mark_for_flush(&mut to_flush, outbox);
         }
-        for outbox in touched {
+        for outbox in to_flush {
             outbox.try_flush();
         }
     }
@@ -332,11 +332,11 @@ mod tests {
         assert_eq!(next().await, (1, Kind::Done));
 
         let (background, waiting) = mpsc::channel(2);
-        let long_ago = Instant::now()
+        let expired_at = Instant::now()
             .checked_sub(2 * ATTEMPT_TIMEOUT.scaled())
             .unwrap();
         background
-            .try_send((long_ago, background_read(4)))
+            .try_send((expired_at, background_read(4)))
             .map_err(drop)
             .unwrap();
         background

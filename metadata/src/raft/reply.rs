@@ -94,21 +94,21 @@ pub(crate) fn enqueue_read_response<T: Serialize>(
     }
 }
 
-pub(super) fn fail(
+pub(super) fn fail_all(
     group: u16,
     senders: Vec<ReplyTo>,
     failure: &RequestError,
-    touched: &mut Vec<Arc<Outbox>>,
+    to_flush: &mut Vec<Arc<Outbox>>,
 ) {
     for sender in senders {
-        respond(group, sender, Err(failure.clone()), touched);
+        respond(group, sender, Err(failure.clone()), to_flush);
     }
 }
 
 pub(super) fn respond_and_flush(group: u16, reply: ReplyTo, outcome: Outcome) {
-    let mut touched = Vec::new();
-    respond(group, reply, outcome, &mut touched);
-    for outbox in touched {
+    let mut to_flush = Vec::new();
+    respond(group, reply, outcome, &mut to_flush);
+    for outbox in to_flush {
         outbox.schedule_flush();
     }
 }
@@ -119,7 +119,7 @@ pub(super) fn respond(
     group: u16,
     reply: ReplyTo,
     outcome: Outcome,
-    touched: &mut Vec<Arc<Outbox>>,
+    to_flush: &mut Vec<Arc<Outbox>>,
 ) {
     match reply {
         ReplyTo::Local(sender) => {
@@ -137,14 +137,14 @@ pub(super) fn respond(
                     outbox.enqueue(|out| failure.write(out, id, group));
                 }
             }
-            touch(touched, outbox);
+            mark_for_flush(to_flush, outbox);
         }
     }
 }
 
-pub(super) fn touch(touched: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
-    if !touched.iter().any(|other| Arc::ptr_eq(other, &outbox)) {
-        touched.push(outbox);
+pub(super) fn mark_for_flush(to_flush: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
+    if !to_flush.iter().any(|other| Arc::ptr_eq(other, &outbox)) {
+        to_flush.push(outbox);
     }
 }
 

@@ -21,8 +21,8 @@ use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, IndexCommand};
 
 /// Maximum number of entries applied per table commit.
 const ENTRIES_PER_COMMIT: usize = 128;
-pub(super) const APPLIED: &[u8] = b"applied";
-pub(super) const MEMBERSHIP: &[u8] = b"membership";
+pub(super) const APPLIED_KEY: &[u8] = b"applied";
+pub(super) const MEMBERSHIP_KEY: &[u8] = b"membership";
 
 pub(crate) enum Tables {
     Cluster(SledStore),
@@ -37,7 +37,7 @@ impl Tables {
         dir: &Path,
     ) -> Result<Self, TableError> {
         Ok(if group == 0 {
-            let (sled, sync) = database.shared();
+            let (sled, sync) = database.shared_handle();
             Self::Cluster(SledStore::open(sled, "cluster", sync)?)
         } else {
             Self::Index(FjallStore::open(&tables_dir(dir, group))?)
@@ -93,7 +93,7 @@ impl Tables {
                     replies.push(self.apply_entry(&mut overlay, &entry)?);
                     last = Some(entry.log_id);
                 }
-                overlay.put(Space::Raft, APPLIED.to_vec(), encode(&last)?);
+                overlay.put(Space::Raft, APPLIED_KEY.to_vec(), encode(&last)?);
                 Ok(overlay.into_changes())
             })?;
             let last = last.map_or(first, |last| last.index);
@@ -122,7 +122,7 @@ impl Tables {
             EntryPayload::Blank => Ok(Replies::None),
             EntryPayload::Membership(membership) => {
                 let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
-                table.put(Space::Raft, MEMBERSHIP.to_vec(), encode(&Some(stored))?);
+                table.put(Space::Raft, MEMBERSHIP_KEY.to_vec(), encode(&Some(stored))?);
                 Ok(Replies::None)
             }
             EntryPayload::Normal(batch) => match *self {
@@ -140,11 +140,11 @@ impl Tables {
     }
     /// Whether another reference to the tables, or a view of them, still exists.
     pub(crate) fn is_in_use(self: &Arc<Self>) -> bool {
-        let is_viewed = match &**self {
+        let has_readers = match &**self {
             Self::Cluster(_) => false,
             Self::Index(store) => store.has_readers(),
         };
-        is_viewed || Arc::strong_count(self) > 1
+        has_readers || Arc::strong_count(self) > 1
     }
     pub(crate) fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         match self {
@@ -219,12 +219,12 @@ fn apply_each<C: DeserializeOwned, R>(
 
 /// Returns the id of the last entry applied to the tables.
 pub(crate) fn applied(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, TableError> {
-    raft_row(table, APPLIED)
+    read_raft_row(table, APPLIED_KEY)
 }
 
 /// Returns the members and their addresses, as of the last applied entry.
 pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, String>, TableError> {
-    let stored = raft_row::<StoredMembership>(table, MEMBERSHIP)?.unwrap_or_default();
+    let stored = read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY)?.unwrap_or_default();
     Ok(stored
         .membership()
         .nodes()
@@ -239,12 +239,12 @@ pub(crate) fn change_members(
     voters: BTreeSet<u64>,
     members: &BTreeMap<u64, Replica>,
 ) -> Result<LogId, TableError> {
-    let applied = raft_row::<LogId>(table, APPLIED)?;
+    let applied = read_raft_row::<LogId>(table, APPLIED_KEY)?;
     let applied = applied
         .ok_or_else(|| TableError::Corrupt("the tables have no applied log entry".into()))?;
     let membership = Membership::new(vec![voters], members.clone());
     let stored = StoredMembership::new(Some(applied), membership);
-    table.put(Space::Raft, MEMBERSHIP.to_vec(), encode(&Some(stored))?);
+    table.put(Space::Raft, MEMBERSHIP_KEY.to_vec(), encode(&Some(stored))?);
     Ok(applied)
 }
 
@@ -253,7 +253,7 @@ fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
 }
 
 /// Reads one of Raft's own rows.
-pub(super) fn raft_row<T: DeserializeOwned>(
+pub(super) fn read_raft_row<T: DeserializeOwned>(
     table: &(impl Table + ?Sized),
     key: &[u8],
 ) -> Result<Option<T>, TableError> {

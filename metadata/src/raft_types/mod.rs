@@ -48,7 +48,7 @@ pub struct Replica {
 }
 
 /// Stored format version of a batch.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const FORMAT_BYTES: usize = 1;
 const LENGTH_BYTES: usize = 4;
 /// Bytes reserved for the log id and framing around a batch.
@@ -71,7 +71,7 @@ impl Batch {
     /// Iterates over the envelopes. On malformed data it yields an error and ends.
     pub(crate) fn envelopes(&self) -> impl Iterator<Item = Result<Bytes, MalformedBatch>> + '_ {
         let mut rest = match self.0.split_first() {
-            Some((&FORMAT, _)) => Some(self.0.slice(FORMAT_BYTES..)),
+            Some((&FORMAT_VERSION, _)) => Some(self.0.slice(FORMAT_BYTES..)),
             _ => None,
         };
         let mut failed = rest.is_none();
@@ -80,11 +80,11 @@ impl Batch {
                 return Some(Err(MalformedBatch));
             }
             let remaining = rest.as_mut().filter(|remaining| !remaining.is_empty())?;
-            let taken = take_envelope(remaining);
-            if taken.is_none() {
+            let envelope = take_envelope(remaining);
+            if envelope.is_none() {
                 rest = None;
             }
-            Some(taken.ok_or(MalformedBatch))
+            Some(envelope.ok_or(MalformedBatch))
         })
     }
 }
@@ -106,7 +106,7 @@ pub(crate) struct BatchBuilder(BytesMut);
 impl BatchBuilder {
     pub(crate) fn new() -> Self {
         let mut bytes = BytesMut::with_capacity(4 << 10);
-        bytes.put_u8(FORMAT);
+        bytes.put_u8(FORMAT_VERSION);
         Self(bytes)
     }
 

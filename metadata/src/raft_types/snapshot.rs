@@ -57,13 +57,13 @@ impl SnapshotStream {
     /// Creates a file for an incoming snapshot and unlinks it at once, so that a concurrent
     /// transfer gets its own file and none is left behind. Blocks.
     pub(crate) fn incoming(path: &Path) -> io::Result<Self> {
-        remove(path)?;
+        remove_if_exists(path)?;
         let file = File::options()
             .read(true)
             .write(true)
             .create_new(true)
             .open(path)?;
-        remove(path)?;
+        remove_if_exists(path)?;
         Ok(Self(Inner::File(file)))
     }
 
@@ -122,7 +122,7 @@ impl SnapshotStream {
     }
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -148,12 +148,12 @@ impl ChunkWriter {
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(CHUNK_BYTES - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..taken]);
+        let copied_bytes = bytes.len().min(CHUNK_BYTES - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..copied_bytes]);
         if self.buffer.len() == CHUNK_BYTES {
             self.send()?;
         }
-        Ok(taken)
+        Ok(copied_bytes)
     }
     fn flush(&mut self) -> io::Result<()> {
         self.send()

@@ -63,15 +63,18 @@ impl RowCursor<'_> {
     /// Returns the next row's stripe id. Writes pending corrections before it reads a new page.
     fn peek(&mut self) -> Result<Option<StripeId>, TableError> {
         if self.buffered.is_empty() && !self.is_done {
-            self.write()?;
-            self.buffered = self.tables.read(|table| page(table, self.after))?.into();
+            self.write_corrections()?;
+            self.buffered = self
+                .tables
+                .read(|table| read_page(table, self.after))?
+                .into();
             self.after = self.buffered.back().map(|last| last.id);
             self.is_done = self.buffered.is_empty();
         }
         Ok(self.buffered.front().map(|row| row.id))
     }
 
-    fn write(&mut self) -> Result<(), TableError> {
+    fn write_corrections(&mut self) -> Result<(), TableError> {
         let corrected = std::mem::take(&mut self.corrected);
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
@@ -92,7 +95,7 @@ pub(super) fn compare(
     on_mismatch: &mut dyn FnMut(Mismatch),
     totals: &mut Comparison,
 ) -> Result<(), RestoreError> {
-    let rows = |(group, tables)| RowCursor {
+    let cursor = |(group, tables)| RowCursor {
         group,
         tables,
         buffered: VecDeque::new(),
@@ -100,24 +103,26 @@ pub(super) fn compare(
         is_done: false,
         corrected: Vec::new(),
     };
-    let mut all: Vec<RowCursor<'_>> = (1..).map(MetaGroupId).zip(groups).map(rows).collect();
+    let mut cursors: Vec<RowCursor<'_>> = (1..).map(MetaGroupId).zip(groups).map(cursor).collect();
     loop {
-        let mut next: Option<StripeId> = None;
-        for rows in &mut all {
-            let stripe = rows
+        let mut next_stripe: Option<StripeId> = None;
+        for cursor in &mut cursors {
+            let stripe = cursor
                 .peek()
-                .map_err(|error| group_error(rows.group.0, error))?;
-            next = next.into_iter().chain(stripe).min();
+                .map_err(|error| group_error(cursor.group.0, error))?;
+            next_stripe = next_stripe.into_iter().chain(stripe).min();
         }
-        report_unknown_stripes(groups, next, inventory, on_mismatch, totals)?;
-        let Some(stripe) = next else { return Ok(()) };
+        report_unknown_stripes(groups, next_stripe, inventory, on_mismatch, totals)?;
+        let Some(stripe) = next_stripe else {
+            return Ok(());
+        };
         let mut shards = Vec::new();
         while let Some(shard) = inventory.next_if(|shard| shard.stripe == stripe) {
             shards.push(shard);
         }
         let mut is_counted = false;
-        for rows in &mut all {
-            let Some(row) = rows.buffered.pop_front_if(|row| row.id == stripe) else {
+        for cursor in &mut cursors {
+            let Some(row) = cursor.buffered.pop_front_if(|row| row.id == stripe) else {
                 continue;
             };
             let mut discarded = Comparison::default();
@@ -134,7 +139,7 @@ pub(super) fn compare(
             }
             is_counted = true;
             if overrides != row.overrides {
-                rows.corrected.push((row, overrides));
+                cursor.corrected.push((row, overrides));
             }
         }
     }
@@ -150,25 +155,29 @@ fn locate_shards(
 ) -> (Vec<Override>, usize) {
     let (mut overrides, mut readable) = (Vec::new(), 0);
     for index in ShardIndex::all() {
-        let holds = |target: TargetId| {
+        let holds_shard = |target: TargetId| {
             let digest = row.digests.get(index.get());
             shards.iter().any(|shard| {
                 (shard.index, shard.target) == (index, target) && Some(&shard.digest) == digest
             })
         };
-        let found = shards
+        let found_disk = shards
             .iter()
             .map(|shard| shard.target)
-            .find(|target| holds(*target));
-        readable += usize::from(found.is_some());
+            .find(|target| holds_shard(*target));
+        readable += usize::from(found_disk.is_some());
         let recorded = row.override_for(index);
-        let target = match found {
+        let target = match found_disk {
             None => recorded,
-            Some(_) if map.holders(row, index).any(holds) => recorded,
-            Some(found) => {
+            Some(_) if map.holders(row, index).any(holds_shard) => recorded,
+            Some(found_disk) => {
                 totals.moved_shards += 1;
-                let home = map.home(row, index).filter(|home| holds(*home));
-                if home.is_some() { None } else { Some(found) }
+                let home = map.home(row, index).filter(|home| holds_shard(*home));
+                if home.is_some() {
+                    None
+                } else {
+                    Some(found_disk)
+                }
             }
         };
         overrides.extend(target.map(|target| Override { index, target }));
@@ -179,12 +188,14 @@ fn locate_shards(
 /// Reports the stripes before `upto`, or all remaining ones, that are in no table.
 fn report_unknown_stripes(
     groups: &[Tables],
-    upto: Option<StripeId>,
+    limit: Option<StripeId>,
     inventory: &mut Inventory<'_>,
     on_mismatch: &mut dyn FnMut(Mismatch),
     totals: &mut Comparison,
 ) -> Result<(), RestoreError> {
-    while let Some(first) = inventory.next_if(|shard| upto.is_none_or(|upto| shard.stripe < upto)) {
+    while let Some(first) =
+        inventory.next_if(|shard| limit.is_none_or(|limit| shard.stripe < limit))
+    {
         while inventory
             .next_if(|shard| shard.stripe == first.stripe)
             .is_some()
@@ -209,7 +220,7 @@ fn report_unknown_stripes(
     Ok(())
 }
 
-fn page(
+fn read_page(
     table: &dyn crate::table::Table,
     after: Option<StripeId>,
 ) -> Result<Vec<StripeRow>, TableError> {
@@ -253,9 +264,9 @@ mod tests {
             }],
             ..ClusterMap::default()
         };
-        let at = |index| ShardIndex::new(index).unwrap();
+        let shard_index = |index| ShardIndex::new(index).unwrap();
         let override_at = |index, target| Override {
-            index: at(index),
+            index: shard_index(index),
             target: TargetId(target),
         };
         let row = StripeRow {
@@ -273,7 +284,7 @@ mod tests {
         };
         let stored_shard = |index: usize, target, digest: usize| StoredShard {
             stripe: row.id,
-            index: at(index),
+            index: shard_index(index),
             digest: Digest([digest as u8; 16]),
             target: TargetId(target),
             bytes: 64,

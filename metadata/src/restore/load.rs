@@ -19,7 +19,7 @@ pub(super) fn load_tables(
     chain: &Chain,
     open: &mut OpenPart<'_>,
 ) -> Result<(), RestoreError> {
-    let failed = |error| group_error(group.0, error);
+    let to_error = |error| group_error(group.0, error);
     let mut parts = Vec::new();
     for backup in chain.backups().rev() {
         let found = backup
@@ -28,35 +28,33 @@ pub(super) fn load_tables(
             .iter()
             .find(|part| part.group == group);
         let Some(part) = found else { continue };
-        let since = backup.since(group);
-        parts.push((backup.catalogue.number, part, since));
-        if since.is_none() {
+        let base_index = backup.since(group);
+        parts.push((backup.catalogue.number, part, base_index));
+        if base_index.is_none() {
             break;
         }
     }
-    for (number, part, since) in parts.into_iter().rev() {
+    for (number, part, base_index) in parts.into_iter().rev() {
         let applied_index = || {
             tables
                 .read(|table| applied(table))
                 .map(|applied| applied.map_or(0, |applied| applied.index))
         };
-        let loaded =
-            open(number, part)
-                .map_err(TableError::Io)
-                .and_then(|mut stream| match since {
-                    None => tables.install(&mut *stream).map(drop),
-                    Some(since) if (since..=part.applied).contains(&applied_index()?) => {
-                        read_increment(&mut *stream, &mut |changes| tables.commit(changes))
-                            .map(drop)
-                    }
-                    Some(_) => Err(TableError::Corrupt(format!(
-                        "backup {number} does not continue from the state restored so far"
-                    ))),
-                });
-        loaded.map_err(failed)?;
-        if applied_index().map_err(failed)? != part.applied {
+        let result = open(number, part)
+            .map_err(TableError::Io)
+            .and_then(|mut stream| match base_index {
+                None => tables.install(&mut *stream).map(drop),
+                Some(base_index) if (base_index..=part.applied).contains(&applied_index()?) => {
+                    read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
+                }
+                Some(_) => Err(TableError::Corrupt(format!(
+                    "backup {number} does not continue from the state restored so far"
+                ))),
+            });
+        result.map_err(to_error)?;
+        if applied_index().map_err(to_error)? != part.applied {
             let reason = format!("backup {number} does not end at its recorded log index");
-            return Err(failed(TableError::Corrupt(reason)));
+            return Err(to_error(TableError::Corrupt(reason)));
         }
     }
     Ok(())

@@ -31,12 +31,12 @@ pub(super) struct ReplicaDir<'a> {
 
 impl<'a> ReplicaDir<'a> {
     pub(super) fn new(dir: &'a Path) -> Self {
-        let found = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
+        let stat = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
         let is_root =
             |attributes: StatxAttributes| attributes.contains(StatxAttributes::MOUNT_ROOT);
         Self {
             dir,
-            is_mount_point: found.is_ok_and(|found| is_root(found.stx_attributes)),
+            is_mount_point: stat.is_ok_and(|stat| is_root(stat.stx_attributes)),
         }
     }
 
@@ -49,12 +49,12 @@ impl<'a> ReplicaDir<'a> {
 
     /// Lists the directory. In a mount point, omits `lost+found` and the restore's own directories.
     fn entries(&self) -> Result<Vec<OsString>, RestoreError> {
-        let mut names = names_in(self.dir)?;
+        let mut names = list_names(self.dir)?;
         if self.is_mount_point {
-            let is_ours = |name: &OsString| {
+            let is_restore_dir = |name: &OsString| {
                 name == STAGING_NAME || name.to_string_lossy().starts_with(MOVED_ASIDE_PREFIX)
             };
-            names.retain(|name| name != LOST_AND_FOUND && !is_ours(name));
+            names.retain(|name| name != LOST_AND_FOUND && !is_restore_dir(name));
         }
         Ok(names)
     }
@@ -71,7 +71,7 @@ impl<'a> ReplicaDir<'a> {
             return Ok(!entries.is_empty());
         }
         // Entries that were already moved up are no longer in the staging directory.
-        let staged = names_in(&self.staging_dir())?;
+        let staged = list_names(&self.staging_dir())?;
         Ok(entries.iter().any(|name| staged.contains(name)))
     }
 
@@ -79,14 +79,14 @@ impl<'a> ReplicaDir<'a> {
     pub(super) fn move_aside(&self, seconds: u64) -> Result<PathBuf, RestoreError> {
         let name = format!("{MOVED_ASIDE_PREFIX}{seconds}");
         if !self.is_mount_point {
-            let aside = self.dir.with_extension(name);
-            fs::rename(self.dir, &aside).map_err(|error| dir_error(self.dir, error))?;
-            return Ok(aside);
+            let aside_path = self.dir.with_extension(name);
+            fs::rename(self.dir, &aside_path).map_err(|error| dir_error(self.dir, error))?;
+            return Ok(aside_path);
         }
-        let aside = self.dir.join(name);
-        fs::create_dir_all(&aside).map_err(|error| dir_error(&aside, error))?;
-        move_all(self.entries()?, self.dir, &aside)?;
-        Ok(aside)
+        let aside_path = self.dir.join(name);
+        fs::create_dir_all(&aside_path).map_err(|error| dir_error(&aside_path, error))?;
+        move_all(self.entries()?, self.dir, &aside_path)?;
+        Ok(aside_path)
     }
 
     /// Installs the staged replica.
@@ -96,17 +96,17 @@ impl<'a> ReplicaDir<'a> {
         }
         let staging_dir = self.staging_dir();
         if self.is_mount_point {
-            move_all(names_in(&staging_dir)?, &staging_dir, self.dir)?;
+            move_all(list_names(&staging_dir)?, &staging_dir, self.dir)?;
             fs::remove_dir(&staging_dir).map_err(|error| dir_error(&staging_dir, error))?;
-            return sync(self.dir);
+            return sync_dir(self.dir);
         }
         fs::rename(staging_dir, self.dir).map_err(|error| dir_error(self.dir, error))?;
-        sync(self.dir.parent().unwrap_or(self.dir))
+        sync_dir(self.dir.parent().unwrap_or(self.dir))
     }
 }
 
 /// Lists a directory, which may be missing. The identity and then the marker come last.
-fn names_in(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
+fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(|error| dir_error(dir, error))?,
@@ -123,18 +123,18 @@ fn move_all(names: Vec<OsString>, from: &Path, to: &Path) -> Result<(), RestoreE
     for name in names {
         fs::rename(from.join(&name), to.join(&name))
             .map_err(|error| dir_error(&from.join(&name), error))?;
-        sync(to)?;
+        sync_dir(to)?;
     }
-    sync(from)
+    sync_dir(from)
 }
 
 pub(super) fn write_marker(dir: &Path, marker: &str) -> Result<(), RestoreError> {
-    let written = File::create(dir.join(MARKER_FILE)).and_then(|mut file| {
+    let result = File::create(dir.join(MARKER_FILE)).and_then(|mut file| {
         file.write_all(marker.as_bytes())?;
         file.sync_all()
     });
-    written.map_err(|error| dir_error(dir, error))?;
-    sync(dir)
+    result.map_err(|error| dir_error(dir, error))?;
+    sync_dir(dir)
 }
 
 pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
@@ -149,14 +149,14 @@ pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
 
 /// Returns the marker's modification time, in milliseconds since the Unix epoch.
 pub(super) fn marker_time_ms(dir: &Path) -> Result<u64, RestoreError> {
-    let written = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
-    let written = written.map_err(|error| dir_error(dir, error))?;
-    Ok(written
+    let modified = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
+    let modified = modified.map_err(|error| dir_error(dir, error))?;
+    Ok(modified
         .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as u64))
+        .map_or(0, |since_epoch| since_epoch.as_millis() as u64))
 }
 
-fn sync(dir: &Path) -> Result<(), RestoreError> {
+fn sync_dir(dir: &Path) -> Result<(), RestoreError> {
     File::open(dir)
         .and_then(|file| file.sync_all())
         .map_err(|error| dir_error(dir, error))
@@ -195,8 +195,11 @@ mod tests {
                 replica_dir.install(),
                 Err(RestoreError::Occupied(_))
             ));
-            let aside = replica_dir.move_aside(7).unwrap();
-            assert_eq!(fs::read_to_string(aside.join("log/db")).unwrap(), "old");
+            let aside_path = replica_dir.move_aside(7).unwrap();
+            assert_eq!(
+                fs::read_to_string(aside_path.join("log/db")).unwrap(),
+                "old"
+            );
             assert!(replica_dir.is_vacant().unwrap() && !dir.join("configured-id").exists());
             if is_mount_point {
                 // Simulate an interruption after the first entry was moved.

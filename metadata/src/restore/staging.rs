@@ -88,10 +88,10 @@ impl StagedReplica {
 
     /// Loads the groups created by splits, as listed in the restored group 0.
     fn load_split_groups(&mut self, survivor: &Survivor) -> Result<(), RestoreError> {
-        let Some(group_0) = self.groups.first() else {
+        let Some(cluster_tables) = self.groups.first() else {
             return Ok(());
         };
-        let config = group_0
+        let config = cluster_tables
             .read(|table| cluster_config(table))
             .map_err(|error| group_error(0, error))?;
         for (child, parent) in &config.grouping.parents {
@@ -111,11 +111,11 @@ impl StagedReplica {
     }
 
     /// Copies the tables from another staged replica.
-    pub(super) fn copy_from(&mut self, from: &Self) -> Result<(), RestoreError> {
-        self.open_up_to(from.groups.len().saturating_sub(1) as u16)?;
-        self.pending_splits.clone_from(&from.pending_splits);
-        for ((group, tables), from) in (0..).zip(&self.groups).zip(&from.groups) {
-            copy_tables(from, tables).map_err(|error| group_error(group, error))?;
+    pub(super) fn copy_from(&mut self, source: &Self) -> Result<(), RestoreError> {
+        self.open_up_to(source.groups.len().saturating_sub(1) as u16)?;
+        self.pending_splits.clone_from(&source.pending_splits);
+        for ((group, tables), source) in (0..).zip(&self.groups).zip(&source.groups) {
+            copy_tables(source, tables).map_err(|error| group_error(group, error))?;
         }
         Ok(())
     }
@@ -128,7 +128,7 @@ impl StagedReplica {
         rebuilt: &BTreeMap<u64, ReplicaLocation>,
         members: &BTreeMap<u64, Replica>,
     ) -> Result<(), RestoreError> {
-        let (backup, needed) = match state {
+        let (backup, earlier_backups) = match state {
             RestoreFrom::Backup { chain, .. } => (
                 Some(backup_info(chain.newest())),
                 chain.earlier().iter().map(backup_info).collect(),
@@ -136,7 +136,7 @@ impl StagedReplica {
             RestoreFrom::Replica(_) => (None, Vec::new()),
         };
         // A backup's groups are all at the same fence, but a survivor's may not be.
-        let mut fenced = Vec::new();
+        let mut last_fences = Vec::new();
         let started = (0..)
             .zip(&self.groups)
             .skip(1)
@@ -145,35 +145,35 @@ impl StagedReplica {
             let number = tables
                 .read(|table| last_fence(table))
                 .map_err(|error| group_error(group, error))?;
-            fenced.push((MetaGroupId(group), number));
+            last_fences.push((MetaGroupId(group), number));
         }
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |now| now.as_secs());
-        let mut behind = None;
+        let mut lagging_group = None;
         for (group, tables) in (0..).zip(&self.groups) {
-            let changed = tables.read(|table| {
+            let changes_result = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
                 change_members(&mut overlay, rebuilt.keys().copied().collect(), members)?;
                 if group == 0 {
                     let index_groups = query_cluster(&overlay)?.index_groups;
                     if index_groups.len() + 1 != self.groups.len() {
-                        behind = index_groups.last().copied();
+                        lagging_group = index_groups.last().copied();
                         return Ok(overlay.into_changes());
                     }
-                    behind = match resume_fences(&mut overlay, &fenced)? {
+                    lagging_group = match resume_fences(&mut overlay, &last_fences)? {
                         None => self.resume_splits(&mut overlay)?,
-                        behind => behind,
+                        lagging_group => lagging_group,
                     };
                     prepare_restored_state(&mut overlay, in_use, backup.clone(), now_s)?;
-                    restore_series(&mut overlay, &needed)?;
+                    restore_series(&mut overlay, &earlier_backups)?;
                 }
                 Ok(overlay.into_changes())
             });
-            if let Some(group) = behind {
+            if let Some(group) = lagging_group {
                 return Err(RestoreError::Behind(group));
             }
-            let committed = changed
+            let committed = changes_result
                 .and_then(|changes| tables.commit(changes))
                 .and_then(|()| tables.checkpoint());
             committed.map_err(|error| group_error(group, error))?;
@@ -183,16 +183,19 @@ impl StagedReplica {
 
     /// Sets each pending child group to start after its split fence, which the parent has yet to
     /// receive. Returns the first group for which that is impossible.
-    fn resume_splits(&self, group_0: &mut dyn TableMut) -> Result<Option<MetaGroupId>, TableError> {
+    fn resume_splits(
+        &self,
+        cluster_tables: &mut dyn TableMut,
+    ) -> Result<Option<MetaGroupId>, TableError> {
         for (child, parent) in &self.pending_splits {
             let child = MetaGroupId(*child);
-            let pending = pending_fences(group_0, *parent, usize::MAX)?;
+            let pending = pending_fences(cluster_tables, *parent, usize::MAX)?;
             let is_split_fence = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
             let Some((number, _)) = pending.iter().find(|(_, fence)| is_split_fence(fence)) else {
                 return Ok(Some(child));
             };
-            if let Some(behind) = resume_fences(group_0, &[(child, *number)])? {
-                return Ok(Some(behind));
+            if let Some(lagging_group) = resume_fences(cluster_tables, &[(child, *number)])? {
+                return Ok(Some(lagging_group));
             }
         }
         Ok(None)
@@ -205,13 +208,13 @@ impl StagedReplica {
         on_mismatch: &mut dyn FnMut(Mismatch),
     ) -> Result<Comparison, RestoreError> {
         let mut comparison = Comparison::default();
-        let Some((group_0, index_groups)) = self.groups.split_first() else {
+        let Some((cluster_tables, index_groups)) = self.groups.split_first() else {
             return Ok(comparison);
         };
-        let map = group_0
+        let map = cluster_tables
             .read(|table| cluster_map(table))
             .map_err(|error| group_error(0, error))?;
-        comparison.config = group_0
+        comparison.config = cluster_tables
             .read(|table| cluster_config(table))
             .map_err(|error| group_error(0, error))?;
         let Some(shards) = shards else {
@@ -238,11 +241,11 @@ impl StagedReplica {
             if self.pending_splits.contains_key(&group) {
                 continue;
             }
-            let found = tables
+            let last_applied = tables
                 .read(|table| applied(table))
                 .map_err(|error| group_error(group, error))?;
             let empty_error = || TableError::Corrupt("no log entry was ever applied".into());
-            let applied = found.ok_or_else(|| group_error(group, empty_error()))?;
+            let applied = last_applied.ok_or_else(|| group_error(group, empty_error()))?;
             self.database.put_purged(group, &applied)?;
             self.database.put_vote(
                 group,

@@ -38,7 +38,7 @@ pub struct Survivor {
 struct SurvivingGroup {
     tables: Tables,
     /// The last entry of its log.
-    last: LogId,
+    last_log_id: LogId,
 }
 
 impl Survivor {
@@ -59,30 +59,36 @@ impl Survivor {
             .copied();
         let mut groups = BTreeMap::new();
         for group in (0..=identity.index_groups).chain(split_groups) {
-            let failed = |error| RestoreError::Survivor { group, error };
+            let to_error = |error| RestoreError::Survivor { group, error };
             // A group need not be hosted on every replica.
             let has_moved_away =
                 |log: &LoadedLog| log.departure.is_some() && log.last.or(log.purged).is_none();
             if logs.get(&group).is_some_and(has_moved_away) {
-                return Err(failed(TableError::Store(
+                return Err(to_error(TableError::Store(
                     "the group was hosted only on other replicas".to_owned(),
                 )));
             }
-            let tables = Tables::open(group, &database, dir).map_err(failed)?;
+            let tables = Tables::open(group, &database, dir).map_err(to_error)?;
             if let Some(reason) = tables.damage() {
-                return Err(failed(TableError::Damaged(reason)));
+                return Err(to_error(TableError::Damaged(reason)));
             }
-            let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
+            let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
             let (last, purged) = logs
                 .get(&group)
                 .map_or((None, None), |log| (log.last, log.purged));
             if last_applied.map(|id| id.index) < purged.map(|id| id.index) {
-                return Err(failed(TableError::Damaged(
+                return Err(to_error(TableError::Damaged(
                     "the tables are older than the start of the retained log".to_owned(),
                 )));
             }
             match last.max(last_applied) {
-                Some(last) => drop(groups.insert(group, SurvivingGroup { tables, last })),
+                Some(last) => drop(groups.insert(
+                    group,
+                    SurvivingGroup {
+                        tables,
+                        last_log_id: last,
+                    },
+                )),
                 // The replica had not yet received this group from the others.
                 None if group <= identity.index_groups => {
                     return Err(RestoreError::Behind(MetaGroupId(group)));
@@ -100,38 +106,38 @@ impl Survivor {
 
     /// Returns the last log index of each group.
     pub fn log_ends(&self) -> impl Iterator<Item = (MetaGroupId, u64)> + '_ {
-        self.groups
-            .iter()
-            .map(|(group, started)| (MetaGroupId(*group), started.last.index))
+        self.groups.iter().map(|(group, surviving_group)| {
+            (MetaGroupId(*group), surviving_group.last_log_id.index)
+        })
     }
 
     /// Returns the backups known to the replica, including those only in its unapplied log, since
     /// the tables may lag after a kill. Blocks.
     pub fn backups(&self) -> Result<Backups, RestoreError> {
-        let failed = |error| RestoreError::Survivor { group: 0, error };
+        let to_error = |error| RestoreError::Survivor { group: 0, error };
         let Some(tables) = self.tables(0) else {
             return Ok(Backups::default());
         };
-        let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
-        let mut rest = Vec::new();
+        let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
+        let mut unapplied = Vec::new();
         self.for_each_unapplied_batch(0, last_applied, u64::MAX, &mut |entries| {
-            rest.extend(entries);
+            unapplied.extend(entries);
             Ok(())
         })?;
         tables
-            .read_with_entries(&rest, |table| backups(table))
-            .map_err(failed)
+            .read_with_entries(&unapplied, |table| backups(table))
+            .map_err(to_error)
     }
 
     /// Returns the other members' last known addresses, by id. Blocks.
     pub fn other_members(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
-        let failed = |error| RestoreError::Survivor { group: 0, error };
+        let to_error = |error| RestoreError::Survivor { group: 0, error };
         let all_members = self
             .tables(0)
             .map(|tables| tables.read(|table| members(table)));
         let all_members = all_members
             .transpose()
-            .map_err(failed)?
+            .map_err(to_error)?
             .unwrap_or_default()
             .into_iter();
         let others = all_members.filter(|(id, _)| *id != self.identity.replica);
@@ -150,15 +156,17 @@ impl Survivor {
     }
 
     fn tables(&self, group: u16) -> Option<&Tables> {
-        self.groups.get(&group).map(|started| &started.tables)
+        self.groups
+            .get(&group)
+            .map(|surviving_group| &surviving_group.tables)
     }
 
     /// Copies a group into empty `tables`, and replays the rest of its log. Blocks.
     pub(super) fn copy_to(&self, group: u16, tables: &Tables) -> Result<(), RestoreError> {
-        let Some(from) = self.tables(group) else {
+        let Some(source) = self.tables(group) else {
             return Ok(());
         };
-        copy_tables(from, tables).map_err(|error| RestoreError::Survivor { group, error })?;
+        copy_tables(source, tables).map_err(|error| RestoreError::Survivor { group, error })?;
         self.replay(group, tables, u64::MAX)
     }
 
@@ -175,23 +183,23 @@ impl Survivor {
         if self.groups.contains_key(&child.0) {
             return self.copy_to(child.0, tables).map(|()| true);
         }
-        let failed = |error| RestoreError::Survivor {
+        let to_error = |error| RestoreError::Survivor {
             group: child.0,
             error,
         };
         let (group, split_index) = parent_tables
             .read(|table| Ok((group_of_tables(table)?, split_at(table, child)?)))
-            .map_err(failed)?;
+            .map_err(to_error)?;
         if group != parent {
             return Err(RestoreError::Behind(child));
         }
         let Some(split_index) = split_index else {
             return copy_tables(parent_tables, tables)
                 .map(|()| false)
-                .map_err(failed);
+                .map_err(to_error);
         };
-        let is_before = |from: &&Tables| {
-            let last_applied = from.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
+        let is_before_split = |source: &&Tables| {
+            let last_applied = source.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
             last_applied.is_ok_and(|(group, last_applied)| {
                 [parent, child].contains(&group)
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
@@ -199,15 +207,15 @@ impl Survivor {
         };
         // Use the copy that was following the parent, or the parent's own tables, whichever is not
         // past the split point on disk.
-        let split_copy = self.open_split_copy(child).map_err(failed)?;
-        for from in split_copy
+        let split_copy = self.open_split_copy(child).map_err(to_error)?;
+        for source in split_copy
             .iter()
             .chain(self.tables(parent.0))
-            .filter(is_before)
+            .filter(is_before_split)
         {
-            copy_tables(from, tables).map_err(failed)?;
+            copy_tables(source, tables).map_err(to_error)?;
             self.replay(parent.0, tables, split_index)?;
-            let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
+            let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
             if last_applied.is_some_and(|last_applied| last_applied.index == split_index) {
                 let changes = tables.read(|table| {
                     let mut overlay = Overlay::new(table);
@@ -217,7 +225,7 @@ impl Survivor {
                 return changes
                     .and_then(|changes| tables.commit(changes))
                     .map(|()| true)
-                    .map_err(failed);
+                    .map_err(to_error);
             }
         }
         Err(RestoreError::Behind(child))
@@ -235,11 +243,11 @@ impl Survivor {
     }
 
     /// Applies the rest of a group's log, up to index `upto`.
-    fn replay(&self, group: u16, tables: &Tables, upto: u64) -> Result<(), RestoreError> {
-        let failed = |error| RestoreError::Survivor { group, error };
-        let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
-        self.for_each_unapplied_batch(group, last_applied, upto, &mut |entries| {
-            tables.apply(entries).map(drop).map_err(failed)
+    fn replay(&self, group: u16, tables: &Tables, limit: u64) -> Result<(), RestoreError> {
+        let to_error = |error| RestoreError::Survivor { group, error };
+        let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
+        self.for_each_unapplied_batch(group, last_applied, limit, &mut |entries| {
+            tables.apply(entries).map(drop).map_err(to_error)
         })
     }
 
@@ -248,7 +256,7 @@ impl Survivor {
         &self,
         group: u16,
         applied: Option<LogId>,
-        upto: u64,
+        limit: u64,
         visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let mut next = applied.map_or(0, |applied| applied.index);
@@ -263,10 +271,10 @@ impl Survivor {
             return Ok(());
         }
         next += u64::from(applied.is_some());
-        while next <= upto {
+        while next <= limit {
             let end = next
                 .saturating_add(BATCH_ENTRIES)
-                .min(upto.saturating_add(1));
+                .min(limit.saturating_add(1));
             let entries = self.database.read_entries(group, next, end)?;
             let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
                 return Ok(());
@@ -283,7 +291,7 @@ impl Survivor {
 }
 
 /// Replaces the contents of `to` with those of `from`. Blocks.
-pub(super) fn copy_tables(from: &Tables, to: &Tables) -> Result<(), TableError> {
-    let mut snapshot = SnapshotStream::outgoing(from.freeze()?).into_reader()?;
-    to.install(&mut *snapshot).map(drop)
+pub(super) fn copy_tables(source: &Tables, destination: &Tables) -> Result<(), TableError> {
+    let mut snapshot = SnapshotStream::outgoing(source.freeze()?).into_reader()?;
+    destination.install(&mut *snapshot).map(drop)
 }

@@ -26,19 +26,19 @@ use tenfour_types::{
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const PARENT: MetaGroupId = MetaGroupId(1);
 const CHILD: MetaGroupId = MetaGroupId(3);
-const KEYS: u8 = 60;
+const KEY_COUNT: u8 = 60;
 
 /// How far the survivor has processed the split in the parent group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SplitProgress {
     /// The survivor has not received the split.
-    Nothing,
+    NotReceived,
     /// The split is in its log, but not in its tables.
-    Log,
+    InLog,
     /// Its tables have the split too, and an older copy of them exists.
-    Copy,
+    AppliedWithCopy,
     /// Its tables have the split, and there is no older copy.
-    Tables,
+    Applied,
 }
 
 async fn connect(address: SocketAddr) -> Metadata {
@@ -58,9 +58,9 @@ fn key(number: u8) -> ObjectKey {
 }
 
 /// Stores an empty object under each key, with the key's number as its ETag.
-async fn write(metadata: &Metadata, bucket: &Bucket) {
+async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
     let lease = metadata.lease("test").await.unwrap();
-    for number in 0..KEYS {
+    for number in 0..KEY_COUNT {
         let ticket = lease.command();
         let manifest = Manifest {
             version: ticket.id(),
@@ -90,12 +90,12 @@ async fn write(metadata: &Metadata, bucket: &Bucket) {
             command,
         };
         metadata.commit(group, envelope).await.unwrap().unwrap();
-        ticket.decided();
+        ticket.mark_decided();
     }
 }
 
-async fn check(metadata: &Metadata, bucket: &Bucket) {
-    for number in 0..KEYS {
+async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
+    for number in 0..KEY_COUNT {
         let key = key(number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
         let response = metadata
@@ -164,9 +164,9 @@ impl StoppedReplica {
         ];
         let commands = commands.map(|command| ClusterEnvelope { id: None, command });
         let entries = self.append(MetaGroupId(0), &commands);
-        let group_0 = self.tables(MetaGroupId(0));
-        group_0.apply(entries).unwrap();
-        let fences = group_0
+        let cluster_tables = self.tables(MetaGroupId(0));
+        cluster_tables.apply(entries).unwrap();
+        let fences = cluster_tables
             .read(|table| pending_fences(table, PARENT, 100))
             .unwrap();
         let fence = |(number, fence)| Envelope {
@@ -182,16 +182,16 @@ impl StoppedReplica {
             fences.len() >= 2,
             "expected fences for the start of the split and for the division of keys"
         );
-        if progress == SplitProgress::Nothing {
+        if progress == SplitProgress::NotReceived {
             return self.database.persist().unwrap();
         }
         let (parent, entries) = (self.tables(PARENT), self.append(PARENT, &fences));
-        if progress == SplitProgress::Copy {
+        if progress == SplitProgress::AppliedWithCopy {
             let child_tables = self.tables(CHILD);
             copy_tables(&parent, &child_tables).unwrap();
             child_tables.checkpoint().unwrap();
         }
-        if progress != SplitProgress::Log {
+        if progress != SplitProgress::InLog {
             parent.apply(entries).unwrap();
             parent.checkpoint().unwrap();
         }
@@ -222,10 +222,10 @@ fn restore_from_survivor(from: &Path, to: &Path, address: SocketAddr) -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unstarted_split_group_is_restored_from_survivor() {
     for progress in [
-        SplitProgress::Nothing,
-        SplitProgress::Log,
-        SplitProgress::Copy,
-        SplitProgress::Tables,
+        SplitProgress::NotReceived,
+        SplitProgress::InLog,
+        SplitProgress::AppliedWithCopy,
+        SplitProgress::Applied,
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));
@@ -242,7 +242,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
             panic!("no bucket")
         };
         metadata.refresh_config().await.unwrap();
-        write(&metadata, &bucket).await;
+        write_objects(&metadata, &bucket).await;
         assert_eq!(metadata.index_groups(), [PARENT, MetaGroupId(2)]);
         drop(metadata);
         server.shutdown().await;
@@ -258,12 +258,12 @@ async fn unstarted_split_group_is_restored_from_survivor() {
             .split(progress);
             assert_eq!(
                 tables_dir(&from, CHILD.0).exists(),
-                progress == SplitProgress::Copy
+                progress == SplitProgress::AppliedWithCopy
             );
             restore_from_survivor(&from, &to, address)
         });
         let restored = restored.await.unwrap();
-        if progress == SplitProgress::Tables {
+        if progress == SplitProgress::Applied {
             assert!(
                 matches!(restored, Err(RestoreError::Behind(CHILD))),
                 "{restored:?}"
@@ -286,9 +286,9 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         }
         metadata.refresh_config().await.unwrap();
         assert_eq!(metadata.index_groups(), [PARENT, MetaGroupId(2), CHILD]);
-        check(&metadata, &bucket).await;
-        write(&metadata, &bucket).await;
-        check(&metadata, &bucket).await;
+        verify_objects(&metadata, &bucket).await;
+        write_objects(&metadata, &bucket).await;
+        verify_objects(&metadata, &bucket).await;
         drop(metadata);
         server.shutdown().await;
     }

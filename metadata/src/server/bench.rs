@@ -49,19 +49,19 @@ impl<A: Serialize> Measured<A> {
         table: &dyn Table,
         run_query: impl FnOnce(&dyn Table) -> Result<A, TableError>,
     ) -> Result<Self, TableError> {
-        let (started, counted) = (
+        let (started, counting_table) = (
             Instant::now(),
             CountingTable {
                 table,
                 rows: Cell::new(0),
             },
         );
-        let response = run_query(&counted)?;
+        let response = run_query(&counting_table)?;
         let bytes = encode(&response)?.len() as u64;
         Ok(Self {
             response,
             elapsed: started.elapsed(),
-            rows: counted.rows.get(),
+            rows: counting_table.rows.get(),
             bytes,
         })
     }
@@ -105,7 +105,7 @@ impl IndexGroup {
     }
 
     /// Returns the path of the group's tables within `dir`.
-    pub fn tables_in(dir: &Path) -> PathBuf {
+    pub fn tables_path(dir: &Path) -> PathBuf {
         tables_dir(dir, INDEX_GROUP.0)
     }
 
@@ -137,12 +137,12 @@ impl IndexGroup {
     pub fn back_up(&self) -> io::Result<Measured<()>> {
         let started = Instant::now();
         let (table, _) = self.0.machine.freeze().map_err(io::Error::other)?;
-        let written = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
+        let summary = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
         Ok(Measured {
             response: (),
             elapsed: started.elapsed(),
-            rows: written.rows,
-            bytes: written.bytes,
+            rows: summary.rows,
+            bytes: summary.bytes,
         })
     }
 }
@@ -234,12 +234,16 @@ impl ClusterGroup {
 
     /// Records a heartbeat as arriving `after` the start of leadership, and returns its encoded
     /// size.
-    pub fn record_heartbeat(&self, heartbeat: Heartbeat, after: Duration) -> io::Result<u64> {
+    pub fn record_heartbeat(
+        &self,
+        heartbeat: Heartbeat,
+        leader_uptime: Duration,
+    ) -> io::Result<u64> {
         let bytes = encode(&heartbeat).map_err(io::Error::other)?.len() as u64;
-        let at = self.leader_since + after;
+        let received_at = self.leader_since + leader_uptime;
         let last_heartbeat = LastHeartbeat {
-            at,
-            last_serving: Some(at),
+            received_at,
+            last_serving: Some(received_at),
             poisoned: heartbeat.poisoned,
             repair: heartbeat.repair,
             gc: heartbeat.collect,
@@ -247,7 +251,7 @@ impl ClusterGroup {
             targets: heartbeat.targets,
             offline_disks: heartbeat.disks_out,
             metrics: heartbeat.metrics,
-            clock: Some((heartbeat.clock_ms, at)),
+            clock: Some((heartbeat.clock_ms, received_at)),
         };
         self.cluster
             .heartbeats
@@ -258,7 +262,7 @@ impl ClusterGroup {
 
     /// Runs the failure detector once, `after` the start of leadership. Returns its commands and
     /// the time taken.
-    pub fn detect(&self, after: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
+    pub fn detect(&self, leader_uptime: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
         let limits = SilenceLimits {
             down: Duration::from_millis(NODE_DOWN_AFTER_MS),
             out: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
@@ -269,7 +273,7 @@ impl ClusterGroup {
         let commands = detect(
             &view.map,
             &heartbeats,
-            (self.leader_since, self.leader_since + after),
+            (self.leader_since, self.leader_since + leader_uptime),
             limits,
         );
         Ok((commands, started.elapsed()))

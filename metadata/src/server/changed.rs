@@ -13,12 +13,12 @@ const FENCES_MAX: usize = 64;
 
 /// What may have changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Changed {
+pub(super) struct ChangedParts {
     pub(super) map: bool,
     pub(super) config: bool,
 }
 
-impl Changed {
+impl ChangedParts {
     const NOTHING: Self = Self {
         map: false,
         config: false,
@@ -30,29 +30,35 @@ impl Changed {
 
     /// Compares the `known` state with that of `table`, whose overview is `now`.
     pub(super) fn between(
-        known: &ClusterOverview,
-        now: &ClusterOverview,
+        previous: &ClusterOverview,
+        current: &ClusterOverview,
         table: &dyn Table,
     ) -> Result<Self, TableError> {
-        let (first, last) = (known.last_fence, now.last_fence);
+        let (previous_fence, current_fence) = (previous.last_fence, current.last_fence);
         // A restored cluster has a different state, whatever its fence numbers are.
-        if known.state_mark != now.state_mark || first > last {
+        if previous.state_mark != current.state_mark || previous_fence > current_fence {
             return Ok(Self::ALL);
         }
-        if first == last {
+        if previous_fence == current_fence {
             return Ok(Self::NOTHING);
         }
         // Fences are retained until every group has committed them, so use a group that has not.
-        let behind = now.fences_done.iter().filter(|(_, done)| *done <= first);
-        let Some((group, _)) = behind.max_by_key(|(_, done)| *done) else {
+        let lagging_groups = current
+            .fences_done
+            .iter()
+            .filter(|(_, done_fence)| *done_fence <= previous_fence);
+        let Some((group, _)) = lagging_groups.max_by_key(|(_, done_fence)| *done_fence) else {
             return Ok(Self::ALL);
         };
         let fences = pending_fences(table, *group, FENCES_MAX)?;
-        if fences.last().is_none_or(|(number, _)| *number < last) {
+        if fences
+            .last()
+            .is_none_or(|(number, _)| *number < current_fence)
+        {
             return Ok(Self::ALL);
         }
         let mut changed = Self::NOTHING;
-        for (_, fence) in fences.iter().filter(|(number, _)| *number > first) {
+        for (_, fence) in fences.iter().filter(|(number, _)| *number > previous_fence) {
             changed.map |= matches!(fence, Fence::Epoch(_));
             changed.config |= matches!(fence, Fence::Config(_));
         }
@@ -103,13 +109,13 @@ mod tests {
             index_groups: 1,
             root,
         };
-        let (nothing, all) = (Changed::NOTHING, Changed::ALL);
+        let (nothing, all) = (ChangedParts::NOTHING, ChangedParts::ALL);
         let (map, config) = (
-            Changed {
+            ChangedParts {
                 map: true,
                 ..nothing
             },
-            Changed {
+            ChangedParts {
                 config: true,
                 ..nothing
             },
@@ -143,7 +149,7 @@ mod tests {
                 .reply
                 .unwrap();
             let changed =
-                Changed::between(&known, &query_cluster(&table).unwrap(), &table).unwrap();
+                ChangedParts::between(&known, &query_cluster(&table).unwrap(), &table).unwrap();
             assert_eq!(changed, expected, "{command:?}");
             assert!(
                 changed.map || before.0 == cluster_map(&table).unwrap(),
@@ -159,7 +165,7 @@ mod tests {
         apply_cluster(&mut table, None, &done(u64::MAX)).unwrap();
         let now = query_cluster(&table).unwrap();
         assert_eq!(
-            Changed::between(&known, &now, &table).unwrap(),
+            ChangedParts::between(&known, &now, &table).unwrap(),
             all,
             "discarded fences must force a full decode"
         );

@@ -4,7 +4,7 @@
 //! Everything else reflects what this replica has applied so far, and is only a hint.
 
 use crate::raft::StateMachine;
-use crate::server::changed::Changed;
+use crate::server::changed::ChangedParts;
 use crate::server::history::History;
 use crate::server::levels::Levels;
 use crate::server::repair_rate::RepairRate;
@@ -56,7 +56,7 @@ pub(super) struct Versions {
 /// A node's most recent heartbeat.
 #[derive(Clone)]
 pub(super) struct LastHeartbeat {
-    pub(super) at: Instant,
+    pub(super) received_at: Instant,
     /// When the node last reported that it is serving. `None` if it has been opening its targets
     /// ever since this replica became leader.
     pub(super) last_serving: Option<Instant>,
@@ -188,7 +188,7 @@ impl Cluster {
                 ClusterResponse::TimeRequested
             }
             ClusterQuery::Rebalancing => {
-                let bytes_per_second = self.repair_rate.lock().per_second();
+                let bytes_per_second = self.repair_rate.lock().bytes_per_second();
                 ClusterResponse::Rebalancing(Rebalancing {
                     pace: view.rebalance_rate,
                     bytes_per_second,
@@ -218,15 +218,16 @@ impl Cluster {
                         .iter()
                         .filter(|(node, _)| view.map.nodes.contains_key(node))
                 };
-                let silent_ms = heartbeats()
-                    .map(|(node, heartbeats)| (*node, heartbeats.at.elapsed().as_millis() as u64));
+                let silent_ms = heartbeats().map(|(node, heartbeats)| {
+                    (*node, heartbeats.received_at.elapsed().as_millis() as u64)
+                });
                 let is_suspect = |(node, heartbeats): &(&NodeId, &LastHeartbeat)| {
                     let is_up = view
                         .map
                         .nodes
                         .get(*node)
                         .is_some_and(|node| node.state == NodeState::Up);
-                    is_up && heartbeats.at.elapsed() > self.suspect_after
+                    is_up && heartbeats.received_at.elapsed() > self.suspect_after
                 };
                 ClusterResponse::Status(ClusterStatus {
                     cluster,
@@ -283,8 +284,8 @@ impl Cluster {
         }
         let overview: ClusterOverview = query_cluster(table)?;
         let changed = match &previous {
-            Some(previous) => Changed::between(&previous.overview, &overview, table)?,
-            None => Changed::ALL,
+            Some(previous) => ChangedParts::between(&previous.overview, &overview, table)?,
+            None => ChangedParts::ALL,
         };
         let map = match previous.as_ref().filter(|_| !changed.map) {
             Some(previous) => Arc::clone(&previous.map),
@@ -295,13 +296,13 @@ impl Cluster {
             Some(previous) => cluster_config_after(table, &previous.config)?,
             None => cluster_config(table)?,
         };
-        let (pace, splits, locations) = (rebalance_rate(table)?, splits(table)?, locations(table)?);
+        let (rate, splits, locations) = (rebalance_rate(table)?, splits(table)?, locations(table)?);
         let view = Arc::new(ClusterView {
             applied,
             map,
             config,
             overview,
-            rebalance_rate: pace,
+            rebalance_rate: rate,
             splits,
             locations,
         });
@@ -339,7 +340,7 @@ impl Cluster {
                 view => view,
             };
             if let Ok(Ok(view)) = view {
-                let done = view
+                let min_fence_done = view
                     .overview
                     .fences_done
                     .iter()
@@ -348,7 +349,7 @@ impl Cluster {
                 let versions = Versions {
                     epoch: view.map.epoch,
                     config: view.config.version,
-                    fences_done: done.unwrap_or(0),
+                    fences_done: min_fence_done.unwrap_or(0),
                     scrub: view.overview.scrub,
                 };
                 self.versions

@@ -47,7 +47,7 @@ pub(super) async fn greet(
     identity: &Introduction,
     address: &HostPort,
 ) -> Result<GreetedPeer, LinkError> {
-    greet_over(&Link::new(
+    greet_on_link(&Link::new(
         address.clone(),
         identity.clone(),
         ExpectedPeer::AnyReplica,
@@ -55,18 +55,18 @@ pub(super) async fn greet(
     .await
 }
 
-async fn greet_over(link: &Link) -> Result<GreetedPeer, LinkError> {
+async fn greet_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
     let connection = link.connection().await?;
     let response = connection
         .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(()))
         .await?;
-    let unreadable = || {
+    let decode_error = || {
         LinkError::WrongPeer(
             link.address().clone(),
             "failed to decode the peer's greeting".to_owned(),
         )
     };
-    let greeting = response.decode().ok_or_else(unreadable)?;
+    let greeting = response.decode().ok_or_else(decode_error)?;
     Ok(GreetedPeer {
         id: connection.replica,
         incarnation: connection.incarnation,
@@ -79,7 +79,7 @@ pub(super) async fn wait_for_greeting(identity: &Introduction, address: &HostPor
     // Reuse one link, so that its backoff applies to a wrong peer.
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
-        match greet_over(&link).await {
+        match greet_on_link(&link).await {
             Ok(GreetedPeer { greeting, .. })
                 if !greeting.is_bootstrapped || !greeting.members.is_empty() =>
             {

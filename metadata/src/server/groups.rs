@@ -29,8 +29,12 @@ struct AbsentGroups {
 }
 
 impl Groups {
-    pub(super) fn new(cluster_group: Group, others: Vec<Group>, departed: BTreeSet<u16>) -> Self {
-        let others = others
+    pub(super) fn new(
+        cluster_group: Group,
+        index_groups: Vec<Group>,
+        departed: BTreeSet<u16>,
+    ) -> Self {
+        let index_groups = index_groups
             .into_iter()
             .map(|group| (group.id.0, Arc::new(group)))
             .collect();
@@ -40,7 +44,7 @@ impl Groups {
         };
         Self {
             cluster_group: Arc::new(cluster_group),
-            index_groups: RwLock::new(others),
+            index_groups: RwLock::new(index_groups),
             absent: Mutex::new(absent),
             start_lock: tokio::sync::Mutex::default(),
         }
@@ -55,47 +59,47 @@ impl Groups {
         &self.cluster_group
     }
 
-    pub(super) fn get(&self, number: u16) -> Option<Arc<Group>> {
-        if number == 0 {
+    pub(super) fn get(&self, group_id: u16) -> Option<Arc<Group>> {
+        if group_id == 0 {
             Some(Arc::clone(&self.cluster_group))
         } else {
-            self.index_groups.read().get(&number).cloned()
+            self.index_groups.read().get(&group_id).cloned()
         }
     }
 
     /// Takes the start lock. Returns `None` if the group is already running or awaits cleanup.
     pub(super) async fn lock_for_start(
         &self,
-        number: u16,
+        group_id: u16,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         let guard = self.start_lock.lock().await;
         let is_free = {
             let absent = self.absent.lock();
-            !absent.departed.contains(&number) || absent.cleaned_up.contains(&number)
+            !absent.departed.contains(&group_id) || absent.cleaned_up.contains(&group_id)
         };
-        (is_free && self.get(number).is_none()).then_some(guard)
+        (is_free && self.get(group_id).is_none()).then_some(guard)
     }
 
     /// Registers a started group.
     pub(super) fn add(&self, group: Group) {
-        let (number, mut absent) = (group.id.0, self.absent.lock());
-        absent.departed.remove(&number);
-        absent.cleaned_up.remove(&number);
-        absent.requested.remove(&number);
-        self.index_groups.write().insert(number, Arc::new(group));
+        let (group_id, mut absent) = (group.id.0, self.absent.lock());
+        absent.departed.remove(&group_id);
+        absent.cleaned_up.remove(&group_id);
+        absent.requested.remove(&group_id);
+        self.index_groups.write().insert(group_id, Arc::new(group));
     }
 
     /// Unregisters a departing group, so that lookups no longer find it.
-    pub(super) fn remove(&self, number: u16) {
+    pub(super) fn remove(&self, group_id: u16) {
         let mut absent = self.absent.lock();
-        absent.departed.insert(number);
-        absent.requested.remove(&number);
-        self.index_groups.write().remove(&number);
+        absent.departed.insert(group_id);
+        absent.requested.remove(&group_id);
+        self.index_groups.write().remove(&group_id);
     }
 
     /// Records that a departed group's data has been removed.
-    pub(super) fn mark_cleaned_up(&self, number: u16) {
-        self.absent.lock().cleaned_up.insert(number);
+    pub(super) fn mark_cleaned_up(&self, group_id: u16) {
+        self.absent.lock().cleaned_up.insert(group_id);
     }
 
     /// Returns the departed groups that still have data here.
@@ -109,13 +113,13 @@ impl Groups {
     }
 
     /// Whether this replica used to host the group.
-    pub(super) fn has_departed(&self, number: u16) -> bool {
-        self.absent.lock().departed.contains(&number)
+    pub(super) fn has_departed(&self, group_id: u16) -> bool {
+        self.absent.lock().departed.contains(&group_id)
     }
 
     /// Records that a leader sent a message for a group that is not running here.
-    pub(super) fn request_start(&self, number: u16) {
-        self.absent.lock().requested.insert(number);
+    pub(super) fn request_start(&self, group_id: u16) {
+        self.absent.lock().requested.insert(group_id);
     }
 
     /// Returns the requested groups that can be started now.
@@ -132,7 +136,7 @@ impl Groups {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Arc<Group>> {
-        let others: Vec<Arc<Group>> = self.index_groups.read().values().cloned().collect();
-        std::iter::once(Arc::clone(&self.cluster_group)).chain(others)
+        let index_groups: Vec<Arc<Group>> = self.index_groups.read().values().cloned().collect();
+        std::iter::once(Arc::clone(&self.cluster_group)).chain(index_groups)
     }
 }

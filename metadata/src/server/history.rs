@@ -26,7 +26,7 @@ struct Step<T> {
     from: u64,
     to: u64,
     bytes: usize,
-    change: Arc<T>,
+    delta: Arc<T>,
 }
 
 impl<T> Default for Steps<T> {
@@ -60,12 +60,12 @@ impl History {
     /// Returns the deltas from epoch `known` to the newest, or `None` if the history has no step
     /// from that epoch.
     pub(super) fn map_since(&self, known: Epoch) -> Option<Vec<Arc<MapDelta>>> {
-        self.map.since(known.0)
+        self.map.deltas_since(known.0)
     }
 
     /// Like `map_since`, for the config.
     pub(super) fn config_since(&self, known: ConfigVersion) -> Option<Vec<Arc<Delta>>> {
-        self.config.since(known.0)
+        self.config.deltas_since(known.0)
     }
 }
 
@@ -81,7 +81,7 @@ impl<T: Serialize> Steps<T> {
             from,
             to,
             bytes,
-            change: Arc::new(change),
+            delta: Arc::new(change),
         });
         let sum = |steps: &VecDeque<Step<T>>| {
             steps
@@ -93,13 +93,13 @@ impl<T: Serialize> Steps<T> {
         }
     }
 
-    fn since(&self, known: u64) -> Option<Vec<Arc<T>>> {
+    fn deltas_since(&self, known: u64) -> Option<Vec<Arc<T>>> {
         let first: usize = self.0.iter().position(|step| step.from == known)?;
         Some(
             self.0
                 .iter()
                 .skip(first)
-                .map(|step| Arc::clone(&step.change))
+                .map(|step| Arc::clone(&step.delta))
                 .collect(),
         )
     }
@@ -197,8 +197,11 @@ mod tests {
         let steps = history
             .config_since(ConfigVersion(505))
             .expect("a recent version must be in the history");
-        let sent = postcard::to_stdvec(&steps).unwrap().len();
-        assert!(sent < 5 * 200, "{sent} bytes for five buckets");
+        let encoded_bytes = postcard::to_stdvec(&steps).unwrap().len();
+        assert!(
+            encoded_bytes < 5 * 200,
+            "{encoded_bytes} bytes for five buckets"
+        );
         let mut bytes = postcard::to_stdvec(&config(505)).unwrap();
         for step in steps {
             bytes = step.apply(&bytes).expect("the value should fit");

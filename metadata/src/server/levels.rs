@@ -27,8 +27,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Levels {
     /// The cluster's level, as applied on this replica.
-    cluster: AtomicU16,
-    nodes: Mutex<BTreeMap<NodeId, Level>>,
+    cluster_level: AtomicU16,
+    node_levels: Mutex<BTreeMap<NodeId, Level>>,
     /// Number of connections from clients with a lower maximum level than this process.
     older_clients: AtomicUsize,
     /// The processes that block an upgrade; `None` until this replica has checked as the leader.
@@ -57,12 +57,12 @@ impl Levels {
     }
 
     pub(super) fn set_cluster_level(&self, level: Level) {
-        self.cluster.fetch_max(level.0, Ordering::Relaxed);
+        self.cluster_level.fetch_max(level.0, Ordering::Relaxed);
     }
 
     /// Returns the error message for a process that does not support the cluster's level.
     pub(super) fn refusal(&self, max_level: Level) -> Option<String> {
-        let cluster = Level(self.cluster.load(Ordering::Relaxed));
+        let cluster = Level(self.cluster_level.load(Ordering::Relaxed));
         (max_level < cluster).then(|| {
             format!(
                 "this process supports only level {max_level}, but the cluster is at level \
@@ -72,14 +72,14 @@ impl Levels {
     }
 
     pub(super) fn set_node_level(&self, node: NodeId, level: Level) {
-        self.nodes.lock().insert(node, level);
+        self.node_levels.lock().insert(node, level);
     }
 }
 
 /// Counts an older client's connection until dropped.
-pub(super) struct ClientGuard(Option<Arc<Core>>);
+pub(super) struct OldClientGuard(Option<Arc<Core>>);
 
-impl ClientGuard {
+impl OldClientGuard {
     pub(super) fn new(core: &Arc<Core>, max_level: Level) -> Self {
         let older = (max_level < Level::process_max()).then(|| Arc::clone(core));
         if let Some(core) = &older {
@@ -92,7 +92,7 @@ impl ClientGuard {
     }
 }
 
-impl Drop for ClientGuard {
+impl Drop for OldClientGuard {
     fn drop(&mut self) {
         if let Some(core) = &self.0 {
             core.cluster
@@ -115,7 +115,7 @@ pub(super) async fn run(core: Arc<Core>) {
         core.cluster.levels.set_cluster_level(view.overview.level);
         if !core.is_leader(0) {
             quiet_since = Instant::now();
-            core.cluster.levels.nodes.lock().clear();
+            core.cluster.levels.node_levels.lock().clear();
             *core.cluster.levels.blockers.lock() = None;
             continue;
         }
@@ -134,7 +134,7 @@ pub(super) async fn run(core: Arc<Core>) {
         let older_clients = core.cluster.levels.older_clients.load(Ordering::Relaxed);
         let blockers = upgrade_blockers(
             &view.map,
-            &core.cluster.levels.nodes.lock(),
+            &core.cluster.levels.node_levels.lock(),
             &replicas,
             older_clients,
         );
@@ -143,12 +143,12 @@ pub(super) async fn run(core: Arc<Core>) {
         }
         *core.cluster.levels.blockers.lock() = Some(blockers);
         if quiet_since.elapsed() >= QUIET_PERIOD.scaled() {
-            raise(&core).await;
+            raise_level(&core).await;
         }
     }
 }
 
-async fn raise(core: &Core) {
+async fn raise_level(core: &Core) {
     let level = Level::process_max();
     let command = ClusterCommand::RaiseLevel { level };
     let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -172,7 +172,11 @@ async fn replica_levels(
     let mut replicas = BTreeMap::from([(core.id, Some(Level::process_max()))]);
     for (id, replica) in members.filter(|(id, _)| **id != core.id) {
         let max_level = match core.links.link(*id, replica) {
-            Ok(link) => link.connection().await.ok().map(|pipe| pipe.max_level),
+            Ok(link) => link
+                .connection()
+                .await
+                .ok()
+                .map(|connection| connection.max_feature_level),
             Err(_) => None,
         };
         replicas.insert(*id, max_level);
@@ -182,8 +186,8 @@ async fn replica_levels(
 
 /// Returns the lowest level among a new cluster's replicas, or `None` if one of them does not
 /// respond.
-pub(super) async fn lowest_level(core: &Core, plan: &BTreeMap<u64, Replica>) -> Option<Level> {
-    let max_levels = replica_levels(core, plan.iter()).await;
+pub(super) async fn lowest_level(core: &Core, members: &BTreeMap<u64, Replica>) -> Option<Level> {
+    let max_levels = replica_levels(core, members.iter()).await;
     let all: Option<Vec<Level>> = max_levels.into_values().collect();
     all.and_then(|levels| levels.into_iter().min())
 }

@@ -159,10 +159,12 @@ impl MetadataServerConfig {
             .iter()
             .filter(|(id, _)| **id != self.id)
             .map(|(_, address)| address);
-        let discovered_peers = self
-            .discovered_peers
-            .iter()
-            .filter(|address| !self.peers.values().any(|known| known == *address));
+        let discovered_peers = self.discovered_peers.iter().filter(|address| {
+            !self
+                .peers
+                .values()
+                .any(|configured_address| configured_address == *address)
+        });
         configured.chain(discovered_peers).cloned().collect()
     }
 }
@@ -239,7 +241,7 @@ impl Core {
     /// Returns whether a missing group will be created here by a split, rather than copied from
     /// other replicas.
     fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
-        let may_host = |all: &Locations| all.may_host(group, self.id);
+        let may_host = |locations: &Locations| locations.may_host(group, self.id);
         !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_host)
     }
 
@@ -247,12 +249,12 @@ impl Core {
     async fn initialise(
         &self,
         group: u16,
-        plan: BTreeMap<u64, Replica>,
+        members: BTreeMap<u64, Replica>,
     ) -> Result<(), InitialiseError> {
         let Some(group) = self.group(group) else {
             return Err(InitialiseError::NoSuchGroup);
         };
-        match group.raft.initialize(plan).await {
+        match group.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(InitialiseError::Raft(error.into())),
         }
@@ -271,9 +273,9 @@ impl Core {
 
     fn fail(&self, reason: String) {
         self.fatal.send_if_modified(|fatal| {
-            let first = fatal.is_none();
+            let is_first_failure = fatal.is_none();
             fatal.get_or_insert(reason);
-            first
+            is_first_failure
         });
     }
 }
@@ -333,7 +335,7 @@ impl MetadataServer {
     /// it.
     pub async fn wait_for_replica_change(&self, known: &[HostPort]) -> Vec<HostPort> {
         let mut metrics = self.core.cluster_group().raft.metrics();
-        let has_changed = |found: &Vec<HostPort>| !found.is_empty() && found != known;
+        let has_changed = |addresses: &Vec<HostPort>| !addresses.is_empty() && addresses != known;
         let changed = metrics
             .wait_for(|current| has_changed(&addresses_of(current)))
             .await
@@ -407,7 +409,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     /// The failed replica is left running: the election must not depend on the end of its process.
-    async fn leader_reports_its_failure_and_is_replaced(fail: impl Fn(&Group)) {
+    async fn assert_failed_leader_is_replaced(fail: impl Fn(&Group)) {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let servers =
@@ -421,26 +423,26 @@ mod tests {
                 None => sleep(POLL_INTERVAL).await,
             }
         };
-        let checked = async {
+        let scenario = async {
             let leader = leader_except(0).await;
             fail(&leader.core.group(1).unwrap());
             let reason = leader.fatal().await;
             assert!(reason.contains("Raft group 1: a task panicked"), "{reason}");
             leader_except(leader.core.id).await;
         };
-        timeout(TIMEOUT, checked).await.unwrap();
+        timeout(TIMEOUT, scenario).await.unwrap();
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn panic_of_the_raft_core_takes_the_replica_out_of_service() {
-        leader_reports_its_failure_and_is_replaced(Group::inject_panic).await;
+    async fn raft_core_panic_is_fatal() {
+        assert_failed_leader_is_replaced(Group::inject_panic).await;
     }
 
     /// The core spawns its replication tasks in the same way.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn panic_of_a_task_spawned_by_the_raft_core_takes_the_replica_out_of_service() {
-        leader_reports_its_failure_and_is_replaced(|group| {
+    async fn raft_subtask_panic_is_fatal() {
+        assert_failed_leader_is_replaced(|group| {
             group
                 .raft
                 .external_request(|_| drop(SupervisedRuntime::spawn(async { panic!("injected") })));

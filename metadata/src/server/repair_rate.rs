@@ -15,8 +15,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct RepairRate {
     last_reported: BTreeMap<NodeId, u64>,
-    total: u64,
-    /// Samples of `total` from the last minute, at most one per second.
+    total_bytes: u64,
+    /// Samples of `total_bytes` from the last minute, at most one per second.
     samples: VecDeque<(Instant, u64)>,
 }
 
@@ -27,38 +27,36 @@ impl RepairRate {
         now: Instant,
         rebuilt: impl IntoIterator<Item = (NodeId, u64)>,
     ) {
-        if self
-            .samples
-            .back()
-            .is_some_and(|(at, _)| now.saturating_duration_since(*at) < SAMPLE_INTERVAL)
-        {
+        if self.samples.back().is_some_and(|(sampled_at, _)| {
+            now.saturating_duration_since(*sampled_at) < SAMPLE_INTERVAL
+        }) {
             return;
         }
         for (node, bytes) in rebuilt {
-            let before = self.last_reported.insert(node, bytes).unwrap_or(bytes);
-            self.total += bytes.checked_sub(before).unwrap_or(bytes);
+            let previous_bytes = self.last_reported.insert(node, bytes).unwrap_or(bytes);
+            self.total_bytes += bytes.checked_sub(previous_bytes).unwrap_or(bytes);
         }
-        self.samples.push_back((now, self.total));
+        self.samples.push_back((now, self.total_bytes));
         while self
             .samples
             .front()
-            .is_some_and(|(at, _)| now.saturating_duration_since(*at) > WINDOW)
+            .is_some_and(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > WINDOW)
         {
             self.samples.pop_front();
         }
     }
 
     /// Returns bytes per second, or `None` if the rate is unknown or zero.
-    pub(super) fn per_second(&self) -> Option<u64> {
+    pub(super) fn bytes_per_second(&self) -> Option<u64> {
         // Exclude the idle time before repair started.
-        let (last, first) = (self.samples.back()?, self.samples.front()?.1);
-        let started = self
+        let (last, initial_total) = (self.samples.back()?, self.samples.front()?.1);
+        let start_sample = self
             .samples
             .iter()
             .rev()
-            .find(|(_, total)| *total == first)?;
-        let elapsed = last.0.saturating_duration_since(started.0);
-        let bytes = last.1 - started.1;
+            .find(|(_, total)| *total == initial_total)?;
+        let elapsed = last.0.saturating_duration_since(start_sample.0);
+        let bytes = last.1 - start_sample.1;
         (elapsed >= WINDOW_MIN)
             .then(|| bytes.saturating_mul(1000) / elapsed.as_millis().max(1) as u64)
             .filter(|rate| *rate > 0)
@@ -78,22 +76,22 @@ mod tests {
         let at = |seconds| started + Duration::from_secs(seconds);
         rate.sample(at(0), rebuilt(&[5_000_000]));
         rate.sample(at(10), rebuilt(&[5_000_000, 7_000_000]));
-        assert_eq!(rate.per_second(), None, "nothing moved yet");
+        assert_eq!(rate.bytes_per_second(), None, "nothing moved yet");
         rate.sample(at(12), rebuilt(&[5_002_000, 7_000_000]));
-        assert_eq!(rate.per_second(), None, "too short");
+        assert_eq!(rate.bytes_per_second(), None, "too short");
         rate.sample(at(14), rebuilt(&[5_002_000, 7_002_000]));
         assert_eq!(
-            rate.per_second(),
+            rate.bytes_per_second(),
             Some(1000),
             "initial idle time is excluded"
         );
         rate.sample(at(15), rebuilt(&[1000, 7_002_000]));
         assert_eq!(
-            rate.per_second(),
+            rate.bytes_per_second(),
             Some(1000),
             "a restarted node counts from zero"
         );
         rate.sample(at(90), rebuilt(&[1000, 7_002_000]));
-        assert_eq!(rate.per_second(), None, "long ago");
+        assert_eq!(rate.bytes_per_second(), None, "long ago");
     }
 }

@@ -46,12 +46,12 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut decoded_steps = 0;
     while let Some((kind, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
         let remaining = match *kind {
-            QUERY => next::<IndexQuery>(rest).map(|(query, rest)| {
+            QUERY => decode_next::<IndexQuery>(rest).map(|(query, rest)| {
                 let response = query_index(&replica.table, replica.index, &query);
                 assert!(response.is_ok(), "{query:?} returned {response:?}");
                 rest
             }),
-            COMMAND => next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
+            COMMAND => decode_next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
                 replica.send_twice(&envelope);
                 rest
             }),
@@ -70,7 +70,7 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
     let (mut group_0, mut replica) = (MemoryTable::default(), Replica::new());
     let mut decoded_steps = 0;
     while let Some((ClusterEnvelope { id, command }, rest)) =
-        next(bytes).filter(|_| decoded_steps < STEPS_MAX)
+        decode_next(bytes).filter(|_| decoded_steps < STEPS_MAX)
     {
         (bytes, decoded_steps) = (rest, decoded_steps + 1);
         if takes_too_long(&command, &group_0) {
@@ -93,7 +93,7 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
     decoded_steps > 0
 }
 
-fn next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
+fn decode_next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
     postcard::take_from_bytes(bytes).ok()
 }
 
@@ -118,11 +118,11 @@ fn apply_fences(group_0: &mut MemoryTable, replica: &mut Replica) {
     for (number, fence) in pending {
         replica.fence(number, fence);
     }
-    let done = ClusterCommand::FenceDone {
+    let fence_done = ClusterCommand::FenceDone {
         group: GROUP,
         number: last,
     };
-    assert!(apply_cluster(group_0, None, &done).is_ok_and(|applied| applied.reply.is_ok()));
+    assert!(apply_cluster(group_0, None, &fence_done).is_ok_and(|applied| applied.reply.is_ok()));
 }
 
 /// An index group in memory.
@@ -162,7 +162,7 @@ impl Replica {
             envelope.command,
             IndexCommand::Fence { .. }
                 | IndexCommand::Watermark { .. }
-                | IndexCommand::ListStripes { .. }
+                | IndexCommand::IndexStripes { .. }
                 | IndexCommand::CountUsage { .. }
                 | IndexCommand::CountLeaving { .. }
                 | IndexCommand::Trim { .. }
@@ -186,9 +186,9 @@ impl Replica {
             changes.iter().all(|(_, key, _)| is_key(key)),
             "{envelope:?} wrote a key that the stores do not accept"
         );
-        let written = changes.len();
+        let encoded = changes.len();
         self.table.apply(changes);
-        (reply, written)
+        (reply, encoded)
     }
 }
 
@@ -206,13 +206,13 @@ pub fn rows(bytes: &[u8]) -> bool {
         |bytes| round_trips::<Part>(bytes) && rows::decode_head::<PartHead>(bytes).is_ok(),
         round_trips::<StripeRow>,
         round_trips::<User>,
-        move_key,
-        upload_key,
-        command_key,
+        check_move_key,
+        check_upload_key,
+        check_command_key,
         version,
         round_trips::<CompletedVersionRow>,
         round_trips::<Event>,
-        noncurrent_key,
+        check_noncurrent_key,
     ];
     let Some((kind, body)) = bytes.split_first() else {
         return false;
@@ -236,19 +236,19 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     true
 }
 
-fn move_key(key: &[u8]) -> bool {
+fn check_move_key(key: &[u8]) -> bool {
     keys::parse_move(key).is_some_and(|(epoch, group, index)| {
         assert!(key.starts_with(&keys::moves(epoch, Some(group), Some(index))));
         true
     })
 }
 
-fn upload_key(key: &[u8]) -> bool {
+fn check_upload_key(key: &[u8]) -> bool {
     let parsed = keys::parse_upload(key).zip(key.first_chunk::<9>());
     parsed.is_some_and(|((name, upload), [tag, bucket @ ..])| {
         let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let written = keys::upload(*tag, bucket, &name, upload);
-        assert_eq!(keys::parse_upload(&written), Some((name, upload)));
+        let encoded = keys::upload(*tag, bucket, &name, upload);
+        assert_eq!(keys::parse_upload(&encoded), Some((name, upload)));
         true
     })
 }
@@ -268,17 +268,17 @@ fn version(bytes: &[u8]) -> bool {
     true
 }
 
-fn noncurrent_key(key: &[u8]) -> bool {
+fn check_noncurrent_key(key: &[u8]) -> bool {
     let parsed = keys::parse_noncurrent(key).zip(key.first_chunk::<8>());
     parsed.is_some_and(|(name, bucket)| {
         let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let written = keys::noncurrent(bucket, &name, tenfour_types::VersionId::default());
-        assert_eq!(keys::parse_noncurrent(&written), Some(name));
+        let encoded = keys::noncurrent(bucket, &name, tenfour_types::VersionId::default());
+        assert_eq!(keys::parse_noncurrent(&encoded), Some(name));
         true
     })
 }
 
-fn command_key(key: &[u8]) -> bool {
+fn check_command_key(key: &[u8]) -> bool {
     keys::parse_command(key).is_some_and(|id| {
         assert_eq!(keys::command(id), key);
         true
@@ -337,7 +337,7 @@ mod tests {
     }
 
     /// A seed with the commands that change versions and all queries that read them.
-    fn versions() -> Vec<u8> {
+    fn versions_seed() -> Vec<u8> {
         let locked = Attributes {
             tags: vec![("a".into(), "b".into())],
             retention: Some(Retention {
@@ -496,7 +496,7 @@ mod tests {
             delete(10, Some(VersionRef::Id(first)), true),
             command(
                 11,
-                IndexCommand::ForgetEvents {
+                IndexCommand::RemoveEvents {
                     target: "queue".into(),
                     below: 3,
                     error: "away".into(),
@@ -508,7 +508,7 @@ mod tests {
     }
 
     /// A seed in which a multipart upload completes as a version.
-    fn completed_version() -> Vec<u8> {
+    fn completed_version_seed() -> Vec<u8> {
         let upload = UploadId(id(1, 1));
         let complete = |sequence| {
             let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
@@ -580,7 +580,7 @@ mod tests {
             range: Some((3, u64::MAX)),
         };
         let (version, range) = (id(1, 1), (0, 1));
-        let past = IndexQuery::Segments {
+        let segments_query = IndexQuery::Segments {
             bucket: BUCKET,
             key: key("a/b"),
             version,
@@ -590,7 +590,7 @@ mod tests {
             put(1, "a/b", 5),
             put(2, "a/b", MIB),
             query(&object),
-            query(&past),
+            query(&segments_query),
             query(&IndexQuery::List(list)),
             command(3, delete_command("a/b")),
             query(&IndexQuery::IsEmpty { bucket: BUCKET }),
@@ -699,7 +699,7 @@ mod tests {
             }),
             command(
                 0,
-                IndexCommand::BringHome {
+                IndexCommand::ClearOverrides {
                     epoch: Epoch(2),
                     shards: vec![displaced],
                 },
@@ -734,7 +734,7 @@ mod tests {
             StripeSelector::Group(GroupId(0)),
             StripeSelector::OverrideFrom(GroupId(0), moved.index),
         ];
-        let listed = concat_steps(&[
+        let stripe_listing = concat_steps(&[
             fence(
                 3,
                 Fence::Moves {
@@ -744,9 +744,9 @@ mod tests {
             ),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
-            command(0, IndexCommand::ListStripes { limit: 1 }),
+            command(0, IndexCommand::IndexStripes { limit: 1 }),
             put(2, "l", 5),
-            command(0, IndexCommand::ListStripes { limit: 9 }),
+            command(0, IndexCommand::IndexStripes { limit: 9 }),
             query(&IndexQuery::StripesAt {
                 selectors,
                 after: None,
@@ -760,7 +760,7 @@ mod tests {
             }),
             command(3, delete_command("k")),
         ]);
-        let outcomes = concat_steps(&[
+        let stripe_states = concat_steps(&[
             put(1, "k", 5),
             query(&IndexQuery::StripeStates {
                 stripes: vec![
@@ -841,12 +841,12 @@ mod tests {
             ("fences", fences),
             ("home", home),
             ("spread", spread),
-            ("listed", listed),
-            ("fates", outcomes),
+            ("listed", stripe_listing),
+            ("fates", stripe_states),
             ("short-slots", short_slots),
             ("conditions", concat_steps(&conditions)),
-            ("versions", versions()),
-            ("completed-version", completed_version()),
+            ("versions", versions_seed()),
+            ("completed-version", completed_version_seed()),
             ("usage", usage),
             ("repacked", repacked),
         ];
@@ -934,7 +934,7 @@ mod tests {
             encode(register(3)),
         ]);
         let successor = TargetId(1_000_000);
-        let again = ClusterCommand::RegisterNode {
+        let register_replacement = ClusterCommand::RegisterNode {
             node: NodeId(2),
             endpoints: vec!["tcp:127.0.0.1:2".into()],
             rack: "r".into(),
@@ -955,7 +955,7 @@ mod tests {
                 node: NodeId(2),
                 target: TargetId(2),
             }),
-            encode(again),
+            encode(register_replacement),
             encode(ClusterCommand::SlotsRepaired {
                 target: successor,
                 epoch: Epoch(4),
@@ -1141,7 +1141,7 @@ mod tests {
             numbers: vec![1, 300],
         };
         let lease = LeaseRow {
-            ended: Some(3),
+            ended_by_fence: Some(3),
             watermark: Watermark::default(),
             pruned_below: 4,
         };
@@ -1205,8 +1205,8 @@ mod tests {
                 encode_with_kind(
                     6,
                     &ReleasedRow {
-                        what: released,
-                        done: 1,
+                        item: released,
+                        freed_count: 1,
                     },
                 ),
             ),

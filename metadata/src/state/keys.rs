@@ -301,7 +301,7 @@ const NONCURRENT_BIT: u64 = 1 << 62;
 const NULL_VERSION_BIT: u64 = 1 << 61;
 
 /// Whether this is a valid bucket id, and not one of the ranges reserved for versions.
-pub(super) fn is_bucket(bucket: BucketId) -> bool {
+pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
     bucket.0 < NULL_VERSION_BIT
 }
 
@@ -341,7 +341,7 @@ pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
 /// Returns the bucket of a version row, or `None` for a null-version pointer.
 pub(super) fn bucket_of_version(row: &[u8]) -> Option<BucketId> {
     let number = row.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
-    Some(BucketId(number)).filter(|bucket| is_bucket(*bucket))
+    Some(BucketId(number)).filter(|bucket| is_valid_bucket_id(*bucket))
 }
 
 /// Returns the bucket and object key of a version row, or `None` for a null-version pointer.

@@ -45,7 +45,7 @@ pub(super) struct GroupHead {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseRow {
     /// The number of the fence that ended it.
-    pub(super) ended: Option<u64>,
+    pub(super) ended_by_fence: Option<u64>,
     /// The progress last reported by its gateway.
     pub(super) watermark: Watermark,
     /// Replies below this sequence have been removed.
@@ -96,9 +96,9 @@ pub(super) struct ReplacedRow {
 /// An item queued for release, and its progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReleasedRow {
-    pub(super) what: Released,
+    pub(super) item: Released,
     /// Number of extents or parts already freed.
-    pub(super) done: u32,
+    pub(super) freed_count: u32,
 }
 
 /// An item queued for release.
@@ -171,13 +171,13 @@ impl VersionRow {
         if self.attributes == Attributes::default() {
             return encode(&self.manifest);
         }
-        let attributes = postcard::to_stdvec(&self.attributes).map_err(unencodable)?;
+        let attributes = postcard::to_stdvec(&self.attributes).map_err(encode_error)?;
         postcard::to_extend(&(attributes, &self.manifest), vec![ATTRIBUTES_VERSION])
-            .map_err(unencodable)
+            .map_err(encode_error)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, TableError> {
-        let (attributes, manifest) = split_version(bytes)?;
+        let (attributes, manifest) = split_version_row(bytes)?;
         match postcard::take_from_bytes(manifest) {
             Ok((manifest, [])) => Ok(Self {
                 attributes,
@@ -189,7 +189,7 @@ impl VersionRow {
 
     /// Decodes the attributes and only the leading fields of the manifest.
     pub(super) fn decode_head(bytes: &[u8]) -> Result<(Attributes, ManifestHead), TableError> {
-        let (attributes, manifest) = split_version(bytes)?;
+        let (attributes, manifest) = split_version_row(bytes)?;
         let head = postcard::take_from_bytes(manifest)
             .map_err(|_| corrupt::<ManifestHead>())?
             .0;
@@ -210,7 +210,7 @@ impl VersionRow {
 }
 
 /// Splits a version row into its attributes and the encoded manifest.
-fn split_version(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
+fn split_version_row(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
     match bytes.split_first() {
         Some((&ROW_VERSION, manifest)) => Ok((Attributes::default(), manifest)),
         Some((&ATTRIBUTES_VERSION, rest)) => {
@@ -230,11 +230,11 @@ fn split_version(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
     let mut out = Vec::with_capacity(64);
     out.push(ROW_VERSION);
-    postcard::to_extend(value, out).map_err(unencodable)
+    postcard::to_extend(value, out).map_err(encode_error)
 }
 
 #[allow(clippy::needless_pass_by_value)] // `map_err` needs this signature.
-fn unencodable(error: postcard::Error) -> TableError {
+fn encode_error(error: postcard::Error) -> TableError {
     TableError::Corrupt(format!("failed to encode a row: {error}"))
 }
 
@@ -315,19 +315,19 @@ impl GroupHead {
 /// Returns all leases of an index group.
 pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, TableError> {
     let prefix = keys::state(keys::tag::LEASE);
-    let mut found = BTreeMap::new();
+    let mut lease_rows = BTreeMap::new();
     scan_prefix(table, Space::State, &prefix, &prefix, &mut |key, value| {
         let number = key
             .get(1..)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u64::from_be_bytes);
-        found.insert(
+        lease_rows.insert(
             LeaseId(number.ok_or_else(|| TableError::Corrupt("invalid lease key".into()))?),
             decode(value)?,
         );
         Ok(Scan::Continue)
     })?;
-    Ok(found)
+    Ok(lease_rows)
 }
 
 /// Returns up to `limit` stripe rows after `after`, in id order.
@@ -341,13 +341,13 @@ pub(super) fn stripes(
         start.push(0);
     }
     let limit = (limit as usize).min(STRIPES_MAX);
-    let mut found = Vec::new();
+    let mut stripe_rows = Vec::new();
     table.scan(Space::Stripes, &start, &mut |_, value| {
-        if found.len() == limit {
+        if stripe_rows.len() == limit {
             return Ok(Scan::Stop);
         }
-        found.push(decode(value)?);
+        stripe_rows.push(decode(value)?);
         Ok(Scan::Continue)
     })?;
-    Ok(found)
+    Ok(stripe_rows)
 }

@@ -33,7 +33,7 @@ const PURGED: u8 = b'p';
 /// Record name for the `Departure` of a group that the replica has left.
 const DEPARTURE: u8 = b'l';
 /// Pseudo group id for process-wide records.
-pub(crate) const PROCESS: u16 = u16::MAX;
+pub(crate) const PROCESS_GROUP_ID: u16 = u16::MAX;
 
 pub(crate) struct Database {
     db: sled::Db,
@@ -91,8 +91,8 @@ impl Database {
         // sled does not sync its configuration file, without which the database is unreadable after
         // a power failure.
         let config_file = dir.join("conf");
-        for synced in [config_file.as_path(), dir] {
-            File::open(synced)
+        for path in [config_file.as_path(), dir] {
+            File::open(path)
                 .and_then(|opened| opened.sync_all())
                 .map_err(|error| failed(error.to_string()))?;
         }
@@ -102,16 +102,20 @@ impl Database {
     /// Makes all writes durable: flushes sled, then calls `fdatasync`, which sled omits.
     pub(crate) fn persist(&self) -> Result<(), StoreError> {
         self.db.flush().map_err(|error| self.sled_error(&error))?;
-        self.file.sync_data().map_err(|error| self.failed(&error))?;
+        self.file
+            .sync_data()
+            .map_err(|error| self.io_error(&error))?;
         self.check_dir_exists()
     }
 
     /// Fails if the database directory has been removed.
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.file.metadata() {
-            Ok(metadata) if metadata.nlink() == 0 => Err(self.failed(&"its directory was removed")),
+            Ok(metadata) if metadata.nlink() == 0 => {
+                Err(self.io_error(&"its directory was removed"))
+            }
             Ok(_) => Ok(()),
-            Err(error) => Err(self.failed(&error)),
+            Err(error) => Err(self.io_error(&error)),
         }
     }
 
@@ -122,7 +126,7 @@ impl Database {
 
     /// Returns the sled handle and a function that makes its flushes durable, for the tables of
     /// group 0, which share this database.
-    pub(crate) fn shared(
+    pub(crate) fn shared_handle(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
         let this = Arc::clone(self);
@@ -144,13 +148,13 @@ impl Database {
         match fs::read_dir(&blobs) {
             Ok(mut files) => match files.next() {
                 None => Ok(()),
-                Some(_) => Err(self.damaged(format!(
+                Some(_) => Err(self.damage_error(format!(
                     "{} is not empty: sled stored a value outside its log",
                     blobs.display()
                 ))),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(self.failed(&error)),
+            Err(error) => Err(self.io_error(&error)),
         }
     }
 
@@ -174,17 +178,17 @@ impl Database {
 
     /// Removes a group's entries `from..to` in one batch.
     pub(crate) fn remove_entries(&self, group: u16, from: u64, to: u64) -> Result<(), StoreError> {
-        let mut removed = sled::Batch::default();
+        let mut batch = sled::Batch::default();
         for item in self
             .log
             .range(entry_key(group, from, 0)..entry_key(group, to, 0))
             .rev()
         {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
-            removed.remove(key);
+            batch.remove(key);
         }
         self.log
-            .apply_batch(removed)
+            .apply_batch(batch)
             .map_err(|error| self.sled_error(&error))
     }
 
@@ -240,13 +244,13 @@ impl Database {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let (_, index, chunk) = self.parse_key(&key)?;
             if chunk != 0 || expected.is_some_and(|expected| expected != index) {
-                return Err(self.damaged(format!(
+                return Err(self.damage_error(format!(
                     "group {group}: a chunk of entry {index} is missing"
                 )));
             }
             let rest = self.verify_checksum(&key, &value)?;
             let Some((count, head)) = rest.split_first_chunk::<2>() else {
-                return Err(self.damaged(format!("group {group}: entry {index} is truncated")));
+                return Err(self.damage_error(format!("group {group}: entry {index} is truncated")));
             };
             let mut bytes = head.to_vec();
             for number in 1..u16::from_le_bytes(*count) {
@@ -255,17 +259,17 @@ impl Database {
                 };
                 let (key, value) = item.map_err(|error| self.sled_error(&error))?;
                 if self.parse_key(&key)? != (group, index, number) {
-                    return Err(self.damaged(format!(
+                    return Err(self.damage_error(format!(
                         "group {group}: chunk {number} of entry {index} is missing"
                     )));
                 }
                 bytes.extend_from_slice(self.verify_checksum(&key, &value)?);
             }
             let entry: Entry = postcard::from_bytes(&bytes).map_err(|_| {
-                self.damaged(format!("group {group}: failed to decode entry {index}"))
+                self.damage_error(format!("group {group}: failed to decode entry {index}"))
             })?;
             if entry.log_id.index != index {
-                return Err(self.damaged(format!(
+                return Err(self.damage_error(format!(
                     "group {group}: entry {index} has log index {}",
                     entry.log_id.index
                 )));
@@ -284,13 +288,14 @@ impl Database {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let rest = self.verify_checksum(&key, &value)?;
             let Some((group, [name])) = key.split_first_chunk::<2>() else {
-                return Err(self.damaged("record with an unknown name".to_owned()));
+                return Err(self.damage_error("record with an unknown name".to_owned()));
             };
             let group = u16::from_be_bytes(*group);
-            if group == PROCESS {
+            if group == PROCESS_GROUP_ID {
                 continue;
             }
-            let malformed = || self.damaged(format!("group {group}: failed to decode a record"));
+            let malformed =
+                || self.damage_error(format!("group {group}: failed to decode a record"));
             let loaded = groups.entry(group).or_default();
             match *name {
                 VOTE => loaded.vote = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
@@ -311,18 +316,18 @@ impl Database {
         for (&group, loaded) in &mut groups {
             let first = loaded.purged.map_or(0, |purged| purged.index + 1);
             self.remove_entries(group, 0, first)?;
-            let (mut first_found, mut last) = (None, None);
+            let (mut first_index, mut last) = (None, None);
             self.for_each_entry(group, first, u64::MAX, |entry, bytes| {
-                first_found.get_or_insert(entry.log_id.index);
+                first_index.get_or_insert(entry.log_id.index);
                 last = Some(entry.log_id);
                 loaded.recent.push(entry, bytes);
                 loaded.recent.shrink();
             })?;
             loaded.last = last;
-            if let (Some(purged), Some(first_found)) = (loaded.purged, first_found)
-                && first_found != purged.index + 1
+            if let (Some(purged), Some(first_index)) = (loaded.purged, first_index)
+                && first_index != purged.index + 1
             {
-                return Err(self.damaged(format!(
+                return Err(self.damage_error(format!(
                     "group {group}: the entries after {purged} are missing"
                 )));
             }
@@ -330,7 +335,7 @@ impl Database {
             self.remove_entries(group, end, u64::MAX)?;
         }
         Marks::open(&self.dir)
-            .map_err(|error| self.failed(&error))?
+            .map_err(|error| self.io_error(&error))?
             .check(&self.dir, &groups)?;
         self.persist()?;
         Ok(groups)
@@ -393,7 +398,7 @@ impl Database {
         value: &T,
     ) -> Result<(), StoreError> {
         let key = record_key(group, name);
-        let rest = postcard::to_stdvec(value).map_err(|error| self.failed(&error))?;
+        let rest = postcard::to_stdvec(value).map_err(|error| self.io_error(&error))?;
         self.records
             .insert(key, prepend_checksum(&key, &rest))
             .map(drop)
@@ -416,28 +421,26 @@ impl Database {
         let rest = self.verify_checksum(&key, &value)?;
         postcard::from_bytes(rest)
             .map(Some)
-            .map_err(|_| self.damaged("failed to decode a record".to_owned()))
+            .map_err(|_| self.damage_error("failed to decode a record".to_owned()))
     }
 
     /// Returns `true` if no group has a vote or an entry.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
-        let group_keys = self
-            .records
-            .iter()
-            .keys()
-            .filter(|key| !matches!(key, Ok(key) if key.starts_with(&PROCESS.to_be_bytes())));
-        let found = group_keys
+        let group_keys = self.records.iter().keys().filter(
+            |key| !matches!(key, Ok(key) if key.starts_with(&PROCESS_GROUP_ID.to_be_bytes())),
+        );
+        let first_key = group_keys
             .chain(self.log.iter().keys())
             .next()
             .transpose()
             .map_err(|error| self.sled_error(&error))?;
-        Ok(found.is_none())
+        Ok(first_key.is_none())
     }
 
     fn parse_key(&self, key: &[u8]) -> Result<(u16, u64, u16), StoreError> {
         let bytes: [u8; KEY_BYTES] = key
             .try_into()
-            .map_err(|_| self.damaged("invalid key length".to_owned()))?;
+            .map_err(|_| self.damage_error("invalid key length".to_owned()))?;
         let [a, b, index @ .., y, z] = bytes;
         Ok((
             u16::from_be_bytes([a, b]),
@@ -449,29 +452,29 @@ impl Database {
     fn verify_checksum<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
         let (crc, rest) = value
             .split_first_chunk::<CRC_BYTES>()
-            .ok_or_else(|| self.damaged("truncated value".to_owned()))?;
+            .ok_or_else(|| self.damage_error("truncated value".to_owned()))?;
         if *crc == checksum(key, rest) {
             Ok(rest)
         } else {
-            Err(self.damaged(format!("checksum mismatch (key {key:02x?})")))
+            Err(self.damage_error(format!("checksum mismatch (key {key:02x?})")))
         }
     }
 
     fn sled_error(&self, error: &sled::Error) -> StoreError {
         match error {
-            sled::Error::Corruption { .. } => self.damaged(error.to_string()),
-            _ => self.failed(error),
+            sled::Error::Corruption { .. } => self.damage_error(error.to_string()),
+            _ => self.io_error(error),
         }
     }
 
-    fn failed(&self, error: &dyn std::fmt::Display) -> StoreError {
+    fn io_error(&self, error: &dyn std::fmt::Display) -> StoreError {
         StoreError::Failed {
             dir: self.dir.clone(),
             reason: error.to_string(),
         }
     }
 
-    fn damaged(&self, reason: String) -> StoreError {
+    fn damage_error(&self, reason: String) -> StoreError {
         StoreError::Damaged {
             dir: self.dir.clone(),
             reason,

@@ -6,7 +6,7 @@
 //! the file is a new replica with a new incarnation; its peers must check that its id is not
 //! already in use.
 
-use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS};
+use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -16,7 +16,7 @@ use tenfour_types::{ClusterId, Wire};
 use thiserror::Error;
 
 const FILE: &str = "identity";
-const NAME: u8 = b'i';
+const RECORD_NAME: u8 = b'i';
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
@@ -87,44 +87,44 @@ impl Identity {
     /// Reads the identity in `dir` and checks it against the configuration. Returns `None` for a
     /// new directory.
     pub(crate) fn read(dir: &Path, expected: &Self) -> Result<Option<Self>, IdentityError> {
-        let failed = |error| IdentityError::Io {
+        let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
             error,
         };
         let bytes = match fs::read(dir.join(FILE)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(io_error(error)),
         };
-        let found = Self::from_bytes(&bytes).map_err(|error| failed(io::Error::other(error)))?;
-        if (found.cluster, found.replica) != (expected.cluster, expected.replica) {
+        let stored = Self::from_bytes(&bytes).map_err(|error| io_error(io::Error::other(error)))?;
+        if (stored.cluster, stored.replica) != (expected.cluster, expected.replica) {
             return Err(IdentityError::Foreign {
                 dir: dir.to_owned(),
-                found_replica: found.replica,
-                found_cluster: found.cluster,
+                found_replica: stored.replica,
+                found_cluster: stored.cluster,
                 replica: expected.replica,
                 cluster: expected.cluster,
             });
         }
         // The stored count may be higher if the state was restored after splits.
-        if found.index_groups < expected.index_groups {
+        if stored.index_groups < expected.index_groups {
             return Err(IdentityError::IndexGroups {
-                found: found.index_groups,
+                found: stored.index_groups,
                 expected: expected.index_groups,
             });
         }
-        Ok(Some(found))
+        Ok(Some(stored))
     }
 
     /// Durably assigns a new directory to this replica. Writes the log store first, so that the
     /// identity file never exists without it. Resumes if a crash came between the two writes.
     /// Rejects a used log store that has no identity file.
     pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
-        let failed = |error| IdentityError::Io {
+        let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
             error,
         };
-        let identity = match database.get_record::<Self>(PROCESS, NAME)? {
+        let identity = match database.get_record::<Self>(PROCESS_GROUP_ID, RECORD_NAME)? {
             None => self,
             Some(stored)
                 if database.is_unused()?
@@ -136,31 +136,31 @@ impl Identity {
                 stored
             }
             Some(_) => {
-                return Err(failed(io::Error::other(
+                return Err(io_error(io::Error::other(
                     "the log store is in use, but the identity file is missing: restore the file",
                 )));
             }
         };
-        database.put_record(PROCESS, NAME, &identity)?;
+        database.put_record(PROCESS_GROUP_ID, RECORD_NAME, &identity)?;
         database.persist()?;
         // Any leftover archive holds entries of a different log.
         database.archive().set_limit(0);
         let temp_path = dir.join("identity.new");
-        let mut file = File::create(&temp_path).map_err(failed)?;
+        let mut file = File::create(&temp_path).map_err(io_error)?;
         file.write_all(&identity.to_bytes())
             .and_then(|()| file.sync_all())
-            .map_err(failed)?;
-        fs::rename(&temp_path, dir.join(FILE)).map_err(failed)?;
+            .map_err(io_error)?;
+        fs::rename(&temp_path, dir.join(FILE)).map_err(io_error)?;
         File::open(dir)
             .and_then(|dir| dir.sync_all())
-            .map_err(failed)?;
+            .map_err(io_error)?;
         Ok(identity)
     }
 
     /// Checks that the log store is the one this identity was created with.
     pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
-        match database.get_record::<Self>(PROCESS, NAME)? {
-            Some(found) if found == self => Ok(()),
+        match database.get_record::<Self>(PROCESS_GROUP_ID, RECORD_NAME)? {
+            Some(stored) if stored == self => Ok(()),
             _ => Err(IdentityError::LostStore {
                 dir: dir.to_owned(),
             }),
@@ -233,12 +233,12 @@ mod tests {
             Identity::read(dir.path(), &other),
             Err(IdentityError::Foreign { .. })
         ));
-        let more = Identity {
+        let more_groups = Identity {
             index_groups: 4,
             ..identity(8)
         };
         assert!(matches!(
-            Identity::read(dir.path(), &more),
+            Identity::read(dir.path(), &more_groups),
             Err(IdentityError::IndexGroups { .. })
         ));
         assert!(matches!(

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Departure {
     /// Index in the group's log as of which the replica was no longer a member.
-    pub(crate) since: u64,
+    pub(crate) left_at_index: u64,
     /// Whether the data from that membership has been completely removed.
     pub(crate) is_cleaned_up: bool,
 }

@@ -14,11 +14,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Waits for the file lock, which sled itself tries only once. If it is still held after the
 /// timeout, sled reports the error.
 pub(super) fn wait_until_free(file: &Path) {
-    let until = Instant::now() + RELEASE_TIMEOUT.scaled();
+    let deadline = Instant::now() + RELEASE_TIMEOUT.scaled();
     let is_held = || {
         File::open(file).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     };
-    while is_held() && Instant::now() < until {
+    while is_held() && Instant::now() < deadline {
         sleep(POLL_INTERVAL);
     }
 }

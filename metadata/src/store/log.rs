@@ -50,7 +50,7 @@ pub(crate) struct LogStore {
 
 struct Log {
     /// Index of the first entry.
-    first: u64,
+    first_index: u64,
     purged: Option<LogId>,
     /// Value of `purged` that has not been persisted yet.
     unwritten_purge: Option<LogId>,
@@ -62,15 +62,15 @@ struct Log {
 
 impl Log {
     /// Returns whether `index` is available to a reader that has seen `truncations` truncations.
-    fn has(&self, index: u64, truncations: u64) -> bool {
+    fn is_available(&self, index: u64, truncations: u64) -> bool {
         truncations == self.truncations
-            && index >= self.first
+            && index >= self.first_index
             && self.last.is_some_and(|last| index <= last.index)
     }
 
     fn push(&mut self, entry: Entry, bytes: usize) {
         if self.last.is_none() {
-            self.first = entry.log_id.index;
+            self.first_index = entry.log_id.index;
         }
         self.last = Some(entry.log_id);
         self.cached.push(entry, bytes);
@@ -99,7 +99,7 @@ impl LogStore {
             ..vote
         });
         let log = Log {
-            first: purged.map_or(0, |purged| purged.index + 1),
+            first_index: purged.map_or(0, |purged| purged.index + 1),
             purged,
             unwritten_purge: None,
             last: last.or(purged),
@@ -132,12 +132,12 @@ impl LogStore {
         let existing = self
             .try_get_log_entries(applied.index..=applied.index)
             .await?;
-        if let Some(other) = existing
+        if let Some(conflicting) = existing
             .first()
             .map(|entry| entry.log_id)
             .filter(|existing| *existing != applied)
         {
-            self.truncate(other).await?;
+            self.truncate(conflicting).await?;
         }
         // openraft closes the gap between the log and `applied` only if the last entry's term is
         // not later than the applied term.
@@ -160,7 +160,7 @@ impl LogStore {
 
     /// If the replica left the group and rejoined, returns the log index at which it left.
     pub(crate) fn left_at(&self) -> Option<u64> {
-        self.departure.map(|departure| departure.since)
+        self.departure.map(|departure| departure.left_at_index)
     }
 
     /// Returns a shared handle that tracks the persisted vote.
@@ -223,11 +223,14 @@ impl LogStore {
             let batch =
                 tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
             // A concurrent purge or truncation may have caused a partial read.
-            if !self.log.lock().has(start, self.truncations) {
+            if !self.log.lock().is_available(start, self.truncations) {
                 break;
             }
-            let batch = batch.map_err(|error| self.failed(ErrorVerb::Read, error.to_string()))?;
-            run.extend(batch.map_err(|error| self.failed(ErrorVerb::Read, error.to_string()))?);
+            let batch =
+                batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?;
+            run.extend(
+                batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
+            );
             if run.next == start {
                 break;
             }
@@ -239,7 +242,7 @@ impl LogStore {
     /// any. Holds the lock throughout, because appends evict cached entries.
     fn read_cached(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
-        if run.is_complete() || !log.has(run.next, self.truncations) {
+        if run.is_complete() || !log.is_available(run.next, self.truncations) {
             None
         } else {
             log.cached.add_to(run)
@@ -266,13 +269,13 @@ impl LogStore {
             .map_err(|error| self.write_error(&error))
     }
 
-    fn failed(&self, verb: ErrorVerb, reason: String) -> StorageError {
+    fn storage_error(&self, verb: ErrorVerb, reason: String) -> StorageError {
         let error = AnyError::error(format!("group {}: {reason}", self.group));
         StorageIOError::new(ErrorSubject::Store, verb, error).into()
     }
 
     fn write_error(&self, error: &StoreError) -> StorageError {
-        self.failed(ErrorVerb::Write, error.to_string())
+        self.storage_error(ErrorVerb::Write, error.to_string())
     }
 }
 
@@ -291,7 +294,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(&index) => index,
             Bound::Unbounded => u64::MAX,
         };
-        let (first, _stall_guard) = (self.log.lock().first, self.stalls.begin());
+        let (first, _stall_guard) = (self.log.lock().first_index, self.stalls.begin());
         self.read(from.max(first), to, usize::MAX).await
     }
 
@@ -386,10 +389,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.write(|done| Request::Truncate { group, from, done })
             .await?;
-        let before = from.checked_sub(1);
-        let last = match before {
-            Some(before) => self
-                .read(before, from, usize::MAX)
+        let previous_index = from.checked_sub(1);
+        let last = match previous_index {
+            Some(previous_index) => self
+                .read(previous_index, from, usize::MAX)
                 .await?
                 .pop()
                 .map(|entry| entry.log_id),
@@ -404,7 +407,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let mut log = self.log.lock();
         log.cached.drop_before(upto.index + 1);
-        (log.first, log.purged, log.unwritten_purge) = (upto.index + 1, Some(upto), Some(upto));
+        (log.first_index, log.purged, log.unwritten_purge) =
+            (upto.index + 1, Some(upto), Some(upto));
         // Compare by index, because a conflicting entry may have a later term.
         log.last = log
             .last

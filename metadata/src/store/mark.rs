@@ -112,14 +112,14 @@ impl Marks {
                 (loaded.vote, loaded.last.map(|last| last.index).or(purged))
             });
             if last < mark.last || vote < mark.vote {
-                let what = format!(
+                let reason = format!(
                     "group {group} had entries up to {:?} and vote {:?}, but only entries up to \
                      {last:?} and vote {vote:?} remain",
                     mark.last, mark.vote
                 );
                 return Err(StoreError::Damaged {
                     dir: dir.to_owned(),
-                    reason: what,
+                    reason,
                 });
             }
         }
@@ -177,9 +177,9 @@ mod tests {
             .file
             .write_all_at(&with_checksum(&block), 0)
             .unwrap();
-        let found = Marks::open(dir.path()).unwrap().groups;
+        let loaded_marks = Marks::open(dir.path()).unwrap().groups;
         assert_eq!(
-            (found[&69].last, found[&70].last),
+            (loaded_marks[&69].last, loaded_marks[&70].last),
             (Some(7), Some(u64::MAX))
         );
     }

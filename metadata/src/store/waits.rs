@@ -11,8 +11,8 @@ pub(super) struct StallTracker(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    count: usize,
-    since: Option<Instant>,
+    pending_operations: usize,
+    stalled_since: Option<Instant>,
 }
 
 /// Counts as a pending log operation until dropped.
@@ -21,8 +21,8 @@ pub(crate) struct StallGuard(StallTracker);
 impl StallTracker {
     pub(super) fn begin(&self) -> StallGuard {
         let mut state = self.0.lock();
-        state.count += 1;
-        state.since.get_or_insert_with(Instant::now);
+        state.pending_operations += 1;
+        state.stalled_since.get_or_insert_with(Instant::now);
         StallGuard(self.clone())
     }
 
@@ -30,7 +30,7 @@ impl StallTracker {
     pub(super) fn duration(&self) -> Duration {
         self.0
             .lock()
-            .since
+            .stalled_since
             .map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
@@ -38,8 +38,8 @@ impl StallTracker {
 impl Drop for StallGuard {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        state.count -= 1;
-        state.since = (state.count > 0).then(Instant::now);
+        state.pending_operations -= 1;
+        state.stalled_since = (state.pending_operations > 0).then(Instant::now);
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
         std::thread::sleep(Duration::from_millis(2));
         assert!(tracker.duration() >= Duration::from_millis(2));
         drop(first);
-        assert!(tracker.0.lock().since.is_some());
+        assert!(tracker.0.lock().stalled_since.is_some());
         drop(second);
         assert_eq!(tracker.duration(), Duration::ZERO);
     }

@@ -100,7 +100,7 @@ impl Writer {
             database,
             marks,
             failure: Arc::clone(&failure),
-            purging: VecDeque::new(),
+            pending_purges: VecDeque::new(),
             flushes: 0,
             flush_latency: Arc::clone(&flush_latency),
         };
@@ -129,9 +129,9 @@ impl Writer {
         &self,
         request: impl FnOnce(DoneSender) -> Request,
     ) -> Result<(), StoreError> {
-        let (done, written) = oneshot::channel();
+        let (done, receiver) = oneshot::channel();
         self.queue(request(done));
-        match written.await {
+        match receiver.await {
             Ok(result) => result,
             Err(_) => Err(self.error()),
         }
@@ -177,7 +177,7 @@ struct State {
     marks: Marks,
     failure: Arc<WriterFailure>,
     /// Pending purges: each group, and the index below which its entries are still to be deleted.
-    purging: VecDeque<(u16, u64)>,
+    pending_purges: VecDeque<(u16, u64)>,
     flushes: u64,
     flush_latency: Arc<Histogram>,
 }
@@ -186,7 +186,7 @@ impl State {
     fn run(mut self, requests: &mpsc::Receiver<Request>) {
         let mut batch = Vec::new();
         loop {
-            let first = if self.purging.is_empty() {
+            let first = if self.pending_purges.is_empty() {
                 requests
                     .recv()
                     .map_err(|_| mpsc::RecvTimeoutError::Disconnected)
@@ -202,24 +202,24 @@ impl State {
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             }
             let started = Instant::now();
-            let written = catch_unwind(AssertUnwindSafe(|| self.write(&batch)));
+            let result = catch_unwind(AssertUnwindSafe(|| self.write(&batch)));
             if !batch.is_empty() {
                 self.flush_latency.record(started.elapsed());
             }
-            let written = written.unwrap_or_else(|_| {
+            let result = result.unwrap_or_else(|_| {
                 Err(StoreError::Failed {
                     dir: Default::default(),
                     reason: "sled panicked".to_owned(),
                 })
             });
-            if let Err(error) = &written {
+            if let Err(error) = &result {
                 tracing::error!(%error, "the log store failed");
                 let _ = self.failure.error.set(error.clone());
             }
             for request in batch.drain(..) {
-                acknowledge(request, &written);
+                acknowledge(request, &result);
             }
-            if written.is_err() {
+            if result.is_err() {
                 self.failure.notify.notify_waiters();
                 return;
             }
@@ -242,38 +242,38 @@ impl State {
                 }
                 Request::Vote { group, vote, .. } => self.database.put_vote(*group, vote)?,
                 Request::Truncate { group, from, .. } => {
-                    self.marks.lower(*group, *from).map_err(failed)?;
+                    self.marks.lower(*group, *from).map_err(io_to_store_error)?;
                     self.database.remove_entries(*group, *from, u64::MAX)?;
                 }
                 Request::Purge { group, upto, .. } => {
                     self.database.put_purged(*group, upto)?;
-                    self.purging.push_back((*group, upto.index + 1));
+                    self.pending_purges.push_back((*group, upto.index + 1));
                 }
                 Request::Leave {
                     group, departure, ..
                 } => {
                     if departure.is_cleaned_up {
-                        self.marks.lower(*group, 0).map_err(failed)?;
+                        self.marks.lower(*group, 0).map_err(io_to_store_error)?;
                         // If the replica rejoins, its new log may start below the purged index.
-                        self.purging.retain(|(purged, _)| purged != group);
+                        self.pending_purges.retain(|(purged, _)| purged != group);
                         self.database.remove_log(*group)?;
                     }
                     self.database.put_departure(*group, departure)?;
                 }
             }
         }
-        if let Some((group, to)) = self.purging.front().copied()
+        if let Some((group, to)) = self.pending_purges.front().copied()
             && !self
                 .database
                 .purge_batch(group, 0, to, PURGE_BATCH_CHUNKS)?
         {
-            self.purging.pop_front();
+            self.pending_purges.pop_front();
         }
         if batch.is_empty() {
             return Ok(());
         }
         self.database.persist()?;
-        self.update_marks(batch).map_err(failed)?;
+        self.update_marks(batch).map_err(io_to_store_error)?;
         self.flushes += 1;
         if self.flushes.is_multiple_of(FLUSHES_BETWEEN_CHECKS) {
             self.database.check_blobs()?;
@@ -310,26 +310,26 @@ impl State {
     }
 }
 
-fn failed(error: std::io::Error) -> StoreError {
+fn io_to_store_error(error: std::io::Error) -> StoreError {
     StoreError::Failed {
         dir: Default::default(),
         reason: error.to_string(),
     }
 }
 
-fn acknowledge(request: Request, written: &Result<(), StoreError>) {
+fn acknowledge(request: Request, result: &Result<(), StoreError>) {
     match request {
         Request::Append {
             done, stall_guard, ..
         } => {
             drop(stall_guard);
-            done.log_io_completed(written.clone().map_err(StoreError::into_io));
+            done.log_io_completed(result.clone().map_err(StoreError::into_io));
         }
         Request::Vote { done, .. }
         | Request::Truncate { done, .. }
         | Request::Purge { done, .. }
         | Request::Leave { done, .. } => {
-            let _ = done.send(written.clone());
+            let _ = done.send(result.clone());
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The change log is stored next to the tables, and a commit records its keys here first. Nothing
 //! is flushed, and a record that cannot be written is skipped. This is safe because each record
-//! names its entries, and [`ChangeLog::since`] succeeds only if every entry is covered. After a
+//! names its entries, and [`ChangeLog::changed_since`] succeeds only if every entry is covered. After a
 //! crash, the Raft log replays entries, which are recorded again. The size is bounded by deleting
 //! the oldest files.
 //!
@@ -104,15 +104,15 @@ impl ChangeLog {
         fs::create_dir_all(&self.dir)?;
         let files = self.files()?;
         // Files for later entries predate a crash, and their contents will be recorded again.
-        let earlier = files
+        let earlier_count = files
             .iter()
             .take_while(|(number, _)| *number < first)
             .count();
-        let surplus = (earlier + 1).saturating_sub(FILES_MAX);
+        let surplus = (earlier_count + 1).saturating_sub(FILES_MAX);
         files
             .iter()
             .take(surplus)
-            .chain(files.iter().skip(earlier))
+            .chain(files.iter().skip(earlier_count))
             .try_for_each(remove)?;
         let mut file = File::create(self.dir.join(format!("{first:016x}")))?;
         file.write_all(&header())?;
@@ -121,7 +121,7 @@ impl ChangeLog {
 
     /// Returns the keys changed by the entries after `since`, up to `until` and possibly beyond.
     /// Returns `None` unless all those entries were recorded.
-    pub(super) fn since(&self, since: u64, until: u64) -> io::Result<Option<ChangedKeys>> {
+    pub(super) fn changed_since(&self, since: u64, until: u64) -> io::Result<Option<ChangedKeys>> {
         if since > until {
             return Ok(None);
         }
@@ -207,7 +207,7 @@ fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8
         let shared = previous_key
             .iter()
             .zip(key)
-            .take_while(|(ours, theirs)| ours == theirs)
+            .take_while(|(left, right)| left == right)
             .count();
         let rest = key.get(shared..).unwrap_or_default();
         let length = |bytes: usize| {
@@ -224,12 +224,12 @@ fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8
     record[..4].copy_from_slice(&keys.to_le_bytes());
     record[4..12].copy_from_slice(&entries.start().to_le_bytes());
     record[12..20].copy_from_slice(&entries.end().to_le_bytes());
-    let hash = hash_of(&record[..20], &record[RECORD_HEADER_BYTES..]);
+    let hash = record_hash(&record[..20], &record[RECORD_HEADER_BYTES..]);
     record[20..RECORD_HEADER_BYTES].copy_from_slice(&hash);
     Ok(record)
 }
 
-fn hash_of(header: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
+fn record_hash(header: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
     let mut hash = [0; HASH_BYTES];
     blake3::Hasher::new()
         .update(header)
@@ -282,8 +282,8 @@ impl<'a> RecordReader<&'a File> {
 impl<R: Read> RecordReader<R> {
     fn from(input: R) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(256 << 10, input);
-        let mut found = [0; HEADER_BYTES];
-        let is_known = fill(&mut input, &mut found)? && found == header();
+        let mut actual_header = [0; HEADER_BYTES];
+        let is_known = fill(&mut input, &mut actual_header)? && actual_header == header();
         Ok(Self(is_known.then_some(input)))
     }
 
@@ -295,13 +295,14 @@ impl<R: Read> RecordReader<R> {
         if !fill(input, &mut header)? {
             return Ok(None);
         }
-        let number = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
+        let number =
+            |offset: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[offset + byte]));
         let length = u64::from(number(0) as u32);
         // Allocate only as data arrives, because the length is not verified yet.
         let mut keys = Vec::new();
         input.take(length).read_to_end(&mut keys)?;
         let is_intact =
-            keys.len() as u64 == length && hash_of(&header[..20], &keys)[..] == header[20..];
+            keys.len() as u64 == length && record_hash(&header[..20], &keys)[..] == header[20..];
         Ok(is_intact.then_some(Record {
             entries: number(4)..=number(12),
             keys,
@@ -379,7 +380,7 @@ mod tests {
     }
 
     fn keys_since(log: &ChangeLog, since: u64, until: u64) -> Option<BTreeSet<String>> {
-        let changed = log.since(since, until).unwrap()?;
+        let changed = log.changed_since(since, until).unwrap()?;
         let mut keys = BTreeSet::new();
         let visitor = &mut |_: Space, key: &[u8]| {
             keys.insert(String::from_utf8_lossy(key).into_owned());
@@ -431,9 +432,9 @@ mod tests {
         log.record(&(1..=3), &changes(&["a"]));
         log.record(&(4..=6), &changes(&["b"]));
         let file = dir.path().join(format!("{:016x}", 1));
-        let whole = fs::read(&file).unwrap();
+        let intact = fs::read(&file).unwrap();
         // A power cut tore the second record, and left the tables at entry 3, 5 or 6.
-        fs::write(&file, &whole[..whole.len() - 1]).unwrap();
+        fs::write(&file, &intact[..intact.len() - 1]).unwrap();
         for (applied, known) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());
             log.record(&(applied + 1..=applied + 1), &changes(&["c"]));
@@ -445,12 +446,12 @@ mod tests {
             );
             assert_eq!(keys_since(&log, applied, applied + 1), names(&["c"]));
         }
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
             damaged[at] ^= 4;
             assert!(read_records(&damaged).0 < 2, "at {at}");
         }
-        assert_eq!(read_records(&whole), (2, 2));
+        assert_eq!(read_records(&intact), (2, 2));
     }
 
     #[test]

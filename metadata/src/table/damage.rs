@@ -66,7 +66,7 @@ impl DamageTracker {
 
     /// Handles a write error. A poisoned database hides the original cause, so the tables are
     /// marked suspect.
-    pub(super) fn write_failed(&self, error: fjall::Error) -> TableError {
+    pub(super) fn on_write_error(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker, "");
         }
@@ -74,11 +74,11 @@ impl DamageTracker {
     }
 
     /// Handles a compaction error, which may come from a read or a write.
-    pub(super) fn merge_failed(&self, error: fjall::Error) -> TableError {
+    pub(super) fn on_compaction_error(&self, error: fjall::Error) -> TableError {
         if is_damage(&error) {
             self.found(&error.to_string());
         }
-        self.write_failed(error)
+        self.on_write_error(error)
     }
 
     /// Whether the tables must be read in full before they are trusted.

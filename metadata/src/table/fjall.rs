@@ -53,7 +53,7 @@ const JOURNALS_BYTES: u64 = 64 << 20;
 /// of another keyspace, that lasts 1,000 commits is enough to cause this. More workers only make it
 /// rarer, since all of them can be rotating, and with two or more, one spins while another
 /// compacts. The committing thread therefore rotates memtables itself
-/// ([`Generation::rotate_full`]). That sends one message per memtable, of which at most four wait,
+/// ([`Generation::rotate_full_memtables`]). That sends one message per memtable, of which at most four wait,
 /// so the queue never fills and one worker is enough.
 const WORKERS: usize = 1;
 
@@ -63,7 +63,7 @@ pub struct FjallStore {
     current: ArcSwap<Generation>,
     /// Held during a commit, and while a snapshot is installed.
     write_lock: Mutex<()>,
-    flushes: Mutex<FlushWatch>,
+    flush_watch: Mutex<FlushWatch>,
     tombstones: Mutex<TombstoneCompactor>,
     changed: ChangeLog,
 }
@@ -88,7 +88,7 @@ impl FjallStore {
             dir: dir.to_owned(),
             current: ArcSwap::from_pointee(current),
             write_lock: Mutex::default(),
-            flushes: Mutex::default(),
+            flush_watch: Mutex::default(),
             tombstones: Mutex::default(),
             changed: ChangeLog::new(dir.join(CHANGE_LOG_DIR)),
         })
@@ -104,14 +104,14 @@ impl FjallStore {
         self.commit(changes)
     }
 
-    /// Returns the keys changed by the entries after `since`, up to `until`, or `None` unless this
+    /// Returns the keys changed by the entries after `changed_since`, up to `until`, or `None` unless this
     /// replica recorded all those entries.
     pub(crate) fn changed(
         &self,
         since: u64,
         until: u64,
     ) -> Result<Option<ChangedKeys>, TableError> {
-        Ok(self.changed.since(since, until)?)
+        Ok(self.changed.changed_since(since, until)?)
     }
 
     /// Discards the change log up to entry `upto`.
@@ -123,7 +123,7 @@ impl FjallStore {
     /// until the new ones are complete.
     pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
-        let old = generations::all(dir)?.into_iter().max().unwrap_or(0);
+        let old = generations::list(dir)?.into_iter().max().unwrap_or(0);
         let new = Generation::open(dir, old + 1)?;
         let loaded = new.load_snapshot(snapshot).and_then(|summary| {
             generations::set_current(dir, new.number)?;
@@ -144,12 +144,12 @@ impl FjallStore {
     /// Returns how long full memtables have been observed waiting for a flush. If polled regularly,
     /// this is about zero unless flushing has stalled.
     pub fn flush_wait(&self, now: Instant) -> Duration {
-        let (generation, mut watch) = (self.current.load(), self.flushes.lock());
+        let (generation, mut watch) = (self.current.load(), self.flush_watch.lock());
         let waits = Space::ALL.map(|space| {
             let tree = &generation.keyspace(space).tree;
-            let written =
+            let flushed_seqno =
                 (tree.sealed_memtable_count() > 0).then(|| tree.get_highest_persisted_seqno());
-            watch.observe(space, written, now)
+            watch.observe(space, flushed_seqno, now)
         });
         waits.into_iter().max().unwrap_or_default()
     }
@@ -169,16 +169,16 @@ impl FjallStore {
                 generation.keyspace(space),
                 thresholds,
             );
-            has_merged |= merged.map_err(|error| generation.damage.merge_failed(error))?;
+            has_merged |= merged.map_err(|error| generation.damage.on_compaction_error(error))?;
         }
         if !has_merged && compactor.take_old_files() {
             // fjall deletes old files only when it starts a memtable, which an idle group never
-            // does: see `rotate_full`.
+            // does: see `rotate_full_memtables`.
             let _write_guard = self.write_lock.lock();
             let persisted = generation.database.persist(PersistMode::SyncAll);
             let started =
                 persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
-            started.map_err(|error| generation.damage.write_failed(error))?;
+            started.map_err(|error| generation.damage.on_write_error(error))?;
         }
         Ok(has_merged)
     }
@@ -200,9 +200,9 @@ impl FjallStore {
         // The order matters: if a commit ends between the two loads, the newest snapshot has all of
         // it.
         let newest = generation.database.snapshot();
-        let before = generation.pre_commit.load_full();
+        let pre_commit = generation.pre_commit.load_full();
         View {
-            snapshot: before.map_or(newest, Arc::unwrap_or_clone),
+            snapshot: pre_commit.map_or(newest, Arc::unwrap_or_clone),
             generation,
         }
     }
@@ -233,14 +233,14 @@ impl Store for FjallStore {
             .store(Some(Arc::new(generation.database.snapshot())));
         let committed = batch.commit();
         generation.pre_commit.store(None);
-        let written = committed.and_then(|()| generation.rotate_full());
-        written.map_err(|error| generation.damage.write_failed(error))
+        let result = committed.and_then(|()| generation.rotate_full_memtables());
+        result.map_err(|error| generation.damage.on_write_error(error))
     }
 
     fn checkpoint(&self) -> Result<(), TableError> {
         let generation = self.current.load();
         let persisted = generation.database.persist(PersistMode::SyncAll);
-        persisted.map_err(|error| generation.damage.write_failed(error))
+        persisted.map_err(|error| generation.damage.on_write_error(error))
     }
 
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
@@ -297,16 +297,16 @@ impl Generation {
     }
 
     fn open_checked(dir: &Path, number: u64) -> Result<Self, TableError> {
-        let opening_failed = |error: fjall::Error| match is_damage(&error) {
+        let open_error = |error: fjall::Error| match is_damage(&error) {
             true => TableError::Damaged(error.to_string()),
             false => store_error(error),
         };
-        let path = generations::path_of(dir, number);
-        let mut missing_from = None;
+        let path = generations::generation_path(dir, number);
+        let mut first_missing_seqno = None;
         if path.try_exists()? {
             // Check first, because fjall deletes the tables that a damaged table list omits.
-            check_tables(&path).map_err(|error| opening_failed(error.into()))?;
-            missing_from = journal::first_missing_sequence(&path)?;
+            check_tables(&path).map_err(|error| open_error(error.into()))?;
+            first_missing_seqno = journal::first_missing_sequence(&path)?;
         }
         let database = match open_database(&path) {
             Err(fjall::Error::JournalRecovery(_)) => {
@@ -320,12 +320,8 @@ impl Generation {
             }
             opened => opened,
         }
-        .map_err(opening_failed)?;
-        let open = |space: Space| {
-            database
-                .keyspace(space.name(), options)
-                .map_err(opening_failed)
-        };
+        .map_err(open_error)?;
+        let open = |space: Space| database.keyspace(space.name(), options).map_err(open_error);
         let keyspaces = Space::ALL
             .into_iter()
             .map(open)
@@ -336,7 +332,7 @@ impl Generation {
             .iter()
             .filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno())
             .max();
-        if missing_from.is_some_and(|from| newest >= Some(from)) {
+        if first_missing_seqno.is_some_and(|from| newest >= Some(from)) {
             damage.found(
                 "the journal ends before data that was flushed from it, so rows are missing",
             );
@@ -387,7 +383,7 @@ impl Generation {
 
     /// Starts flushing full memtables; see [`WORKERS`]. The journal is synced first, so after a
     /// power cut the tables may lack the last commits, but are never ahead of the journal.
-    fn rotate_full(&self) -> fjall::Result<()> {
+    fn rotate_full_memtables(&self) -> fjall::Result<()> {
         let is_full =
             |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() > MEMTABLE_BYTES;
         let mut full = self.keyspaces.iter().filter(is_full).peekable();
@@ -403,20 +399,22 @@ impl Generation {
 
     /// Durably loads a snapshot into an empty generation.
     fn load_snapshot(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        let begin = |space| self.keyspace(space).start_ingestion().map_err(store_error);
-        let mut open = Some((Space::Raft, begin(Space::Raft)?));
+        let start_ingestion = |space| self.keyspace(space).start_ingestion().map_err(store_error);
+        let mut ingestion = Some((Space::Raft, start_ingestion(Space::Raft)?));
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
-            if let Some((_, finished)) = open.take_if(|(at, _)| *at != space) {
+            if let Some((_, finished)) =
+                ingestion.take_if(|(current_space, _)| *current_space != space)
+            {
                 finished.finish().map_err(store_error)?;
             }
-            if open.is_none() {
-                open = Some((space, begin(space)?));
+            if ingestion.is_none() {
+                ingestion = Some((space, start_ingestion(space)?));
             }
-            open.as_mut().map_or(Ok(()), |(_, rows)| {
+            ingestion.as_mut().map_or(Ok(()), |(_, rows)| {
                 rows.write(key, value).map_err(store_error)
             })
         })?;
-        if let Some((_, finished)) = open.take() {
+        if let Some((_, finished)) = ingestion.take() {
             finished.finish().map_err(store_error)?;
         }
         self.database

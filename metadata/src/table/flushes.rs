@@ -17,18 +17,18 @@ impl FlushWatch {
     pub(super) fn observe(
         &mut self,
         space: Space,
-        written: Option<Option<SeqNo>>,
+        flushed_seqno: Option<Option<SeqNo>>,
         now: Instant,
     ) -> Duration {
-        let Some(written) = written else {
+        let Some(flushed_seqno) = flushed_seqno else {
             self.0.remove(&space);
             return Duration::ZERO;
         };
-        let seen = self.0.entry(space).or_insert((written, now));
-        if seen.0 != written {
-            *seen = (written, now);
+        let last_seen = self.0.entry(space).or_insert((flushed_seqno, now));
+        if last_seen.0 != flushed_seqno {
+            *last_seen = (flushed_seqno, now);
         }
-        now.saturating_duration_since(seen.1)
+        now.saturating_duration_since(last_seen.1)
     }
 }
 
@@ -39,9 +39,9 @@ mod tests {
     #[test]
     fn only_unflushed_memtable_counts_as_waiting() {
         let (mut watch, start) = (FlushWatch::default(), Instant::now());
-        let mut waits = |written, after| {
+        let mut waits = |flushed_seqno, after| {
             let now = start + Duration::from_secs(after);
-            watch.observe(Space::Objects, written, now).as_secs()
+            watch.observe(Space::Objects, flushed_seqno, now).as_secs()
         };
         assert_eq!(waits(None, 0), 0);
         assert_eq!(waits(Some(None), 10), 0);

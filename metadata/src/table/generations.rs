@@ -12,7 +12,7 @@ const CURRENT: &str = "CURRENT";
 const GENERATION: &str = "gen-";
 
 /// Returns a generation's directory.
-pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
+pub(super) fn generation_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{GENERATION}{number}"))
 }
 
@@ -31,18 +31,18 @@ pub(super) fn current(dir: &Path) -> Result<Option<u64>, TableError> {
 
 /// Makes a generation the current one, durably.
 pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
-    let draft = dir.join("CURRENT.new");
-    let mut file = File::create(&draft)?;
+    let temp_path = dir.join("CURRENT.new");
+    let mut file = File::create(&temp_path)?;
     writeln!(file, "{number}")?;
     file.sync_all()?;
-    fs::rename(&draft, dir.join(CURRENT))?;
+    fs::rename(&temp_path, dir.join(CURRENT))?;
     // The same directory holds the generation's entry, so one sync covers both.
     File::open(dir)?.sync_all()?;
     Ok(())
 }
 
 /// Lists the generations on disk.
-pub(super) fn all(dir: &Path) -> io::Result<Vec<u64>> {
+pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
     let number = |name: &std::ffi::OsString| name.to_str()?.strip_prefix(GENERATION)?.parse().ok();
@@ -51,7 +51,10 @@ pub(super) fn all(dir: &Path) -> io::Result<Vec<u64>> {
 
 /// Removes all generations except `keep`. They must have no readers.
 pub(super) fn remove_all_except(dir: &Path, keep: Option<u64>) -> Result<(), TableError> {
-    for number in all(dir)?.into_iter().filter(|number| Some(*number) != keep) {
+    for number in list(dir)?
+        .into_iter()
+        .filter(|number| Some(*number) != keep)
+    {
         remove(dir, number)?;
     }
     Ok(())
@@ -59,7 +62,7 @@ pub(super) fn remove_all_except(dir: &Path, keep: Option<u64>) -> Result<(), Tab
 
 /// Removes a generation and its markers, if they exist.
 pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
-    let path = path_of(dir, number);
+    let path = generation_path(dir, number);
     DamageTracker::for_generation(&path).clear();
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),

@@ -40,7 +40,7 @@ fn write_runs(
             .into_iter()
             .try_for_each(|(space, key)| {
                 let value = table.get(space, &key)?;
-                writer.row(space, &key, value.as_deref())
+                writer.write_row(space, &key, value.as_deref())
             })
     };
     changed.visit(&mut |space, key| {
@@ -83,7 +83,7 @@ mod tests {
     use crate::table::{FjallStore, MemoryStore, Overlay, Store, TableMut, write_snapshot};
     use proptest::prelude::*;
 
-    fn rows_of(store: &impl Store) -> Vec<u8> {
+    fn snapshot_bytes(store: &impl Store) -> Vec<u8> {
         let mut bytes = Vec::new();
         write_snapshot(&*store.freeze().unwrap(), &mut bytes).unwrap();
         bytes
@@ -121,7 +121,7 @@ mod tests {
                     let mut stream = Vec::new();
                     match since {
                         None => {
-                            restored.install(&mut &*rows_of(&store)).unwrap();
+                            restored.install(&mut &*snapshot_bytes(&store)).unwrap();
                         }
                         Some(since) => {
                             let changed = store.changed(since, entry).unwrap().expect("all entries are recorded");
@@ -130,7 +130,7 @@ mod tests {
                             prop_assert_eq!(written, read);
                         }
                     }
-                    prop_assert!(rows_of(&store) == rows_of(&restored), "at entry {entry}");
+                    prop_assert!(snapshot_bytes(&store) == snapshot_bytes(&restored), "at entry {entry}");
                     since = Some(entry);
                 }
             }
@@ -153,22 +153,22 @@ mod tests {
         )
         .unwrap();
         let read = |bytes: &[u8]| {
-            let mut taken = None;
+            let mut received = None;
             read_increment(&mut &*bytes, &mut |changes| {
-                taken = Some(changes);
+                received = Some(changes);
                 Ok(())
             })
-            .map(|_| taken)
+            .map(|_| received)
         };
         assert_eq!(read(&stream).unwrap(), Some(changes));
-        for at in 0..stream.len() {
-            assert!(read(&stream[..at]).is_err(), "cut at {at}");
+        for offset in 0..stream.len() {
+            assert!(read(&stream[..offset]).is_err(), "cut at {offset}");
             let mut altered = stream.clone();
-            altered[at] ^= 0x10;
-            assert!(read(&altered).is_err(), "altered at {at}");
+            altered[offset] ^= 0x10;
+            assert!(read(&altered).is_err(), "altered at {offset}");
         }
         assert!(matches!(
-            read(&rows_of(&store)),
+            read(&snapshot_bytes(&store)),
             Err(TableError::Snapshot(SnapshotError::UnknownFormat))
         ));
         assert!(matches!(

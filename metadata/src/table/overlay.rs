@@ -56,7 +56,7 @@ pub struct Overlay<'a, T: Table + ?Sized> {
     changes: Changes,
     /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the
     /// same few.
-    state: RefCell<Rows>,
+    state_cache: RefCell<Rows>,
 }
 
 impl<'a, T: Table + ?Sized> Overlay<'a, T> {
@@ -64,7 +64,7 @@ impl<'a, T: Table + ?Sized> Overlay<'a, T> {
         Self {
             base,
             changes: Changes::default(),
-            state: RefCell::default(),
+            state_cache: RefCell::default(),
         }
     }
     pub fn into_changes(self) -> Changes {
@@ -89,11 +89,13 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
         if space != Space::State {
             return self.base.get(space, key);
         }
-        if let Some(value) = self.state.borrow().get(key) {
+        if let Some(value) = self.state_cache.borrow().get(key) {
             return Ok(value.clone());
         }
         let value = self.base.get(space, key)?;
-        self.state.borrow_mut().insert(key.to_vec(), value.clone());
+        self.state_cache
+            .borrow_mut()
+            .insert(key.to_vec(), value.clone());
         Ok(value)
     }
 

@@ -96,20 +96,20 @@ impl Store for SledStore {
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
         let current = self.current.lock();
         let mut batch = sled::Batch::default();
-        let before = self.mirror.read();
+        let old_rows = self.mirror.read();
         for (space, key, value) in changes.iter() {
-            let old_chunks = before
+            let old_chunks = old_rows
                 .get(space, key)?
                 .map_or(0, |old| chunk_count(old.len()));
             let chunks = value.map_or(0, |value| chunk_count(value.len()));
             for number in chunks..old_chunks {
                 batch.remove(chunk_key(space, key, number));
             }
-            for (number, chunk) in value.into_iter().flat_map(chunks_of).enumerate() {
+            for (number, chunk) in value.into_iter().flat_map(split_into_chunks).enumerate() {
                 batch.insert(chunk_key(space, key, number), chunk);
             }
         }
-        drop(before);
+        drop(old_rows);
         current.tree.apply_batch(batch).map_err(store_error)?;
         Arc::make_mut(&mut self.mirror.write()).apply(changes);
         Ok(())
@@ -136,7 +136,7 @@ impl Store for SledStore {
         let mut mirror = MemoryTable::default();
         let (mut batch, mut chunks) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
-            for (number, chunk) in chunks_of(value).enumerate() {
+            for (number, chunk) in split_into_chunks(value).enumerate() {
                 batch.insert(chunk_key(space, key, number), chunk);
                 chunks += 1;
             }
@@ -193,7 +193,7 @@ fn chunk_key(space: Space, key: &[u8], number: usize) -> Vec<u8> {
 }
 
 /// Splits a value into chunks, each prefixed with the chunk count.
-fn chunks_of(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let count = chunk_count(value.len());
     (0..count).map(move |number| {
         let begin = number * CHUNK_BYTES;
@@ -224,23 +224,23 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         let (&count, chunk) = chunk
             .split_first_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corrupt)?;
-        let name = (space, key.to_vec());
-        counts.insert(name.clone(), usize::from(u16::from_be_bytes(count)));
-        rows.entry(name)
+        let row_key = (space, key.to_vec());
+        counts.insert(row_key.clone(), usize::from(u16::from_be_bytes(count)));
+        rows.entry(row_key)
             .or_default()
             .insert(u16::from_be_bytes(number), chunk.to_vec());
     }
     let mut table = MemoryTable::default();
     for ((space, key), chunks) in rows {
         let is_complete = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
-        let name = (space, key);
-        if !is_complete || counts.get(&name) != Some(&chunks.len()) {
+        let row_key = (space, key);
+        if !is_complete || counts.get(&row_key) != Some(&chunks.len()) {
             return Err(TableError::Corrupt(format!(
                 "chunks of a row are missing in {}",
                 space.name()
             )));
         }
-        table.put(space, name.1, chunks.into_values().flatten().collect());
+        table.put(space, row_key.1, chunks.into_values().flatten().collect());
     }
     Ok(table)
 }

@@ -57,7 +57,7 @@ pub fn write_snapshot(
     let mut writer = Writer::begin(out, MAGIC)?;
     for space in Space::ALL {
         table.scan(space, &[], &mut |key, value| {
-            writer.row(space, key, Some(value))?;
+            writer.write_row(space, key, Some(value))?;
             Ok(Scan::Continue)
         })?;
     }
@@ -93,7 +93,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes a row, or a deletion if `value` is `None`.
-    pub(super) fn row(
+    pub(super) fn write_row(
         &mut self,
         space: Space,
         key: &[u8],
@@ -196,9 +196,9 @@ pub(super) fn read_chunks(
         hasher: blake3::Hasher::new(),
         bytes: 0,
     };
-    let mut found = [0; HEADER_BYTES];
-    reader.fill(&mut found)?;
-    if found[..10] != header(magic)[..10] {
+    let mut actual_header = [0; HEADER_BYTES];
+    reader.fill(&mut actual_header)?;
+    if actual_header[..10] != header(magic)[..10] {
         return Err(SnapshotError::UnknownFormat.into());
     }
     let (mut chunk, mut rows) = (Vec::new(), 0);
@@ -212,7 +212,7 @@ pub(super) fn read_chunks(
         if length > CHUNK_BYTES_MAX {
             return Err(SnapshotError::Corrupt.into());
         }
-        reader.chunk(length, &mut chunk)?;
+        reader.read_chunk(length, &mut chunk)?;
         reader.check_hash()?;
         rows += visit(&chunk)?;
     }
@@ -244,7 +244,7 @@ impl Reader<'_> {
 
     /// Reads `length` bytes. Allocates only as data arrives, because the length is not verified
     /// yet.
-    fn chunk(&mut self, length: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
+    fn read_chunk(&mut self, length: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
         chunk.clear();
         let read = Read::take(&mut self.input, length as u64).read_to_end(chunk)?;
         if read < length {
@@ -266,10 +266,10 @@ impl Reader<'_> {
     }
 
     fn check_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
-        let mut found = [0; HASH_BYTES];
-        self.fill_unhashed(&mut found)?;
-        if found == running_hash(&self.hasher) {
-            Ok(found)
+        let mut stored_hash = [0; HASH_BYTES];
+        self.fill_unhashed(&mut stored_hash)?;
+        if stored_hash == running_hash(&self.hasher) {
+            Ok(stored_hash)
         } else {
             Err(SnapshotError::Corrupt.into())
         }
@@ -286,10 +286,9 @@ fn visit_chunk(
     while !chunk.is_empty() {
         let (Row { space, key, value }, rest) = split_row(chunk).ok_or(SnapshotError::Corrupt)?;
         let value = value.ok_or(SnapshotError::Corrupt)?;
-        if last
-            .as_ref()
-            .is_some_and(|(at, before)| (*at, before.as_slice()) >= (space, key))
-        {
+        if last.as_ref().is_some_and(|(last_space, last_key)| {
+            (*last_space, last_key.as_slice()) >= (space, key)
+        }) {
             return Err(SnapshotError::Corrupt.into());
         }
         let previous = last.get_or_insert_with(|| (space, Vec::new()));

@@ -7,17 +7,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 fn rows(table: &dyn Table, space: Space, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut found = Vec::new();
+    let mut collected = Vec::new();
     table
         .scan(space, start, &mut |key, value| {
-            found.push((key.to_vec(), value.to_vec()));
+            collected.push((key.to_vec(), value.to_vec()));
             Ok(Scan::Continue)
         })
         .unwrap();
-    found
+    collected
 }
 
-fn bytes_of(table: &dyn Table) -> Vec<u8> {
+fn snapshot_bytes(table: &dyn Table) -> Vec<u8> {
     let mut bytes = Vec::new();
     write_snapshot(table, &mut bytes).unwrap();
     bytes
@@ -78,7 +78,7 @@ fn sample() -> MemoryTable {
 
 #[test]
 fn truncated_or_altered_snapshot_is_rejected_without_changes() {
-    let bytes = bytes_of(&sample());
+    let bytes = snapshot_bytes(&sample());
     let store = MemoryStore::new();
     let rejected = |bytes: &[u8]| {
         let error = store.install(&mut &*bytes).unwrap_err();
@@ -105,18 +105,21 @@ fn truncated_or_altered_snapshot_is_rejected_without_changes() {
     }
     let summary = store.install(&mut bytes.as_slice()).unwrap();
     assert_eq!(summary.bytes, bytes.len() as u64);
-    assert_eq!(store.read(|table| Ok(bytes_of(table))).unwrap(), bytes);
+    assert_eq!(
+        store.read(|table| Ok(snapshot_bytes(table))).unwrap(),
+        bytes
+    );
 }
 
 proptest! {
     #[test]
     fn no_bytes_make_the_snapshot_reader_panic(tail in prop::collection::vec(any::<u8>(), 0..200), at in 0..3000usize) {
         let store = MemoryStore::new();
-        let mut bytes = bytes_of(&MemoryTable::default());
+        let mut bytes = snapshot_bytes(&MemoryTable::default());
         bytes.extend_from_slice(&tail);
         // Bytes after the end belong to another stream.
         prop_assert!(store.install(&mut bytes.as_slice()).is_ok());
-        let mut bytes = bytes_of(&sample())[..3000].to_vec();
+        let mut bytes = snapshot_bytes(&sample())[..3000].to_vec();
         bytes.splice(at.., tail);
         prop_assert!(store.install(&mut bytes.as_slice()).is_err());
     }
@@ -126,16 +129,19 @@ proptest! {
 fn rejected_snapshot_leaves_fjall_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let bytes = bytes_of(&sample());
+    let bytes = snapshot_bytes(&sample());
     store.install(&mut bytes.as_slice()).unwrap();
     let old = store.freeze().unwrap();
     store.install(&mut &bytes[..bytes.len() / 2]).unwrap_err();
-    assert_eq!(store.read(|table| Ok(bytes_of(table))).unwrap(), bytes);
+    assert_eq!(
+        store.read(|table| Ok(snapshot_bytes(table))).unwrap(),
+        bytes
+    );
     // A view taken before an install keeps its contents.
     store
-        .install(&mut bytes_of(&MemoryTable::default()).as_slice())
+        .install(&mut snapshot_bytes(&MemoryTable::default()).as_slice())
         .unwrap();
-    assert_eq!(bytes_of(&*old), bytes);
+    assert_eq!(snapshot_bytes(&*old), bytes);
     assert!(
         store
             .read(|table| Ok(rows(table, Space::Objects, &[]).is_empty()))
@@ -150,7 +156,10 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
 fn view_stays_readable_across_snapshot_installs() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let (bytes, empty) = (bytes_of(&sample()), bytes_of(&MemoryTable::default()));
+    let (bytes, empty) = (
+        snapshot_bytes(&sample()),
+        snapshot_bytes(&MemoryTable::default()),
+    );
     store.install(&mut bytes.as_slice()).unwrap();
     // Simulate an export that has not read its first row yet.
     let view = store.freeze().unwrap();
@@ -158,7 +167,7 @@ fn view_stays_readable_across_snapshot_installs() {
         store.install(&mut empty.as_slice()).unwrap();
     }
     assert!(dir.path().join("gen-2").exists());
-    assert!(bytes_of(&*view) == bytes);
+    assert!(snapshot_bytes(&*view) == bytes);
     drop(view);
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
@@ -203,12 +212,12 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
     let live = dir.path().join("live");
     let store = FjallStore::open(&live).unwrap();
     let (mut model, mut states, mut checkpoint) = (MemoryTable::default(), BTreeMap::new(), 0);
-    states.insert(0, bytes_of(&model));
+    states.insert(0, snapshot_bytes(&model));
     let mut seen = Vec::new();
     for number in 1..=240u64 {
         store.commit(commit(number)).unwrap();
         model.apply(commit(number));
-        states.insert(number, bytes_of(&model));
+        states.insert(number, snapshot_bytes(&model));
         if number % 50 == 0 {
             store.checkpoint().unwrap();
             checkpoint = number;
@@ -227,14 +236,14 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
                 "{applied} after {checkpoint}"
             );
             assert!(
-                reopened.read(|table| Ok(bytes_of(table))).unwrap() == states[&applied],
+                reopened.read(|table| Ok(snapshot_bytes(table))).unwrap() == states[&applied],
                 "the state is exactly that of commit {applied}"
             );
             // Replaying the log from there gives the same state as without the crash.
             for replayed in applied + 1..=number {
                 reopened.commit(commit(replayed)).unwrap();
             }
-            assert!(reopened.read(|table| Ok(bytes_of(table))).unwrap() == states[&number]);
+            assert!(reopened.read(|table| Ok(snapshot_bytes(table))).unwrap() == states[&number]);
             seen.push(number - applied);
         }
     }
@@ -250,13 +259,13 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let (mut model, mut states) = (MemoryTable::default(), Vec::new());
-    states.push(bytes_of(&model));
+    states.push(snapshot_bytes(&model));
     let store = FjallStore::open(&live).unwrap();
     let mut synced_bytes = 0;
     for number in 1..=60u64 {
         store.commit(commit(number)).unwrap();
         model.apply(commit(number));
-        states.push(bytes_of(&model));
+        states.push(snapshot_bytes(&model));
         if number == 40 {
             store.checkpoint().unwrap();
             let journal = std::fs::read(live.join("gen-1/0.jnl")).unwrap();
@@ -264,13 +273,13 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
         }
     }
     drop(store);
-    let whole = std::fs::read(live.join("gen-1/0.jnl")).unwrap();
-    let end = whole.iter().rposition(|&byte| byte != 0).unwrap();
+    let intact = std::fs::read(live.join("gen-1/0.jnl")).unwrap();
+    let end = intact.iter().rposition(|&byte| byte != 0).unwrap();
     let mut applied_after = Vec::new();
     for hole in (synced_bytes + 1..end).step_by(1777) {
         let image = dir.path().join(format!("image-{hole}"));
         copy(&live, &image);
-        let mut torn = whole.clone();
+        let mut torn = intact.clone();
         torn[hole..end.min(hole + 700)].fill(0);
         std::fs::write(image.join("gen-1/0.jnl"), torn).unwrap();
         let reopened = FjallStore::open(&image).unwrap();
@@ -280,11 +289,18 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
             .unwrap();
         let applied = u64::from_be_bytes(applied.try_into().unwrap());
         assert!((40..60).contains(&applied), "{applied}");
-        assert!(reopened.read(|table| Ok(bytes_of(table))).unwrap() == states[applied as usize]);
+        assert!(
+            reopened.read(|table| Ok(snapshot_bytes(table))).unwrap() == states[applied as usize]
+        );
         reopened.commit(commit(applied + 1)).unwrap();
         drop(reopened);
-        let again = FjallStore::open(&image).unwrap();
-        assert!(again.read(|table| Ok(bytes_of(table))).unwrap() == states[applied as usize + 1]);
+        let reopened_again = FjallStore::open(&image).unwrap();
+        assert!(
+            reopened_again
+                .read(|table| Ok(snapshot_bytes(table)))
+                .unwrap()
+                == states[applied as usize + 1]
+        );
         std::fs::remove_dir_all(&image).unwrap();
         applied_after.push(applied);
     }
@@ -323,9 +339,12 @@ fn large_values_survive_sled_and_shrink_again() {
         assert_eq!(value.map(|value| value.len()), Some(bytes));
     }
     store.checkpoint().unwrap();
-    let before = store.read(|table| Ok(bytes_of(table))).unwrap();
+    let before = store.read(|table| Ok(snapshot_bytes(table))).unwrap();
     drop(store);
-    assert_eq!(open().read(|table| Ok(bytes_of(table))).unwrap(), before);
+    assert_eq!(
+        open().read(|table| Ok(snapshot_bytes(table))).unwrap(),
+        before
+    );
 }
 
 /// Builds changes that write one row to each of these spaces.
@@ -346,7 +365,7 @@ fn memtables_are_flushed_despite_busy_worker() {
     let store = std::sync::Arc::new(FjallStore::open(dir.path()).unwrap());
     let (first, others) = (&Space::ALL[..1], &Space::ALL[1..]);
     // Commit on another thread, since a blocked worker would make commits hang.
-    let (done, is_done) = std::sync::mpsc::channel();
+    let (done, done_receiver) = std::sync::mpsc::channel();
     let writer = std::thread::spawn({
         let store = std::sync::Arc::clone(&store);
         move || {
@@ -361,17 +380,17 @@ fn memtables_are_flushed_despite_busy_worker() {
             let _ = done.send(());
         }
     });
-    is_done
+    done_receiver
         .recv_timeout(Duration::from_secs(100))
         .expect("the commits should not block");
     writer.join().unwrap();
-    let (started, mut waits) = (Instant::now(), Duration::MAX);
-    while waits > Duration::ZERO || store.unwritten_bytes() > 9 << 20 {
+    let (started, mut flush_wait) = (Instant::now(), Duration::MAX);
+    while flush_wait > Duration::ZERO || store.unwritten_bytes() > 9 << 20 {
         assert!(
             started.elapsed() < Duration::from_secs(100),
-            "not flushed for {waits:?}"
+            "not flushed for {flush_wait:?}"
         );
-        waits = store.flush_wait(Instant::now());
+        flush_wait = store.flush_wait(Instant::now());
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -402,8 +421,8 @@ fn commits_are_atomic_to_readers_during_flush() {
         let writer = scope.spawn(write);
         while !writer.is_finished() {
             let read = store.read(|table| Ok((table.get(first, &[0])?, table.get(last, &[0])?)));
-            let (one, other) = read.unwrap();
-            assert_eq!(one, other);
+            let (first_value, last_value) = read.unwrap();
+            assert_eq!(first_value, last_value);
         }
     });
 }
@@ -426,7 +445,7 @@ fn damage(store: &Path, space: Space) {
 #[test]
 fn damaged_table_is_detected_recorded_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let bytes = bytes_of(&sample());
+    let bytes = snapshot_bytes(&sample());
     let store = FjallStore::open(dir.path()).unwrap();
     store.install(&mut bytes.as_slice()).unwrap();
     drop(store);
@@ -466,7 +485,7 @@ fn damaged_table_is_detected_recorded_and_replaced() {
     FjallStore::replace(dir.path(), &mut bytes.as_slice()).unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(store.damage(), None);
-    assert!(store.read(|table| Ok(bytes_of(table))).unwrap() == bytes);
+    assert!(store.read(|table| Ok(snapshot_bytes(table))).unwrap() == bytes);
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
         2,
@@ -477,7 +496,7 @@ fn damaged_table_is_detected_recorded_and_replaced() {
 #[test]
 fn damaged_table_list_deletes_no_tables() {
     let dir = tempfile::tempdir().unwrap();
-    let bytes = bytes_of(&sample());
+    let bytes = snapshot_bytes(&sample());
     FjallStore::open(dir.path())
         .unwrap()
         .install(&mut bytes.as_slice())
@@ -504,7 +523,7 @@ fn damaged_table_list_deletes_no_tables() {
     assert!(
         FjallStore::open(dir.path())
             .unwrap()
-            .read(|table| Ok(bytes_of(table)))
+            .read(|table| Ok(snapshot_bytes(table)))
             .unwrap()
             == bytes
     );
@@ -540,9 +559,9 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
         std::fs::create_dir(&image).unwrap();
         copy(&dir.path().join("gen-1"), &image.join("gen-1"));
         std::fs::copy(dir.path().join("CURRENT"), image.join("CURRENT")).unwrap();
-        let mut rotten = intact.clone();
-        rotten[at] ^= 0x40;
-        std::fs::write(image.join("gen-1/0.jnl"), rotten).unwrap();
+        let mut corrupted = intact.clone();
+        corrupted[at] ^= 0x40;
+        std::fs::write(image.join("gen-1/0.jnl"), corrupted).unwrap();
         let reason = FjallStore::open(&image).unwrap().damage();
         assert!(
             reason.is_some_and(|reason| reason.contains("rows are missing")),
@@ -559,7 +578,9 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
 fn tables_are_verified_after_worker_failure() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    store.install(&mut bytes_of(&sample()).as_slice()).unwrap();
+    store
+        .install(&mut snapshot_bytes(&sample()).as_slice())
+        .unwrap();
     drop(store);
     let suspect_marker = dir.path().join("gen-2.doubted");
     std::fs::write(&suspect_marker, "").unwrap();

@@ -89,21 +89,21 @@ impl TombstoneCompactor {
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
         // Keep the rows that open views can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        let (before, was_busy) = (
+        let (version_before, was_busy) = (
             tree.current_version().id(),
             database.active_compactions() > 0,
         );
-        let merged = tree.compact(Arc::new(strategy), gc_seqno);
-        let has_merged = merged.is_ok() && tree.current_version().id() != before;
+        let result = tree.compact(Arc::new(strategy), gc_seqno);
+        let has_merged = result.is_ok() && tree.current_version().id() != version_before;
         // fjall's own compactions lock their tables, so no progress then does not mean that we are
         // done. Do not retry after an error: it would fail again, and leave its partial output on
         // disk until the next start.
         let is_busy = was_busy || database.active_compactions() > 0;
-        if merged.is_err() || (!has_merged && !is_busy) {
+        if result.is_err() || (!has_merged && !is_busy) {
             *remaining = tombstones;
         }
         self.has_old_files |= has_merged;
-        merged?;
+        result?;
         Ok(has_merged)
     }
 }

@@ -24,11 +24,11 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     let error = cluster.start_one(3).await.unwrap_err();
     assert!(matches!(error, StartError::LostStore { id: 3 }), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
-    let begin = MetadataServerConfig {
+    let bootstrap_config = MetadataServerConfig {
         bootstrap: true,
         ..cluster.config(3)
     };
-    let error = MetadataServer::start(begin).await.err().unwrap();
+    let error = MetadataServer::start(bootstrap_config).await.err().unwrap();
     assert!(
         matches!(
             error,
@@ -37,14 +37,14 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
         "{error}"
     );
     writer.write("key", 2).await;
-    assert_eq!(writer.tag("key").await, Some(2));
+    assert_eq!(writer.read_tag("key").await, Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let newcomer = |cluster: &Cluster, id| {
+    let new_replica_config = |cluster: &Cluster, id| {
         let mut config = MetadataServerConfig {
             bootstrap: true,
             id,
@@ -55,7 +55,7 @@ async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
         config.peers.insert(id, config.listen.into());
         config
     };
-    let error = MetadataServer::start(newcomer(&cluster, 4))
+    let error = MetadataServer::start(new_replica_config(&cluster, 4))
         .await
         .err()
         .unwrap();
@@ -64,7 +64,7 @@ async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
     cluster.stop(2).await;
     let foreign = MetadataServerConfig {
         dir: cluster.dir(2),
-        ..newcomer(&cluster, 5)
+        ..new_replica_config(&cluster, 5)
     };
     let error = MetadataServer::start(foreign).await.err().unwrap();
     assert!(
@@ -102,8 +102,8 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
     // Without `bootstrap`, every replica reports the loss, and none becomes ready.
-    let all = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
-    for rejected in futures::future::join_all(all).await {
+    let start_futures = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
+    for rejected in futures::future::join_all(start_futures).await {
         let error = rejected
             .err()
             .expect("a replica started although it lost all its data");
@@ -164,21 +164,24 @@ async fn start_with_retries(config: MetadataServerConfig) -> MetadataServer {
 async fn only_bootstrap_requires_root_user() {
     let mut cluster = Cluster::prepare(2_000).await;
     cluster.start_together(&[2, 3], false).await;
-    let rootless = MetadataServerConfig {
+    let config_without_root = MetadataServerConfig {
         bootstrap: true,
         root_user: None,
         ..cluster.config(1)
     };
-    let marker = &rootless.bootstrap_markers[0];
+    let marker = &config_without_root.bootstrap_markers[0];
     std::fs::write(marker, "another cluster\n").unwrap();
-    let error = MetadataServer::start(rootless.clone()).await.err().unwrap();
+    let error = MetadataServer::start(config_without_root.clone())
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, StartError::NoRootUser), "{error}");
 
     // Interrupt the bootstrap, usually before it completes. Resuming it also requires the root
     // user.
     cluster.start_one(1).await.unwrap();
     cluster.stop(1).await;
-    match MetadataServer::start(rootless.clone()).await {
+    match MetadataServer::start(config_without_root.clone()).await {
         Ok(server) => drop(cluster.servers.insert(1, server)),
         Err(StartError::NoRootUser) => cluster.start_one(1).await.unwrap(),
         Err(error) => panic!("{error}"),
@@ -197,7 +200,7 @@ async fn only_bootstrap_requires_root_user() {
     // Without markers, the store is enough to show that the cluster exists.
     let without_markers = MetadataServerConfig {
         bootstrap_markers: Vec::new(),
-        ..rootless
+        ..config_without_root
     };
     cluster
         .servers
@@ -214,14 +217,14 @@ async fn flipped_bit_in_log_is_detected() {
     cluster.stop(2).await;
     let file = cluster.dir(2).join("log/db");
     let mut bytes = std::fs::read(&file).unwrap();
-    let at = bytes
+    let offset = bytes
         .windows(6)
         .position(|window| window == b"key-20")
         .expect("the entry is in the log");
-    bytes[at + 4] ^= 1;
+    bytes[offset + 4] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let error = cluster.start_one(2).await.unwrap_err();
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
     writer.write("key-20", 99).await;
-    assert_eq!(writer.tag("key-20").await, Some(99));
+    assert_eq!(writer.read_tag("key-20").await, Some(99));
 }

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, ClusterReply};
 use tenfour_metadata_client::{ConfigScope, Metadata};
 
-async fn set(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
+async fn set_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
     let documents: Vec<_> = documents
         .iter()
         .map(|(name, text)| ((*name).to_owned(), Some((*text).to_owned())))
@@ -28,9 +28,9 @@ async fn set(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
 }
 
 /// Writes 5 MiB, which takes several pages.
-async fn fill(metadata: &Metadata) {
+async fn write_large_config(metadata: &Metadata) {
     for number in 0..25 {
-        set(
+        set_documents(
             metadata,
             &[(&format!("m/{number}"), &"x".repeat(205 << 10))],
         )
@@ -44,16 +44,16 @@ async fn paged_config_load_is_consistent_under_changes() {
     let mut cluster = Cluster::prepare_replicas(1, 2_000).await;
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
-    fill(&metadata).await;
+    write_large_config(&metadata).await;
     let too_large = "x".repeat(IDENTITY_BYTES_MAX);
     assert_eq!(
-        set(&metadata, &[("m/0", &too_large)]).await,
+        set_documents(&metadata, &[("m/0", &too_large)]).await,
         Err(ClusterRejection::IdentityTooLarge)
     );
 
     // These two are on the first and the last page, and always change together.
     let write = async |number: u32| {
-        set(
+        set_documents(
             &metadata,
             &[("a", &number.to_string()), ("z", &number.to_string())],
         )
@@ -62,13 +62,13 @@ async fn paged_config_load_is_consistent_under_changes() {
     };
     write(0).await;
     let (acknowledged, is_done) = (Cell::new(0), Cell::new(false));
-    let writing = async {
+    let writer_loop = async {
         while !is_done.get() {
             write(acknowledged.get() + 1).await;
             acknowledged.set(acknowledged.get() + 1);
         }
     };
-    let loading = async {
+    let loader_loop = async {
         while acknowledged.get() < 10 {
             let before = acknowledged.get();
             let config = cluster.connect().await.config();
@@ -81,7 +81,7 @@ async fn paged_config_load_is_consistent_under_changes() {
         }
         is_done.set(true);
     };
-    tokio::join!(writing, loading);
+    tokio::join!(writer_loop, loader_loop);
 
     let full = retry_until_decided(async || metadata.refresh_config().await).await;
     let slots = retry_until_decided(async || {
@@ -99,7 +99,7 @@ async fn returning_replica_catches_up_and_clients_keep_entries() {
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     cluster.stop(3).await;
-    fill(&metadata).await;
+    write_large_config(&metadata).await;
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
@@ -108,7 +108,7 @@ async fn returning_replica_catches_up_and_clients_keep_entries() {
     let before = retry_until_decided(async || metadata.refresh_config().await).await;
 
     cluster.stop(1).await;
-    set(&metadata, &[("a", "new")]).await.unwrap();
+    set_documents(&metadata, &[("a", "new")]).await.unwrap();
     let after = retry_until_decided(async || metadata.refresh_config().await).await;
     assert!(
         std::ptr::eq(

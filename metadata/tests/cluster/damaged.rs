@@ -9,7 +9,7 @@ use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_types::MetaGroupId;
 
 /// Directory of the objects keyspace. Keyspaces are numbered in order of creation.
-const OBJECTS: &str = "4";
+const OBJECTS_KEYSPACE: &str = "4";
 
 /// Returns a cluster whose stopped third replica has its tables in files, from installing
 /// snapshots, and the writer of their data.
@@ -66,16 +66,16 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
             // Select by address, since each replica also responds at its peers' proxy addresses.
             let digests = metadata.digests(group).await;
             let digest_at = |address: &std::net::SocketAddr| {
-                let at = tenfour_types::HostPort::from(*address);
+                let host_port = tenfour_types::HostPort::from(*address);
                 digests
                     .iter()
-                    .find(|(from, ..)| *from == at)
+                    .find(|(replica_address, ..)| *replica_address == host_port)
                     .map(|(_, index, rows)| (index, rows))
             };
-            let all: Vec<_> = cluster.addresses.values().map(digest_at).collect();
-            if all
+            let replica_digests: Vec<_> = cluster.addresses.values().map(digest_at).collect();
+            if replica_digests
                 .iter()
-                .all(|digest| digest.is_some() && *digest == all[0])
+                .all(|digest| digest.is_some() && *digest == replica_digests[0])
             {
                 break;
             }
@@ -92,7 +92,11 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     let (mut cluster, writer) = with_tables().await;
-    damage(&cluster.dir(3), writer.group("key-7"), Some(OBJECTS));
+    damage(
+        &cluster.dir(3),
+        writer.group("key-7"),
+        Some(OBJECTS_KEYSPACE),
+    );
     cluster.start_one(3).await.unwrap();
     writer.write("key-7", 99).await;
     wait_until_identical(&mut cluster, &writer.metadata).await;
@@ -108,7 +112,7 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     wait_until_identical(&mut cluster, &writer.metadata).await;
     cluster.stop(1).await;
     for (key, tag) in [("key-7", 99), ("key-8", 98), ("key-9", 9)] {
-        assert_eq!(writer.tag(key).await, Some(tag));
+        assert_eq!(writer.read_tag(key).await, Some(tag));
     }
 }
 
@@ -116,7 +120,7 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
 async fn leader_with_damaged_table_steps_down() {
     let (mut cluster, writer) = with_tables().await;
     let group = writer.group("key-7");
-    damage(&cluster.dir(3), group, Some(OBJECTS));
+    damage(&cluster.dir(3), group, Some(OBJECTS_KEYSPACE));
     cluster.start_one(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -135,7 +139,7 @@ async fn leader_with_damaged_table_steps_down() {
         }
         cluster.start_one(leader).await.unwrap();
     }
-    let mut read = std::pin::pin!(writer.tag("key-7"));
+    let mut read = std::pin::pin!(writer.read_tag("key-7"));
     let tag = loop {
         tokio::select! {
             tag = &mut read => break tag,
@@ -167,7 +171,7 @@ async fn replica_with_damaged_split_copy_still_gets_new_group() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.stop(1).await;
-    damage(&cluster.dir(1), child, Some(OBJECTS));
+    damage(&cluster.dir(1), child, Some(OBJECTS_KEYSPACE));
     cluster.start_one(1).await.unwrap();
     // The damaged copy cannot apply this write.
     writer.write("key-7", 99).await;
@@ -177,7 +181,7 @@ async fn replica_with_damaged_split_copy_still_gets_new_group() {
     cluster.stop(2).await;
     for number in 0..60u8 {
         let tag = if number == 7 { 99 } else { number };
-        assert_eq!(writer.tag(&format!("key-{number}")).await, Some(tag));
+        assert_eq!(writer.read_tag(&format!("key-{number}")).await, Some(tag));
     }
     cluster.stop_all().await;
 }

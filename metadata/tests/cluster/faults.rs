@@ -18,28 +18,33 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let group = writer.group("0/0");
     let stop = Arc::new(AtomicBool::new(false));
     // Each task's write count, and the longest write in milliseconds.
-    let (done, longest) = (
+    let (write_counts, max_latency_ms) = (
         Arc::<[AtomicU64; 4]>::default(),
         Arc::new(AtomicU64::new(0)),
     );
     let tasks: Vec<_> = (0..4u8)
         .map(|task| {
-            let (writer, stop, done) = (Arc::clone(&writer), Arc::clone(&stop), Arc::clone(&done));
-            let longest = Arc::clone(&longest);
+            let (writer, stop, write_counts) = (
+                Arc::clone(&writer),
+                Arc::clone(&stop),
+                Arc::clone(&write_counts),
+            );
+            let max_latency_ms = Arc::clone(&max_latency_ms);
             tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let started = Instant::now();
-                    let count = done[usize::from(task)].load(Ordering::Relaxed);
+                    let count = write_counts[usize::from(task)].load(Ordering::Relaxed);
                     writer.write(&format!("{task}/0"), count as u8).await;
-                    longest.fetch_max(started.elapsed().as_millis() as u64, Ordering::Relaxed);
-                    done[usize::from(task)].fetch_add(1, Ordering::Relaxed);
+                    max_latency_ms
+                        .fetch_max(started.elapsed().as_millis() as u64, Ordering::Relaxed);
+                    write_counts[usize::from(task)].fetch_add(1, Ordering::Relaxed);
                 }
             })
         })
         .collect();
     // Commit a command before the leader is lost, to resend it afterwards.
     let ticket = writer.lease.command();
-    let envelope = writer.put(ticket.id(), "twice", 1, Precondition::Absent);
+    let envelope = writer.put_command(ticket.id(), "twice", 1, Precondition::Absent);
     let resend_group = writer.group("twice");
     assert_eq!(
         writer
@@ -53,26 +58,32 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
 
     // Require two fast failovers in a row, since one election must not delay the next. A busy
     // machine may miss the bound, so allow retries.
-    let mut in_time = 0;
+    let mut fast_failovers = 0;
     for round in 1.. {
-        longest.store(0, Ordering::Relaxed);
+        max_latency_ms.store(0, Ordering::Relaxed);
         let lost = leader_of(&writer.metadata, group).await;
         cluster.stop(lost).await;
-        let before = done.each_ref().map(|done| done.load(Ordering::Relaxed));
+        let before = write_counts
+            .each_ref()
+            .map(|write_counts| write_counts.load(Ordering::Relaxed));
         // Wait for the write that was in flight, and one more.
-        while done
+        while write_counts
             .iter()
             .zip(before)
-            .any(|(done, before)| done.load(Ordering::Relaxed) < before + 2)
+            .any(|(write_counts, before)| write_counts.load(Ordering::Relaxed) < before + 2)
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let took_ms = longest.load(Ordering::Relaxed);
-        in_time = if took_ms < 3000 { in_time + 1 } else { 0 };
-        if in_time == 2 {
+        let elapsed_ms = max_latency_ms.load(Ordering::Relaxed);
+        fast_failovers = if elapsed_ms < 3000 {
+            fast_failovers + 1
+        } else {
+            0
+        };
+        if fast_failovers == 2 {
             break;
         }
-        assert!(round < 20, "a write took {took_ms} ms, again");
+        assert!(round < 20, "a write took {elapsed_ms} ms, again");
         cluster.start_one(lost).await.unwrap();
     }
     stop.store(true, Ordering::Relaxed);
@@ -82,8 +93,11 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         .enumerate()
     {
         result.unwrap();
-        let last = done[task].load(Ordering::Relaxed) - 1;
-        assert_eq!(writer.tag(&format!("{task}/0")).await, Some(last as u8));
+        let last = write_counts[task].load(Ordering::Relaxed) - 1;
+        assert_eq!(
+            writer.read_tag(&format!("{task}/0")).await,
+            Some(last as u8)
+        );
     }
     assert_eq!(
         writer
@@ -93,7 +107,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             .unwrap(),
         Ok(IndexDone::Done)
     );
-    assert_eq!(writer.tag("twice").await, Some(2));
+    assert_eq!(writer.read_tag("twice").await, Some(2));
     assert_eq!(
         status_of(&writer.metadata).await.tolerated_failures(),
         Some(0)
@@ -102,11 +116,11 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_leader_serves_no_reads_or_writes() {
-    let (cluster, writer, group, old) = loop {
+    let (cluster, writer, group, old_leader) = loop {
         let mut cluster = Cluster::start().await;
         let writer = Writer::new(cluster.connect().await).await;
-        if let Some((group, old)) = group_with_cluster_leader(&writer.metadata).await {
-            break (cluster, writer, group, old);
+        if let Some((group, old_leader)) = group_with_cluster_leader(&writer.metadata).await {
+            break (cluster, writer, group, old_leader);
         }
         // Leaders have moved on a busy machine, so start again.
         cluster.stop_all().await;
@@ -118,28 +132,28 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let key = key.as_str();
     writer.write(key, 1).await;
     // A client that knows only the old leader.
-    let only_old = MetadataConfig {
-        peers: vec![cluster.addresses[&old].into()],
+    let old_leader_client = MetadataConfig {
+        peers: vec![cluster.addresses[&old_leader].into()],
         ..cluster.client_config()
     };
-    let only_old = Metadata::connect(MetadataConfig {
+    let old_leader_client = Metadata::connect(MetadataConfig {
         deadline: Duration::from_secs(2),
-        ..only_old
+        ..old_leader_client
     })
     .await
     .unwrap();
 
-    cluster.set_partitioned(old, true);
+    cluster.set_partitioned(old_leader, true);
     let ticket = writer.lease.command();
-    let lost = writer.put(ticket.id(), key, 66, Precondition::None);
-    let to_old = tokio::spawn({
-        let (only_old, lost) = (only_old.clone(), lost.clone());
-        async move { only_old.commit(group, lost).await }
+    let lost = writer.put_command(ticket.id(), key, 66, Precondition::None);
+    let commit_task = tokio::spawn({
+        let (old_leader_client, lost) = (old_leader_client.clone(), lost.clone());
+        async move { old_leader_client.commit(group, lost).await }
     });
     let others = cluster
         .addresses
         .iter()
-        .filter(|(id, _)| **id != old)
+        .filter(|(id, _)| **id != old_leader)
         .map(|(_, address)| (*address).into());
     let others = MetadataConfig {
         peers: others.collect(),
@@ -158,20 +172,24 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         bucket: writer.bucket.clone(),
     };
     majority.write(key, 2).await;
-    assert_eq!(majority.tag(key).await, Some(2));
+    assert_eq!(majority.read_tag(key).await, Some(2));
     let query = IndexQuery::IsEmpty {
         bucket: writer.bucket.id,
     };
-    let read = only_old.query(group, query.clone()).await;
+    let read = old_leader_client.query(group, query.clone()).await;
     assert!(
         matches!(read, Err(MetadataError::Unavailable(_))),
         "{read:?}"
     );
-    let written = to_old.await.unwrap();
+    let written = commit_task.await.unwrap();
     assert_eq!(written, Err(MetadataError::OutcomeUnknown));
 
     // It must stop accepting heartbeats, or the new leader would mark its nodes down.
-    while only_old.heartbeat(Heartbeat::default()).await.is_ok() {
+    while old_leader_client
+        .heartbeat(Heartbeat::default())
+        .await
+        .is_ok()
+    {
         assert!(
             Instant::now() < deadline,
             "the old leader still accepts heartbeats"
@@ -179,14 +197,14 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    cluster.set_partitioned(old, false);
+    cluster.set_partitioned(old_leader, false);
     // An unacknowledged command can be resent, and then takes effect exactly once.
     assert_eq!(
         majority.metadata.commit(group, lost).await.unwrap(),
         Ok(IndexDone::Done)
     );
-    assert_eq!(majority.tag(key).await, Some(66));
-    ticket.decided();
+    assert_eq!(majority.read_tag(key).await, Some(66));
+    ticket.mark_decided();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,14 +223,14 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
         .filter(|key| writer.group(key) == group);
     let mut write = async |tag| writer.write(&keys.next().unwrap(), tag).await;
     write(1).await;
-    let old = leader_of(&writer.metadata, group).await;
+    let old_leader = leader_of(&writer.metadata, group).await;
 
     // The first write is in flight at the old leader when the others elect a new one.
-    cluster.set_partitioned(old, true);
+    cluster.set_partitioned(old_leader, true);
     for _ in 0..40 {
         write(2).await;
     }
-    for (_, server) in cluster.servers.iter().filter(|(id, _)| **id != old) {
+    for (_, server) in cluster.servers.iter().filter(|(id, _)| **id != old_leader) {
         server.checkpoint().await;
     }
     let deadline = Instant::now() + TIMEOUT;
@@ -225,11 +243,16 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
                 .filter(|view| view.group == group)
                 .map(|view| (replica.replica, view))
         });
-        let (old_leader_views, others): (Vec<_>, Vec<_>) = views.partition(|(id, _)| *id == old);
-        let end = old_leader_views
+        let (old_leader_views, others): (Vec<_>, Vec<_>) =
+            views.partition(|(id, _)| *id == old_leader);
+        let old_last_index = old_leader_views
             .first()
             .map_or(u64::MAX, |(_, view)| view.last_log_index);
-        if others.len() == 2 && others.iter().all(|(_, view)| view.purged_index > end) {
+        if others.len() == 2
+            && others
+                .iter()
+                .all(|(_, view)| view.purged_index > old_last_index)
+        {
             break;
         }
         assert!(
@@ -238,14 +261,14 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    cluster.break_connections(old);
-    cluster.set_partitioned(old, false);
-    wait_until_caught_up(&writer.metadata, old).await;
+    cluster.break_connections(old_leader);
+    cluster.set_partitioned(old_leader, false);
+    wait_until_caught_up(&writer.metadata, old_leader).await;
 
     let new = leader_of(&writer.metadata, group).await;
-    if new != old {
+    if new != old_leader {
         // Only these two have the last entry, so the old leader is elected when the new one stops.
-        let third = 6 - old - new;
+        let third = 6 - old_leader - new;
         cluster.set_partitioned(third, true);
         write(3).await;
         cluster.stop(new).await;
@@ -270,11 +293,11 @@ async fn returning_replica_catches_up_from_log_archive() {
         writer.write(&key(number), 2).await;
     }
     // Purge the logs beyond the third replica's position, so that they cannot bring it up to date.
-    let ends = |status: &MetadataStatus| -> Vec<u64> {
+    let last_log_indexes = |status: &MetadataStatus| -> Vec<u64> {
         let groups = status.groups().filter(|view| view.group.0 > 0);
         groups.map(|view| view.last_log_index).collect()
     };
-    let before = ends(&status_of(&writer.metadata).await);
+    let before = last_log_indexes(&status_of(&writer.metadata).await);
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
@@ -307,7 +330,7 @@ async fn returning_replica_catches_up_from_log_archive() {
     // leader.
     cluster.stop(1).await;
     for number in 0..90 {
-        assert_eq!(writer.tag(&key(number)).await, Some(2));
+        assert_eq!(writer.read_tag(&key(number)).await, Some(2));
         writer.write(&key(number), 3).await;
     }
 }
@@ -323,18 +346,21 @@ async fn data_survives_full_restart() {
     cluster.servers[&1].checkpoint().await;
     cluster.stop_all().await;
     cluster.start_all(false).await;
-    let after = Writer {
+    let restarted_writer = Writer {
         metadata: cluster.connect().await,
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
     };
-    assert_eq!(after.metadata.config(), config);
+    assert_eq!(restarted_writer.metadata.config(), config);
     for number in 0..100u8 {
-        assert_eq!(after.tag(&format!("key-{number}")).await, Some(number));
+        assert_eq!(
+            restarted_writer.read_tag(&format!("key-{number}")).await,
+            Some(number)
+        );
     }
     // The earlier client and its lease still work.
     writer.write("key-0", 200).await;
-    assert_eq!(after.tag("key-0").await, Some(200));
+    assert_eq!(restarted_writer.read_tag("key-0").await, Some(200));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -349,5 +375,5 @@ async fn removing_log_directory_is_fatal() {
         .unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");
     writer.write("key", 3).await;
-    assert_eq!(writer.tag("key").await, Some(3));
+    assert_eq!(writer.read_tag("key").await, Some(3));
 }

@@ -157,8 +157,8 @@ impl Cluster {
     }
 
     pub async fn start_all(&mut self, bootstrap: bool) {
-        let all: Vec<u64> = self.addresses.keys().copied().collect();
-        self.start_together(&all, bootstrap).await;
+        let ids: Vec<u64> = self.addresses.keys().copied().collect();
+        self.start_together(&ids, bootstrap).await;
     }
 
     pub async fn start_together(&mut self, ids: &[u64], bootstrap: bool) {
@@ -349,8 +349,8 @@ impl Writer {
             .group_of(self.bucket.id, &ObjectKey::new(key).unwrap())
     }
 
-    /// Builds a command that makes `key` an empty object with `tag` as its ETag bytes.
-    pub fn put(
+    /// Builds a command that makes `key` an empty object with `read_tag` as its ETag bytes.
+    pub fn put_command(
         &self,
         id: CommandId,
         key: &str,
@@ -386,20 +386,20 @@ impl Writer {
 
     pub async fn write(&self, key: &str, tag: u8) {
         let ticket = self.lease.command();
-        let envelope = self.put(ticket.id(), key, tag, Precondition::None);
+        let envelope = self.put_command(ticket.id(), key, tag, Precondition::None);
         self.metadata
             .commit(self.group(key), envelope)
             .await
             .unwrap()
             .unwrap();
-        ticket.decided();
+        ticket.mark_decided();
     }
 
     pub async fn read(&self, key: &str) -> Option<ObjectView> {
         read(&self.metadata, &self.bucket, key).await
     }
 
-    pub async fn tag(&self, key: &str) -> Option<u8> {
+    pub async fn read_tag(&self, key: &str) -> Option<u8> {
         self.read(key).await.map(|view| view.manifest.etag.md5[0])
     }
 }
@@ -487,15 +487,18 @@ impl Proxy {
         let partitioned = Arc::new(watch::Sender::new(false));
         let reset = Arc::new(Notify::new());
         let link = Arc::<Link>::default();
-        let (switch, end, outbound) = (
+        let (partition_flag, reset_signal, outbound) = (
             Arc::clone(&partitioned),
             Arc::clone(&reset),
             Arc::clone(&link),
         );
         tokio::spawn(async move {
             while let Ok((from, _)) = listener.accept().await {
-                let (switch, end, snapshots) =
-                    (switch.subscribe(), Arc::clone(&end), Arc::clone(&snapshots));
+                let (partition_flag, reset_signal, snapshots) = (
+                    partition_flag.subscribe(),
+                    Arc::clone(&reset_signal),
+                    Arc::clone(&snapshots),
+                );
                 let (outbound, inbound) = (Arc::clone(&outbound), Link::default());
                 tokio::spawn(async move {
                     let Ok(to) = TcpStream::connect(to).await else {
@@ -503,9 +506,9 @@ impl Proxy {
                     };
                     let ((a, b), (c, d)) = (from.into_split(), to.into_split());
                     tokio::select! {
-                        () = forward(a, d, switch.clone(), &snapshots, &outbound) => {}
-                        () = forward(c, b, switch, &snapshots, &inbound) => {}
-                        () = end.notified() => {}
+                        () = forward(a, d, partition_flag.clone(), &snapshots, &outbound) => {}
+                        () = forward(c, b, partition_flag, &snapshots, &inbound) => {}
+                        () = reset_signal.notified() => {}
                     }
                 });
             }

@@ -13,13 +13,12 @@ async fn valid_token_receives_join_handler_payload() {
     // A payload larger than a socket buffer.
     let payload = vec![7; 3 << 20];
     let expected = payload.clone();
-    let handler: JoinHandler =
-        Arc::new(
-            move |joiner: &JoinRequest| match (joiner.token, &joiner.request[..]) {
-                (7, b"node") if !joiner.config.users.is_empty() => Ok(payload.clone()),
-                _ => Err("it was revoked".into()),
-            },
-        );
+    let handler: JoinHandler = Arc::new(move |join_request: &JoinRequest| {
+        match (join_request.token, &join_request.request[..]) {
+            (7, b"node") if !join_request.config.users.is_empty() => Ok(payload.clone()),
+            _ => Err("it was revoked".into()),
+        }
+    });
     let config = MetadataServerConfig {
         bootstrap: true,
         join_handler: Some(handler),
@@ -30,9 +29,9 @@ async fn valid_token_receives_join_handler_payload() {
         .insert(1, MetadataServer::start(config).await.unwrap());
     cluster.connect().await;
 
-    let at = HostPort::from(cluster.addresses[&1]);
+    let address = HostPort::from(cluster.addresses[&1]);
     let join = async |key: ClusterKey, token| {
-        request_join(&at, &JoinToken::new(&key, token), b"node").await
+        request_join(&address, &JoinToken::new(&key, token), b"node").await
     };
     let welcome = join(key(), 7).await.expect("joining should be allowed");
     assert!(welcome.payload == expected && welcome.local_address.is_loopback());
@@ -43,6 +42,6 @@ async fn valid_token_receives_join_handler_payload() {
     let foreign = ClusterKey::from_bytes([8; 32]);
     assert_eq!(
         join(foreign, 7).await.err(),
-        Some(JoinError::UnknownToken(at.clone()))
+        Some(JoinError::UnknownToken(address.clone()))
     );
 }

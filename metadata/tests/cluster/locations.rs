@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts three voters and a fourth replica that is a learner of group 0. Automatic moves are
 /// disabled.
-async fn with_host() -> (Cluster, MetadataServer, Arc<Writer>) {
+async fn start_with_extra_host() -> (Cluster, MetadataServer, Arc<Writer>) {
     let cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
     let (host, listen) = start_new_replica(&cluster, 4).await;
@@ -50,21 +50,21 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
     );
     loop {
         let status = status_of(metadata).await;
-        let runs = status
+        let hosts = status
             .replicas
             .iter()
             .filter(|(_, replica)| replica.groups.iter().any(|view| view.group == group));
-        let runs: BTreeSet<u64> = runs.map(|(_, replica)| replica.replica).collect();
+        let hosts: BTreeSet<u64> = hosts.map(|(_, replica)| replica.replica).collect();
         let voters = status
             .group(group)
             .map(|view| view.voters.clone())
             .unwrap_or_default();
-        if runs == expected && BTreeSet::from_iter(voters.iter().copied()) == expected {
+        if hosts == expected && BTreeSet::from_iter(voters.iter().copied()) == expected {
             return;
         }
         assert!(
             started.elapsed() < TIMEOUT,
-            "{group} runs on {runs:?}, and {voters:?} vote"
+            "{group} runs on {hosts:?}, and {voters:?} vote"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -72,7 +72,7 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_moves_and_returns_under_load_without_leftovers() {
-    let (mut cluster, host, writer) = with_host().await;
+    let (mut cluster, host, writer) = start_with_extra_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
     let load = Load::start(&writer);
     // Move the group off its current leader.
@@ -100,11 +100,11 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     assert!(!tables.exists());
     wait_until_hosted_on(&metadata, group, &[others[0], others[1], 4]).await;
 
-    let again = metadata
+    let repeated_move = metadata
         .cluster(move_command(group, leader, 4))
         .await
         .unwrap();
-    assert_eq!(again, Err(ClusterRejection::CannotMove(group)));
+    assert_eq!(repeated_move, Err(ClusterRejection::CannotMove(group)));
     metadata
         .cluster(move_command(group, others[0], leader))
         .await
@@ -122,7 +122,7 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_resumes_after_replica_restarts() {
-    let (mut cluster, host, writer) = with_host().await;
+    let (mut cluster, host, writer) = start_with_extra_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(1));
     let load = Load::start(&writer);
     metadata
@@ -176,7 +176,7 @@ async fn move_resumes_after_replica_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_moved_away_before_starting_leaves_no_data() {
-    let (mut cluster, host, writer) = with_host().await;
+    let (mut cluster, host, writer) = start_with_extra_host().await;
     let metadata = writer.metadata.clone();
     cluster.stop(3).await;
     let child = begin_split(&metadata, MetaGroupId(1)).await;
@@ -208,14 +208,14 @@ async fn group_moved_away_before_starting_leaves_no_data() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     writer.write("after", 1).await;
-    assert_eq!(writer.tag("after").await, Some(1));
+    assert_eq!(writer.read_tag("after").await, Some(1));
     host.shutdown().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_to_dead_replica_can_be_cancelled() {
-    let (mut cluster, host, writer) = with_host().await;
+    let (mut cluster, host, writer) = start_with_extra_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(3));
     host.shutdown().await;
     metadata
@@ -241,7 +241,7 @@ async fn move_to_dead_replica_can_be_cancelled() {
         .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[1, 2, 3]).await;
-    assert_eq!(writer.tag("meanwhile").await, Some(1));
+    assert_eq!(writer.read_tag("meanwhile").await, Some(1));
     cluster.stop_all().await;
 }
 
@@ -277,10 +277,13 @@ async fn new_group_survives_replica_loss_while_learner_is_empty() {
         .unwrap()
         .unwrap();
     let mut snapshots = cluster.snapshots.started.subscribe();
-    tokio::time::timeout(TIMEOUT, snapshots.wait_for(|now| *now > started))
-        .await
-        .unwrap()
-        .unwrap();
+    tokio::time::timeout(
+        TIMEOUT,
+        snapshots.wait_for(|started_count| *started_count > started),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(
         status_of(&metadata).await.group(group).unwrap().voters,

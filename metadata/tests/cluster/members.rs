@@ -23,10 +23,13 @@ async fn lagging_replica_catches_up_by_snapshot() {
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(1).await;
     for number in 0..60u8 {
-        assert_eq!(writer.tag(&format!("key-{number}")).await, Some(number));
+        assert_eq!(
+            writer.read_tag(&format!("key-{number}")).await,
+            Some(number)
+        );
     }
     writer.write("after", 1).await;
-    assert_eq!(writer.tag("after").await, Some(1));
+    assert_eq!(writer.read_tag("after").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,7 +65,7 @@ async fn replica_catches_up_despite_purge_during_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_replica_is_replaced_by_a_new_one() {
+async fn lost_replica_is_replaced() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
@@ -92,16 +95,19 @@ async fn a_lost_replica_is_replaced_by_a_new_one() {
         ..cluster.client_config()
     };
     let metadata = Metadata::connect(config).await.unwrap();
-    let after = Writer {
+    let new_writer = Writer {
         metadata,
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
     };
     for number in 0..40u8 {
-        assert_eq!(after.tag(&format!("key-{number}")).await, Some(number));
+        assert_eq!(
+            new_writer.read_tag(&format!("key-{number}")).await,
+            Some(number)
+        );
     }
-    after.write("after", 1).await;
-    assert_eq!(after.tag("after").await, Some(1));
+    new_writer.write("after", 1).await;
+    assert_eq!(new_writer.read_tag("after").await, Some(1));
     fourth.shutdown().await;
 }
 
@@ -150,12 +156,15 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     cluster.start_one(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
     cluster.stop(1).await;
-    assert_eq!(writer.tag("the newest").await, Some(7));
+    assert_eq!(writer.read_tag("the newest").await, Some(7));
     for number in 0..40u8 {
-        assert_eq!(writer.tag(&format!("key-{number}")).await, Some(number));
+        assert_eq!(
+            writer.read_tag(&format!("key-{number}")).await,
+            Some(number)
+        );
     }
     writer.write("after", 1).await;
-    assert_eq!(writer.tag("after").await, Some(1));
+    assert_eq!(writer.read_tag("after").await, Some(1));
 
     // It also keeps that id without `replace_lost`. A directory that belongs to another configured
     // replica is still rejected.
@@ -189,7 +198,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     cluster.start_one(1).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
-    assert_eq!(writer.tag("after").await, Some(1));
+    assert_eq!(writer.read_tag("after").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,7 +214,7 @@ async fn two_replicas_with_lost_stores_both_rejoin() {
     }
     cluster.start_together(&[4, 5], false).await;
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 3, 6, 7]).await;
-    assert_eq!(writer.tag("key").await, Some(1));
+    assert_eq!(writer.read_tag("key").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -265,7 +274,7 @@ async fn client_survives_migration_of_all_replicas() {
     moved.remove(0).shutdown().await;
     writer.write("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
-        assert_eq!(writer.tag(key).await, Some(1), "{key}");
+        assert_eq!(writer.read_tag(key).await, Some(1), "{key}");
     }
 }
 
@@ -281,8 +290,9 @@ async fn rejoining_replica_finds_moved_peers() {
         cluster.stop(old).await;
         moved.push((server, listen));
     }
-    let mut known = metadata.replicas();
-    let updated = known.wait_for(|now| now.addresses.keys().copied().eq([3, 4, 5]));
+    let mut replicas_watch = metadata.replicas();
+    let updated =
+        replicas_watch.wait_for(|replicas| replicas.addresses.keys().copied().eq([3, 4, 5]));
     tokio::time::timeout(TIMEOUT, updated)
         .await
         .unwrap()
@@ -486,14 +496,14 @@ async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataSta
     loop {
         let status = status_of(metadata).await;
         let is_past = |group: MetaGroupId| {
-            let end = before.group(group).unwrap().last_log_index;
+            let last_index = before.group(group).unwrap().last_log_index;
             let mut views = status.replicas.iter().flat_map(|(_, replica)| {
                 let follows = |view: &&GroupStatus| {
                     view.group == group && view.leader != Some(replica.replica)
                 };
                 replica.groups.iter().filter(follows)
             });
-            views.any(|view| view.purged_index > end)
+            views.any(|view| view.purged_index > last_index)
         };
         if metadata.index_groups().into_iter().all(is_past) {
             return;

@@ -73,7 +73,7 @@ const FOREVER: Retention = Retention {
 /// Adds a version that is retained for ever.
 async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
     let ticket = writer.lease.command();
-    let mut envelope = writer.put(ticket.id(), key, tag, Precondition::None);
+    let mut envelope = writer.put_command(ticket.id(), key, tag, Precondition::None);
     let attributes = Attributes {
         retention: Some(FOREVER),
         ..Attributes::default()
@@ -101,15 +101,15 @@ async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
             new,
         };
     }
-    let done = writer
+    let result = writer
         .metadata
         .commit(writer.group(key), envelope)
         .await
         .unwrap()
         .unwrap();
-    ticket.decided();
-    let IndexDone::Version(version) = done else {
-        panic!("{done:?}")
+    ticket.mark_decided();
+    let IndexDone::Version(version) = result else {
+        panic!("{result:?}")
     };
     version
 }
@@ -144,28 +144,33 @@ async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, At
 async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
-    let vault = Writer::new(writer.metadata.clone()).await;
+    let locked_writer = Writer::new(writer.metadata.clone()).await;
     for change in [
         BucketChange::Versioning(Versioning::Enabled),
         BucketChange::ObjectLock(ObjectLock::default()),
     ] {
         let change = ClusterCommand::ChangeBucket {
-            bucket: vault.bucket.id,
+            bucket: locked_writer.bucket.id,
             change,
         };
-        vault.metadata.cluster(change).await.unwrap().unwrap();
+        locked_writer
+            .metadata
+            .cluster(change)
+            .await
+            .unwrap()
+            .unwrap();
     }
-    vault.metadata.refresh_config().await.unwrap();
+    locked_writer.metadata.refresh_config().await.unwrap();
     let retained = [
-        put_retained(&vault, "kept", 1).await,
-        put_retained(&vault, "kept", 2).await,
+        put_retained(&locked_writer, "kept", 1).await,
+        put_retained(&locked_writer, "kept", 2).await,
     ];
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
     // Create buckets, and so fences, while the snapshot is taken.
     let (stop, stopped) = tokio::sync::watch::channel(false);
-    let busy = tokio::spawn({
+    let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
         async move {
             for number in 0.. {
@@ -185,7 +190,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     });
     let (catalogue, snapshots) = back_up(&writer.metadata).await;
     stop.send_replace(true);
-    busy.await.unwrap();
+    bucket_creator.await.unwrap();
     writer.write("key-1", 99).await;
     writer.write("late", 1).await;
     let late_lease = writer.metadata.lease("late").await.unwrap().id();
@@ -269,30 +274,30 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     }
     assert!(read(&metadata, &writer.bucket, "late").await.is_none());
     // Versions, settings and object locks are restored.
-    let vault = Writer {
+    let locked_writer = Writer {
         metadata: metadata.clone(),
         lease: metadata.lease("vault").await.unwrap(),
-        ..vault
+        ..locked_writer
     };
     let settings = metadata
         .refresh_config()
         .await
         .unwrap()
-        .settings_of(vault.bucket.id);
+        .settings_of(locked_writer.bucket.id);
     assert_eq!(
         (settings.versioning, settings.object_lock.is_some()),
         (Versioning::Enabled, true)
     );
     for (version, tag) in retained.into_iter().zip(1..) {
-        let (found_tag, attributes) = read_version(&vault, "kept", version).await;
+        let (found_tag, attributes) = read_version(&locked_writer, "kept", version).await;
         assert_eq!(
             (found_tag, attributes.id, attributes.retention),
             (tag, version, Some(FOREVER))
         );
-        let ticket = vault.lease.command();
-        let mut delete = vault.put(ticket.id(), "kept", 9, Precondition::None);
+        let ticket = locked_writer.lease.command();
+        let mut delete = locked_writer.put_command(ticket.id(), "kept", 9, Precondition::None);
         delete.command = IndexCommand::DeleteVersion {
-            bucket: vault.bucket.id,
+            bucket: locked_writer.bucket.id,
             key: ObjectKey::new("kept").unwrap(),
             version: Some(VersionRef::Id(version)),
             conditions: Conditions::default(),
@@ -303,15 +308,18 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             deleted_ms: 1,
             bypass_governance: true,
         };
-        let rejected = metadata.commit(vault.group("kept"), delete).await.unwrap();
+        let rejected = metadata
+            .commit(locked_writer.group("kept"), delete)
+            .await
+            .unwrap();
         assert_eq!(rejected, Err(IndexRejection::Locked));
-        ticket.decided();
+        ticket.mark_decided();
     }
     // An old lease is rejected once the group has seen its end, and new leases get ids that were
     // never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let old = writer.put(writer.lease.command().id(), "key-1", 7, Precondition::None);
+        let old = writer.put_command(writer.lease.command().id(), "key-1", 7, Precondition::None);
         match metadata.commit(writer.group("key-1"), old).await.unwrap() {
             Err(error) => break assert_eq!(error, IndexRejection::LeaseEnded),
             Ok(_) => assert!(Instant::now() < deadline, "an old lease is still accepted"),
@@ -320,7 +328,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let writer = Writer::new(metadata.clone()).await;
     assert!(writer.lease.id() > late_lease && late_lease > LeaseId(0));
     writer.write("after", 3).await;
-    assert_eq!(writer.tag("after").await, Some(3));
+    assert_eq!(writer.read_tag("after").await, Some(3));
     assert_eq!(
         metadata
             .cluster(ClusterCommand::BeginBackup { after: 6 })
@@ -332,7 +340,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     // The restored replicas work without further setup.
     cluster.stop(2).await;
     writer.write("after", 4).await;
-    assert_eq!(writer.tag("after").await, Some(4));
+    assert_eq!(writer.read_tag("after").await, Some(4));
     cluster.stop_all().await;
 }
 
@@ -482,7 +490,7 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
         writer.write(&format!("key-{key}"), key).await;
     }
     wait_until_caught_up(&writer.metadata, 3).await;
-    let ends = status_of(&writer.metadata).await;
+    let status = status_of(&writer.metadata).await;
     cluster.stop_all().await;
     for id in [1, 2] {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
@@ -503,15 +511,15 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
             Err(RestoreError::NoReplica(_))
         ));
         let survivor = Survivor::open(&dir, CLUSTER)?;
-        let (_, own) = ends
+        let (_, survivor_status) = status
             .replicas
             .iter()
             .find(|(_, replica)| replica.replica == 3)
             .unwrap();
-        for ((group, end), known) in survivor.log_ends().zip(&own.groups) {
+        for ((group, end), group_status) in survivor.log_ends().zip(&survivor_status.groups) {
             assert!(
-                group == known.group && end >= known.applied_index,
-                "{known:?}"
+                group == group_status.group && end >= group_status.applied_index,
+                "{group_status:?}"
             );
         }
         assert!(survivor.other_members()?.keys().eq(&[1, 2]));
@@ -548,6 +556,6 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
     cluster.start_together(&[1, 2], false).await;
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5]).await;
     cluster.stop(3).await;
-    assert_eq!(writer.tag("after").await, Some(1));
+    assert_eq!(writer.read_tag("after").await, Some(1));
     cluster.stop_all().await;
 }

@@ -43,7 +43,10 @@ async fn roll_back_replica_2() -> (Cluster, Writer) {
 async fn assert_nothing_lost(cluster: &Cluster, writer: &Writer) {
     drop(cluster.connect().await);
     for number in 0..OBJECTS {
-        assert_eq!(writer.tag(&format!("key-{number}")).await, Some(number));
+        assert_eq!(
+            writer.read_tag(&format!("key-{number}")).await,
+            Some(number)
+        );
     }
     for (id, server) in &cluster.servers {
         assert_eq!(server.fatal().now_or_never(), None, "replica {id}");
@@ -60,12 +63,12 @@ async fn rolled_back_follower_is_replicated_again() {
     cluster.stop(1).await;
     cluster.start_one(3).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
-    assert_eq!(writer.tag("after").await, Some(1));
+    assert_eq!(writer.read_tag("after").await, Some(1));
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolled_back_and_lagging_replicas_do_not_outvote_the_complete_one() {
+async fn stale_replicas_do_not_outvote_up_to_date_replica() {
     let (mut cluster, writer) = roll_back_replica_2().await;
     cluster.stop(1).await;
     // Replicas 2 and 3 stand for election long before replica 1 does.
@@ -88,14 +91,14 @@ async fn rolled_back_and_lagging_replicas_do_not_outvote_the_complete_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_with_writes_that_the_majority_lost_stops_instead_of_diverging() {
+async fn replica_stops_if_majority_lost_its_writes() {
     let (mut cluster, writer) = roll_back_replica_2().await;
     cluster.servers[&1].checkpoint().await;
     cluster.stop(1).await;
     cluster.start_together(&[2, 3], false).await;
     drop(cluster.connect().await);
     assert_eq!(
-        writer.tag("key-49").await,
+        writer.read_tag("key-49").await,
         None,
         "no running replica has the write"
     );

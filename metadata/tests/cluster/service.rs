@@ -51,7 +51,7 @@ async fn duplicate_command_applies_once() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let ticket = writer.lease.command();
-    let envelope = writer.put(ticket.id(), "key", 1, Precondition::Absent);
+    let envelope = writer.put_command(ticket.id(), "key", 1, Precondition::Absent);
     let group = writer.group("key");
     let first = writer
         .metadata
@@ -64,8 +64,8 @@ async fn duplicate_command_applies_once() {
         writer.metadata.commit(group, envelope).await.unwrap(),
         first
     );
-    assert_eq!(writer.tag("key").await, Some(2));
-    let rejected = writer.put(writer.lease.command().id(), "key", 3, Precondition::Absent);
+    assert_eq!(writer.read_tag("key").await, Some(2));
+    let rejected = writer.put_command(writer.lease.command().id(), "key", 3, Precondition::Absent);
     assert_eq!(
         writer.metadata.commit(group, rejected).await.unwrap(),
         Err(IndexRejection::PreconditionFailed)
@@ -89,7 +89,7 @@ async fn concurrent_commands_share_log_entries() {
         task.unwrap();
     }
     for task in 0..64 {
-        assert_eq!(writer.tag(&format!("{task}/7")).await, Some(task));
+        assert_eq!(writer.read_tag(&format!("{task}/7")).await, Some(task));
     }
     let entries = applied(&writer.metadata).await - before;
     assert!(entries < 400, "512 commands took {entries} entries");
@@ -165,15 +165,18 @@ async fn bucket_command_returns_after_all_fences_commit() {
     let config = metadata.refresh_config().await.unwrap();
     assert_eq!(config.buckets.values().next(), Some(&bucket));
     // An unchanged configuration is not sent again.
-    let since = async |known| {
+    let config_since = async |entry| {
         metadata
-            .cluster_query(ClusterQuery::ConfigSince { known })
+            .cluster_query(ClusterQuery::ConfigSince { known: entry })
             .await
             .unwrap()
     };
-    assert_eq!(since(config.version).await, ClusterResponse::ConfigUpToDate);
+    assert_eq!(
+        config_since(config.version).await,
+        ClusterResponse::ConfigUpToDate
+    );
     let older = ConfigVersion(config.version.0 - 1);
-    assert_eq!(since(older).await, ClusterResponse::ConfigIsPaged);
+    assert_eq!(config_since(older).await, ClusterResponse::ConfigIsPaged);
     assert!(std::sync::Arc::ptr_eq(
         &metadata.refresh_config().await.unwrap(),
         &metadata.config()
@@ -185,22 +188,25 @@ async fn bucket_command_returns_after_all_fences_commit() {
             config.version
         );
     }
-    let again = ClusterRejection::BucketOwnedByYou;
-    assert_eq!(metadata.cluster(create).await.unwrap(), Err(again));
+    let expected_rejection = ClusterRejection::BucketOwnedByYou;
+    assert_eq!(
+        metadata.cluster(create).await.unwrap(),
+        Err(expected_rejection)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_key_and_wrong_cluster_are_rejected() {
     let cluster = Cluster::start().await;
     cluster.connect().await;
-    let good = cluster.client_config();
+    let valid_config = cluster.client_config();
     let other_key = MetadataConfig {
         cluster_key: ClusterKey::from_bytes([8; 32]),
-        ..good.clone()
+        ..valid_config.clone()
     };
     let other_cluster = MetadataConfig {
         cluster: ClusterId([9; 16]),
-        ..good.clone()
+        ..valid_config.clone()
     };
     for wrong in [other_key, other_cluster] {
         let error = Metadata::connect(wrong).await.err();
@@ -212,7 +218,7 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
     assert!(
         Metadata::connect(MetadataConfig {
             cluster_key: key(),
-            ..good
+            ..valid_config
         })
         .await
         .is_ok()
@@ -247,7 +253,7 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         ..Heartbeat::default()
     };
     // The client learns the state from its background map updates.
-    let becomes = async |state: NodeState, send_heartbeats: bool| {
+    let reaches_state = async |state: NodeState, send_heartbeats: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if send_heartbeats {
@@ -257,7 +263,7 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
                 .map()
                 .nodes
                 .get(&node)
-                .is_some_and(|known| known.state == state)
+                .is_some_and(|entry| entry.state == state)
             {
                 return true;
             }
@@ -265,17 +271,17 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         }
         false
     };
-    assert!(becomes(NodeState::Up, true).await);
+    assert!(reaches_state(NodeState::Up, true).await);
     assert!(
-        becomes(NodeState::Down, false).await,
+        reaches_state(NodeState::Down, false).await,
         "a silent node was not marked down"
     );
     assert!(
-        becomes(NodeState::Up, true).await,
+        reaches_state(NodeState::Up, true).await,
         "a node with heartbeats was not marked up"
     );
     // A node that registers again is up immediately, regardless of its last heartbeat.
-    assert!(becomes(NodeState::Down, false).await);
+    assert!(reaches_state(NodeState::Down, false).await);
     loop {
         let started = Instant::now();
         let up = metadata.cluster(register.clone()).await.unwrap().unwrap();
@@ -307,9 +313,9 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         metadata.cluster(register).await.unwrap().unwrap();
     }
     // One node's clock is ten years ahead.
-    let (right_ms, ahead_ms) = (1_800_000_000_000, 2_100_000_000_000);
+    let (correct_ms, ahead_ms) = (1_800_000_000_000, 2_100_000_000_000);
     let heartbeat = async || {
-        for (node, clock_ms) in (1..).map(NodeId).zip([right_ms, ahead_ms, right_ms]) {
+        for (node, clock_ms) in (1..).map(NodeId).zip([correct_ms, ahead_ms, correct_ms]) {
             let _ = metadata
                 .heartbeat(Heartbeat {
                     node,
@@ -357,7 +363,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
             );
             heartbeat().await;
         }
-        assert!((right_ms..right_ms + 120_000).contains(&time(group).await));
+        assert!((correct_ms..correct_ms + 120_000).contains(&time(group).await));
     }
 }
 
@@ -391,8 +397,8 @@ async fn opening_node_is_down_but_not_silent() {
             .silent_ms
             .get(&node)
             .map(|silent| Duration::from_millis(*silent));
-        let is_heard = silent.is_some_and(|silent| silent < NODE_DOWN_AFTER);
-        if status.map.nodes[&node].state == NodeState::Down && is_heard {
+        let has_recent_heartbeat = silent.is_some_and(|silent| silent < NODE_DOWN_AFTER);
+        if status.map.nodes[&node].state == NodeState::Down && has_recent_heartbeat {
             return;
         }
         assert!(Instant::now() < deadline, "{status:?}");
@@ -431,7 +437,7 @@ async fn readmitted_node_gets_full_timeout() {
         }
     };
     wait_until_out().await;
-    let returned = Instant::now();
+    let readmitted_at = Instant::now();
     let readmit = ClusterCommand::SetNodeState {
         node,
         state: NodeState::Up,
@@ -439,9 +445,9 @@ async fn readmitted_node_gets_full_timeout() {
     metadata.cluster(readmit).await.unwrap().unwrap();
     wait_until_out().await;
     assert!(
-        returned.elapsed() > out_after,
+        readmitted_at.elapsed() > out_after,
         "out again after {:?}",
-        returned.elapsed()
+        readmitted_at.elapsed()
     );
 }
 
@@ -451,7 +457,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("key");
     let first = writer.lease.command();
-    let envelope = writer.put(first.id(), "key", 1, Precondition::None);
+    let envelope = writer.put_command(first.id(), "key", 1, Precondition::None);
     assert_eq!(
         writer
             .metadata
@@ -470,13 +476,13 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
             .unwrap(),
         Ok(IndexDone::Done)
     );
-    first.decided();
+    first.mark_decided();
     writer.lease.publish().await.unwrap();
     assert_eq!(
         writer.metadata.commit(group, envelope).await.unwrap(),
         Err(IndexRejection::BelowWatermark)
     );
-    let late = writer.put(writer.lease.command().id(), "key", 3, Precondition::None);
+    let late = writer.put_command(writer.lease.command().id(), "key", 3, Precondition::None);
     writer.lease.clone().end().await.unwrap();
     assert_eq!(
         writer.metadata.commit(group, late).await.unwrap(),
@@ -489,7 +495,7 @@ async fn large_backlog_is_released_after_reader_ends() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("key");
-    let waiting = async || {
+    let pending_release = async || {
         writer
             .metadata
             .query(group, IndexQuery::PendingRelease)
@@ -506,14 +512,14 @@ async fn large_backlog_is_released_after_reader_ends() {
         .for_each_concurrent(256, |_| writer.write("key", 1))
         .await;
     assert!(matches!(
-        waiting().await,
+        pending_release().await,
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(reader);
     // The number of rounds needed depends on the group's load.
     let deadline = Instant::now() + TIMEOUT;
-    while waiting().await != IndexResponse::PendingRelease(None) {
-        assert!(Instant::now() < deadline, "{:?}", waiting().await);
+    while pending_release().await != IndexResponse::PendingRelease(None) {
+        assert!(Instant::now() < deadline, "{:?}", pending_release().await);
         writer.lease.publish().await.unwrap();
     }
 }
@@ -524,7 +530,7 @@ pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, Metadat
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt().await {
-            Ok(done) => return done,
+            Ok(outcome) => return outcome,
             Err(error) => assert!(
                 error.is_retryable() && Instant::now() < deadline,
                 "{error:?}"
@@ -543,7 +549,7 @@ async fn command_size_is_limited_to_entry_size() {
             md5: [9; 16],
             parts: Some(1),
         };
-        writer.put(
+        writer.put_command(
             writer.lease.command().id(),
             "large",
             1,
@@ -563,7 +569,7 @@ async fn command_size_is_limited_to_entry_size() {
         "{error:?}"
     );
     writer.write("large", 2).await;
-    assert_eq!(writer.tag("large").await, Some(2));
+    assert_eq!(writer.read_tag("large").await, Some(2));
     let has_all = |view: &GroupStatus| view.group == group && view.last_log_index >= 7;
     let deadline = Instant::now() + TIMEOUT;
     loop {

@@ -12,7 +12,7 @@ const HEADER_BYTES: u64 = 7_000;
 
 async fn write_large_manifest(writer: &Writer, key: String) {
     let ticket = writer.lease.command();
-    let mut envelope = writer.put(ticket.id(), &key, 1, Precondition::None);
+    let mut envelope = writer.put_command(ticket.id(), &key, 1, Precondition::None);
     let IndexCommand::PutObject { manifest, .. } = &mut envelope.command else {
         unreachable!()
     };
@@ -26,7 +26,7 @@ async fn write_large_manifest(writer: &Writer, key: String) {
         .await
         .unwrap()
         .unwrap();
-    ticket.decided();
+    ticket.mark_decided();
 }
 
 async fn wait_for_tolerated_failures(writer: &Writer, losses: usize) {

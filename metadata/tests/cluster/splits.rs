@@ -44,7 +44,7 @@ pub async fn wait_for_split(cluster: &mut Cluster, metadata: &Metadata) {
 }
 
 pub async fn listed(writer: &Writer) -> Vec<String> {
-    let (mut all, mut after) = (Vec::new(), None);
+    let (mut keys, mut after) = (Vec::new(), None);
     loop {
         let request = ListRequest {
             bucket: writer.bucket.id,
@@ -54,16 +54,16 @@ pub async fn listed(writer: &Writer) -> Vec<String> {
             limit: 100,
         };
         let (_, page) = writer.metadata.list(request).await.unwrap();
-        all.extend(
+        keys.extend(
             page.entries
                 .iter()
                 .map(ListEntry::sort_key)
                 .map(str::to_owned),
         );
         if !page.has_more {
-            return all;
+            return keys;
         }
-        after = all.last().cloned();
+        after = keys.last().cloned();
     }
 }
 
@@ -86,7 +86,7 @@ impl Load {
                     let next = written.load(Ordering::Relaxed);
                     let (key, tag) = (format!("{number}/{next:06}"), next as u8);
                     write(&writer, &key, tag).await;
-                    assert_eq!(writer.tag(&key).await, Some(tag), "{key}");
+                    assert_eq!(writer.read_tag(&key).await, Some(tag), "{key}");
                     written.store(next + 1, Ordering::Relaxed);
                 }
             })
@@ -120,11 +120,11 @@ async fn write(writer: &Writer, key: &str, tag: u8) {
     let started = Instant::now();
     loop {
         let ticket = writer.lease.command();
-        let envelope = writer.put(ticket.id(), key, tag, Default::default());
+        let envelope = writer.put_command(ticket.id(), key, tag, Default::default());
         match writer.metadata.commit(writer.group(key), envelope).await {
-            Ok(Ok(_)) => return ticket.decided(),
+            Ok(Ok(_)) => return ticket.mark_decided(),
             Ok(Err(rejection)) => {
-                ticket.decided();
+                ticket.mark_decided();
                 assert!(started.elapsed() < TIMEOUT, "{rejection}");
                 writer.metadata.refresh_config().await.unwrap();
             }
@@ -200,21 +200,21 @@ async fn split_under_load_loses_and_duplicates_nothing() {
 async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let started = Instant::now();
     loop {
-        let found = metadata.digests(group).await;
-        let all: BTreeSet<_> = found
+        let digests = metadata.digests(group).await;
+        let all: BTreeSet<_> = digests
             .iter()
             .map(|(_, index, digest)| (*index, *digest))
             .collect();
-        let is_one_entry = found
+        let is_same_index = digests
             .iter()
             .map(|(_, index, _)| index)
             .collect::<BTreeSet<_>>()
             .len()
             == 1;
-        if found.len() >= 3 && is_one_entry {
+        if digests.len() >= 3 && is_same_index {
             return assert_eq!(all.len(), 1, "{group}: the replicas differ");
         }
-        assert!(started.elapsed() < TIMEOUT, "{group}: {found:?}");
+        assert!(started.elapsed() < TIMEOUT, "{group}: {digests:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -284,7 +284,10 @@ async fn returning_replica_gets_new_group_and_splits_are_serial() {
     cluster.start_one(3).await.unwrap();
     wait_for_split(&mut cluster, &writer.metadata).await;
     for number in 0..50 {
-        assert_eq!(writer.tag(&format!("key-{number:02}")).await, Some(number));
+        assert_eq!(
+            writer.read_tag(&format!("key-{number:02}")).await,
+            Some(number)
+        );
     }
     cluster.stop_all().await;
 }

@@ -27,7 +27,7 @@ pub(super) enum MapSource {
 pub(super) struct Classified {
     pub(super) garbage: Vec<StoredCopy>,
     /// Copies of stripes that may still be committed.
-    pub(super) open: u64,
+    pub(super) undecided: u64,
     /// Copies of stripes that the metadata does not know.
     pub(super) unknown: u64,
     /// The log index that each group had applied when it was queried.
@@ -45,8 +45,8 @@ impl Worker {
         let mut classified = Classified::default();
         let mut stripes: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
         stripes.dedup();
-        let mut outcomes = BTreeMap::new();
-        for group in stripes.chunk_by(|one, next| one.meta_group == next.meta_group) {
+        let mut stripe_states = BTreeMap::new();
+        for group in stripes.chunk_by(|previous, next| previous.meta_group == next.meta_group) {
             for batch in group.chunks(STRIPE_STATES_MAX) {
                 let Some(group) = batch.first().map(|stripe| stripe.meta_group) else {
                     continue;
@@ -69,7 +69,7 @@ impl Worker {
                 if states.len() != batch.len() {
                     return Err(CollectError::UnexpectedResponse);
                 }
-                outcomes.extend(batch.iter().copied().zip(states));
+                stripe_states.extend(batch.iter().copied().zip(states));
                 let applied = classified.applied.entry(group).or_insert(response.applied);
                 *applied = response.applied.min(*applied);
             }
@@ -80,17 +80,17 @@ impl Worker {
         };
         // Metadata backups have no rows; backup retention removes them.
         for copy in copies.iter().filter(|copy| !copy.key.stripe.is_backup()) {
-            let outcome = outcomes
+            let stripe_state = stripe_states
                 .get(&copy.key.stripe)
                 .unwrap_or(&StripeState::Unknown);
-            match outcome {
+            match stripe_state {
                 #[cfg(feature = "planted-bugs")]
                 StripeState::Undecided if by_clock::is_expired(copy.key.stripe) => {
                     classified.garbage.push(*copy);
                 }
-                StripeState::Undecided => classified.open += 1,
+                StripeState::Undecided => classified.undecided += 1,
                 StripeState::Unknown => classified.unknown += 1,
-                _ if is_needed(&map, outcome, copy.key.index, target) => {}
+                _ if is_needed(&map, stripe_state, copy.key.index, target) => {}
                 _ => classified.garbage.push(*copy),
             }
         }
@@ -101,8 +101,13 @@ impl Worker {
 /// Returns whether a reader may need the copy on this target, now or after a repair command in
 /// flight: an override references it, or the shard's slot is on this target or is still moving away
 /// from it.
-fn is_needed(map: &ClusterMap, outcome: &StripeState, index: ShardIndex, target: TargetId) -> bool {
-    match outcome {
+fn is_needed(
+    map: &ClusterMap,
+    stripe_state: &StripeState,
+    index: ShardIndex,
+    target: TargetId,
+) -> bool {
+    match stripe_state {
         StripeState::Garbage => false,
         StripeState::Undecided | StripeState::Unknown => true,
         StripeState::Referenced { group, overrides } => {
@@ -133,9 +138,9 @@ mod by_clock {
 
     /// The bug: assumes that a stripe first seen long ago will never be committed.
     pub(super) fn is_expired(stripe: StripeId) -> bool {
-        let since = |seen: &SystemTime| seen.elapsed().unwrap_or_default();
+        let elapsed_since = |seen: &SystemTime| seen.elapsed().unwrap_or_default();
         is_planted(Bug::CollectByClock)
-            && since(
+            && elapsed_since(
                 FIRST_SEEN
                     .lock()
                     .entry(stripe)
@@ -163,17 +168,17 @@ mod tests {
             ..ClusterMap::default()
         };
         map.groups[0].slots[3].sources = vec![TargetId(40), TargetId(41)];
-        let at = |index| ShardIndex::new(index).unwrap();
+        let shard_index = |index| ShardIndex::new(index).unwrap();
         let entry = vec![Override {
-            index: at(5),
+            index: shard_index(5),
             target: TargetId(50),
         }];
         let referenced = |group| StripeState::Referenced {
             group: GroupId(group),
             overrides: entry.clone(),
         };
-        let is_needed = |outcome: &StripeState, index, target| {
-            is_needed(&map, outcome, at(index), TargetId(target))
+        let is_needed = |stripe_state: &StripeState, index, target| {
+            is_needed(&map, stripe_state, shard_index(index), TargetId(target))
         };
         let row = referenced(0);
         for (index, target, needed) in [

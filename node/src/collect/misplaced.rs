@@ -56,13 +56,13 @@ impl Worker {
             return Ok(copies);
         }
         let (groups, mut referenced) = (slots.groups(), HashMap::<StripeId, GroupId>::new());
-        for batch in
-            copies.chunk_by(|one, next| one.key.stripe.meta_group == next.key.stripe.meta_group)
+        for batch in copies
+            .chunk_by(|previous, next| previous.key.stripe.meta_group == next.key.stripe.meta_group)
         {
             let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
                 continue;
             };
-            let (group, upto) = (first.key.stripe.meta_group, Some(last.key.stripe));
+            let (group, up_to) = (first.key.stripe.meta_group, Some(last.key.stripe));
             if !self.metadata.index_groups().contains(&group) {
                 continue;
             }
@@ -71,7 +71,7 @@ impl Worker {
                 let query = IndexQuery::StripeIds {
                     groups: groups.clone(),
                     after,
-                    up_to: upto,
+                    up_to,
                     limit,
                 };
                 match self.metadata.query(group, query).await?.response {

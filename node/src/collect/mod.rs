@@ -51,14 +51,14 @@ use tokio::time::sleep;
 /// A node's garbage collector. Dropping it stops the task.
 pub struct Collector {
     counters: Arc<Counters>,
-    opened: watch::Receiver<Targets>,
+    open_disks: watch::Receiver<Targets>,
     _task: BackgroundTask,
 }
 
 impl Collector {
     pub(crate) fn start(
         config: &NodeConfig,
-        opened: watch::Receiver<Targets>,
+        open_disks: watch::Receiver<Targets>,
         metadata: Metadata,
     ) -> Self {
         let counters = Arc::<Counters>::default();
@@ -70,17 +70,17 @@ impl Collector {
             pause,
             counters: worker_counters,
         });
-        let _task = BackgroundTask::spawn(worker.run(opened.clone()));
+        let _task = BackgroundTask::spawn(worker.run(open_disks.clone()));
         Self {
             counters,
-            opened,
+            open_disks,
             _task,
         }
     }
 
     /// Returns the progress counters.
     pub fn progress(&self) -> GcProgress {
-        let targets = self.opened.borrow().clone();
+        let targets = self.open_disks.borrow().clone();
         let sum = |metric: fn(&Target<Buffer>) -> u64| {
             targets.values().map(|target| metric(target)).sum()
         };
@@ -133,11 +133,11 @@ struct RoundInputs {
 }
 
 impl Worker {
-    async fn run(self: Arc<Self>, opened: watch::Receiver<Targets>) {
+    async fn run(self: Arc<Self>, open_disks: watch::Receiver<Targets>) {
         let (mut last_inputs, mut stalled) = (None, StalledSweeps::new());
         loop {
             stalled.retain(|_, sweep| !sweep.is_finished());
-            let targets: DueTargets = opened
+            let targets: DueTargets = open_disks
                 .borrow()
                 .iter()
                 .filter(|(id, _)| !stalled.contains_key(*id))
@@ -171,21 +171,21 @@ impl Worker {
             return Ok(round_inputs);
         }
         let mut round = RoundStats::default();
-        let mut failed = None;
+        let mut last_error = None;
         // Sweep targets one at a time. A failed or hung target does not block the others.
         for (id, target) in targets.iter().filter(|(_, target)| target.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
             let mut sweep = BackgroundTask::spawn(
                 Arc::clone(self).sweep(Arc::clone(target), Arc::clone(&stall_signal)),
             );
-            let swept = tokio::select! {
-                swept = sweep.join() => Some(swept),
+            let sweep_result = tokio::select! {
+                sweep_result = sweep.join() => Some(sweep_result),
                 () = stall_signal.notified() => None,
             };
-            match swept {
-                Some(Ok(Ok(swept))) => round.add(swept),
-                Some(Ok(Err(error))) => failed = Some(error),
-                Some(Err(error)) => failed = Some(error.into()),
+            match sweep_result {
+                Some(Ok(Ok(sweep_result))) => round.add(sweep_result),
+                Some(Ok(Err(error))) => last_error = Some(error),
+                Some(Err(error)) => last_error = Some(error.into()),
                 None => {
                     tracing::warn!(
                         target_id = %id,
@@ -196,7 +196,7 @@ impl Worker {
                 }
             }
         }
-        match failed {
+        match last_error {
             Some(error) => Err(error),
             None => {
                 self.counters.record_round(round);

@@ -36,18 +36,18 @@ impl Sweep<'_> {
             round.targets_blocked += 1;
             return Ok(round);
         };
-        let before = incarnation.clone();
+        let initial_incarnation = incarnation.clone();
         let slots = TargetSlots::new(&self.worker.metadata.map(), self.target.id());
         let (mut after, mut candidates) = (None, Vec::new());
         loop {
-            let page = self.page(after).await?;
+            let page = self.read_page(after).await?;
             self.worker.limiter.acquire(page.copies.len()).await;
             let misplaced = self.worker.misplaced(&slots, page.copies).await?;
             let classified = self
                 .worker
                 .classify(self.target.id(), &misplaced, MapSource::Cached)
                 .await?;
-            round.copies_open += classified.open;
+            round.copies_open += classified.undecided;
             round.copies_unknown += classified.unknown;
             candidates.extend(classified.garbage);
             after = page.next;
@@ -62,7 +62,7 @@ impl Sweep<'_> {
                 break;
             }
         }
-        if incarnation != before {
+        if incarnation != initial_incarnation {
             self.save_incarnation(incarnation).await?;
         }
         Ok(round)
@@ -94,7 +94,8 @@ impl Sweep<'_> {
             .await?;
         // Check after the queries, which proves that their responses came from the known metadata
         // state.
-        self.check(&classified.applied, incarnation).await?;
+        self.check_metadata_state(&classified.applied, incarnation)
+            .await?;
         let keys: Vec<ShardKey> = classified.garbage.iter().map(|copy| copy.key).collect();
         self.await_disk(self.target.delete_async(keys)).await?;
         drop(tombstone_guard);
@@ -109,7 +110,7 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    async fn page(&self, after: Option<ShardKey>) -> Result<Page, CollectError> {
+    async fn read_page(&self, after: Option<ShardKey>) -> Result<Page, CollectError> {
         Ok(self
             .await_disk(
                 self.target

@@ -60,10 +60,12 @@ pub(crate) async fn unknown_to_metadata(
         return Ok(None);
     }
     for target in unknown {
-        let known = target.run_blocking(Target::metadata_incarnation).await;
-        let matches_mark =
-            |known: u128| state_mark.is_some_and(|now| known == now.mark || known == !now.mark);
-        if matches!(known, Ok(Ok(Some(known))) if !matches_mark(known.mark)) {
+        let incarnation = target.run_blocking(Target::metadata_incarnation).await;
+        let matches_mark = |incarnation: u128| {
+            state_mark
+                .is_some_and(|current| incarnation == current.mark || incarnation == !current.mark)
+        };
+        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !matches_mark(incarnation.mark)) {
             return Ok(Some(target.id()));
         }
     }
@@ -107,7 +109,9 @@ impl Sweep<'_> {
             .await_disk(self.target.run_blocking(Target::metadata_incarnation))
             .await?
         {
-            Ok(Some(known)) if known.mark == state_mark.mark => return Ok(Some(known)),
+            Ok(Some(incarnation)) if incarnation.mark == state_mark.mark => {
+                return Ok(Some(incarnation));
+            }
             Ok(None) => {}
             // The bitwise complement marks a state that regressed.
             Ok(Some(MetadataIncarnation { mark, .. })) if mark == !state_mark.mark => {
@@ -121,12 +125,12 @@ impl Sweep<'_> {
             }
             _ => return Ok(self.block_collection(&state_mark)),
         }
-        let known = MetadataIncarnation {
+        let incarnation = MetadataIncarnation {
             mark: state_mark.mark,
             applied: BTreeMap::new(),
         };
-        self.save_incarnation(known.clone()).await?;
-        Ok(Some(known))
+        self.save_incarnation(incarnation.clone()).await?;
+        Ok(Some(incarnation))
     }
 
     fn block_collection(&self, state_mark: &StateMark) -> Option<MetadataIncarnation> {
@@ -142,37 +146,40 @@ impl Sweep<'_> {
 
     /// Checks that the responses came from the known metadata state, and that no group has
     /// regressed.
-    pub(super) async fn check(
+    pub(super) async fn check_metadata_state(
         &self,
         applied: &BTreeMap<MetaGroupId, u64>,
-        known: &mut MetadataIncarnation,
+        incarnation: &mut MetadataIncarnation,
     ) -> Result<(), CollectError> {
-        if self.worker.state_mark().await?.mark != known.mark {
+        if self.worker.state_mark().await?.mark != incarnation.mark {
             return Err(CollectError::MetadataChanged);
         }
-        let has_regressed = applied
-            .iter()
-            .any(|(group, now)| known.applied.get(group).is_some_and(|then| now < then));
+        let has_regressed = applied.iter().any(|(group, current)| {
+            incarnation
+                .applied
+                .get(group)
+                .is_some_and(|previous| current < previous)
+        });
         if has_regressed {
             self.save_incarnation(MetadataIncarnation {
-                mark: !known.mark,
+                mark: !incarnation.mark,
                 applied: BTreeMap::new(),
             })
             .await?;
             return Err(CollectError::MetadataChanged);
         }
-        known.applied.extend(applied);
+        incarnation.applied.extend(applied);
         Ok(())
     }
 
     pub(super) async fn save_incarnation(
         &self,
-        known: MetadataIncarnation,
+        incarnation: MetadataIncarnation,
     ) -> Result<(), CollectError> {
         Ok(self
             .await_disk(
                 self.target
-                    .run_blocking(move |target| target.save_incarnation(&known)),
+                    .run_blocking(move |target| target.save_incarnation(&incarnation)),
             )
             .await??)
     }

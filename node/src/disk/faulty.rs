@@ -131,7 +131,7 @@ impl FaultyDisk {
         }
         let names = state.durable_names.clone();
         let (next_inode, durable_names) = (state.next_inode, names.clone());
-        let found = State {
+        let new_state = State {
             names,
             durable_names,
             files,
@@ -139,7 +139,7 @@ impl FaultyDisk {
             ..State::default()
         };
         Self {
-            state: Arc::new(Mutex::new(found)),
+            state: Arc::new(Mutex::new(new_state)),
             index_dir: index_dir.to_owned(),
         }
     }
@@ -148,7 +148,7 @@ impl FaultyDisk {
     /// unflushed ones are still not durable.
     pub fn after_process_death(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
-        let found = State {
+        let new_state = State {
             names: state.names.clone(),
             durable_names: state.durable_names.clone(),
             files: state.files.clone(),
@@ -156,7 +156,7 @@ impl FaultyDisk {
             ..State::default()
         };
         Self {
-            state: Arc::new(Mutex::new(found)),
+            state: Arc::new(Mutex::new(new_state)),
             index_dir: index_dir.to_owned(),
         }
     }
@@ -234,8 +234,8 @@ fn count_down(counter: &mut Option<u32>) -> bool {
             *counter = None;
             true
         }
-        Some(left) => {
-            *left -= 1;
+        Some(remaining) => {
+            *remaining -= 1;
             false
         }
         None => false,
@@ -350,8 +350,8 @@ impl Engine for FaultyDisk {
         if state.faults.fail_writes_after == Some(0) {
             return Err(eio());
         }
-        if let Some(left) = &mut state.faults.fail_writes_after {
-            *left -= 1;
+        if let Some(remaining) = &mut state.faults.fail_writes_after {
+            *remaining -= 1;
         }
         if count_down(&mut state.faults.lose_write_after) {
             return Ok(());
@@ -381,27 +381,28 @@ impl Engine for FaultyDisk {
         for read in reads {
             let file = state.files.get(&read.file.0);
             let start = read.offset as usize;
-            let range = read.offset..read.offset + read.into.len() as u64;
+            let range = read.offset..read.offset + read.buffer.len() as u64;
             let mut is_bad = state
                 .faults
                 .unreadable_at
                 .is_some_and(|offset| range.contains(&offset));
-            let (segments, left) = &mut state.faults.fail_segment_reads;
+            let (segments, remaining) = &mut state.faults.fail_segment_reads;
             let is_failing_segment = |(name, inode): (&String, &u64)| {
                 let number = name
                     .strip_prefix("segment-")
                     .and_then(|number| number.parse().ok());
                 *inode == read.file.0 && number.is_some_and(|number: u32| number < *segments)
             };
-            if *left > 0 && state.names.iter().any(is_failing_segment) {
-                *left -= 1;
+            if *remaining > 0 && state.names.iter().any(is_failing_segment) {
+                *remaining -= 1;
                 is_bad = true;
             }
-            let found = file.and_then(|file| file.written.get(start..start + read.into.len()));
-            read.result = match found {
+            let new_state =
+                file.and_then(|file| file.written.get(start..start + read.buffer.len()));
+            read.result = match new_state {
                 _ if state.faults.fail_reads || is_bad => Err(eio()),
                 Some(bytes) => {
-                    read.into.copy_from_slice(bytes);
+                    read.buffer.copy_from_slice(bytes);
                     Ok(())
                 }
                 None => Err(ErrorKind::UnexpectedEof.into()),
@@ -413,13 +414,13 @@ impl Engine for FaultyDisk {
         let started = Instant::now();
         loop {
             let delay = self.state.lock().faults.flush_delay;
-            let Some(left) = delay
+            let Some(remaining) = delay
                 .checked_sub(started.elapsed())
-                .filter(|left| !left.is_zero())
+                .filter(|remaining| !remaining.is_zero())
             else {
                 break;
             };
-            std::thread::sleep(left.min(FAULT_POLL_INTERVAL));
+            std::thread::sleep(remaining.min(FAULT_POLL_INTERVAL));
         }
         let mut state = self.state.lock();
         state.flushes += 1;

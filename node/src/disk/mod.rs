@@ -85,7 +85,7 @@ pub struct Read<'a, File> {
     pub file: &'a File,
     pub offset: u64,
     /// The destination; its length is the length of the read.
-    pub into: &'a mut [u8],
+    pub buffer: &'a mut [u8],
     /// Set by the engine.
     pub result: io::Result<()>,
 }
@@ -118,11 +118,11 @@ pub(crate) fn write_zeroes<E: Engine>(
     to: u64,
 ) -> io::Result<()> {
     let mut parts: Vec<&[u8]> = Vec::new();
-    let mut left = to.saturating_sub(from);
-    while left > 0 {
-        let bytes = left.min(zeroes.len() as u64);
+    let mut remaining = to.saturating_sub(from);
+    while remaining > 0 {
+        let bytes = remaining.min(zeroes.len() as u64);
         parts.push(zeroes.get(..bytes as usize).unwrap_or_default());
-        left -= bytes;
+        remaining -= bytes;
     }
     engine.write(file, from, &parts)
 }
@@ -132,12 +132,12 @@ pub(crate) fn read_one<E: Engine>(
     engine: &mut E,
     file: &E::File,
     offset: u64,
-    into: &mut [u8],
+    buffer: &mut [u8],
 ) -> io::Result<()> {
     let mut reads = [Read {
         file,
         offset,
-        into,
+        buffer,
         result: Ok(()),
     }];
     engine.read(&mut reads);

@@ -21,7 +21,7 @@ const PROBE: &str = ".probe";
 /// A directory on a real file system.
 pub struct RealDisk {
     dir: PathBuf,
-    kind: IoMode,
+    io_mode: IoMode,
 }
 
 /// An open file of a [`RealDisk`].
@@ -42,7 +42,7 @@ impl RealDisk {
         };
         Ok(Self {
             dir: dir.to_owned(),
-            kind,
+            io_mode: kind,
         })
     }
 
@@ -51,7 +51,7 @@ impl RealDisk {
         dir.read_dir().map_err(|error| with_path(dir, error))?;
         Ok(Self {
             dir: dir.to_owned(),
-            kind: IoMode {
+            io_mode: IoMode {
                 direct: false,
                 ring: false,
             },
@@ -59,7 +59,7 @@ impl RealDisk {
     }
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<RealFile> {
-        let direct = if self.kind.direct {
+        let direct = if self.io_mode.direct {
             OFlags::DIRECT
         } else {
             OFlags::empty()
@@ -120,14 +120,14 @@ impl Disk for RealDisk {
         self.dir.join(INDEX_DIR)
     }
     fn engine(&self) -> io::Result<RealEngine> {
-        let ring = if self.kind.ring { Ring::new() } else { None };
+        let ring = if self.io_mode.ring { Ring::new() } else { None };
         Ok(RealEngine {
             ring,
-            direct: self.kind.direct,
+            direct: self.io_mode.direct,
         })
     }
     fn io_mode(&self) -> IoMode {
-        self.kind
+        self.io_mode
     }
 }
 
@@ -154,10 +154,10 @@ impl Engine for RealEngine {
             (Some(ring), reads) if reads.len() > 1 => {
                 let mut ranges: Vec<_> = reads
                     .iter_mut()
-                    .map(|read| super::ring::Range {
+                    .map(|read| super::ring::ReadRange {
                         file: &read.file.0,
                         offset: read.offset,
-                        into: &mut *read.into,
+                        into: &mut *read.buffer,
                         result: &mut read.result,
                     })
                     .collect();
@@ -165,7 +165,7 @@ impl Engine for RealEngine {
             }
             (_, reads) => {
                 for read in reads {
-                    read.result = read.file.0.read_exact_at(read.into, read.offset);
+                    read.result = read.file.0.read_exact_at(read.buffer, read.offset);
                 }
             }
         }
@@ -237,12 +237,12 @@ fn probe_direct_io(dir: &Path) -> io::Result<bool> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    is_direct(result)
+    interpret_probe_result(result)
 }
 
 /// Interprets the probe's result. On a full disk it is inconclusive, so buffered I/O is used until
 /// the disk is reopened.
-fn is_direct(result: io::Result<()>) -> io::Result<bool> {
+fn interpret_probe_result(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
@@ -261,13 +261,13 @@ mod tests {
 
     #[test]
     fn full_disk_can_be_opened() {
-        let probe = |code| is_direct(Err(io::Error::from_raw_os_error(code))).ok();
+        let probe = |code| interpret_probe_result(Err(io::Error::from_raw_os_error(code))).ok();
         assert_eq!(
             [libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(probe),
             [Some(false); 3]
         );
         assert_eq!(
-            (probe(libc::EIO), is_direct(Ok(())).ok()),
+            (probe(libc::EIO), interpret_probe_result(Ok(())).ok()),
             (None, Some(true))
         );
     }

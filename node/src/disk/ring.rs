@@ -17,7 +17,7 @@ const DEPTH: u32 = 64;
 pub(super) struct Ring(IoUring);
 
 /// One range to be read.
-pub(super) struct Range<'a> {
+pub(super) struct ReadRange<'a> {
     pub(super) file: &'a File,
     pub(super) offset: u64,
     pub(super) into: &'a mut [u8],
@@ -35,7 +35,7 @@ impl Ring {
     }
 
     /// Reads all ranges; each has its own result.
-    pub(super) fn read(&mut self, ranges: &mut [Range<'_>]) {
+    pub(super) fn read(&mut self, ranges: &mut [ReadRange<'_>]) {
         let mut results = vec![0; ranges.len()];
         let entries: Vec<_> = ranges
             .iter_mut()
@@ -73,9 +73,9 @@ impl Ring {
         results: &mut [i32],
     ) {
         let total = results.len();
-        let (mut submitted, mut done) = (0, 0);
-        while done < total {
-            while submitted < total && submitted - done < DEPTH as usize {
+        let (mut submitted, mut completed) = (0, 0);
+        while completed < total {
+            while submitted < total && submitted - completed < DEPTH as usize {
                 let Some(entry) = entries.next() else { break };
                 // SAFETY: the caller guarantees that the entry's memory is valid. The queue has
                 // space, since at most `DEPTH` entries are in flight.
@@ -98,7 +98,7 @@ impl Ring {
                 if let Some(result) = results.get_mut(completion.user_data() as usize) {
                     *result = completion.result();
                 }
-                done += 1;
+                completed += 1;
             }
         }
     }

@@ -6,7 +6,7 @@ use crate::peer::{Peer, RESPONSE_TIMEOUT};
 use crate::store::TOPOLOGY_BYTES_MAX;
 use futures::future::join_all;
 use std::collections::BTreeSet;
-use tenfour_rdma::{Advertised, ClusterKey, Domain, OpenError};
+use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Domain, OpenError};
 use tenfour_types::shard_service::{FromNode, Hello, TOPOLOGY_CHUNK_BYTES, ToNode, Topology};
 use tenfour_types::{ClusterId, NodeId, Wire};
 
@@ -28,7 +28,8 @@ pub async fn discover(
     key: &ClusterKey,
     seeds: Vec<NodeAddress>,
 ) -> Result<Discovered, OpenError> {
-    let (mut found, mut responded, mut pending) = (Discovered::default(), BTreeSet::new(), seeds);
+    let (mut discovered, mut responded, mut pending) =
+        (Discovered::default(), BTreeSet::new(), seeds);
     while pending.iter().any(|address| !address.endpoints.is_empty()) {
         let domain = domain_for(key, &pending)?;
         let responses = join_all(
@@ -39,37 +40,40 @@ pub async fn discover(
         .await;
         for (node, topology) in responses.into_iter().flatten() {
             responded.insert(node);
-            found.topology = found
+            discovered.topology = discovered
                 .topology
                 .take()
                 .into_iter()
                 .chain(topology)
-                .max_by_key(|one| one.changed_ms);
+                .max_by_key(|candidate| candidate.changed_ms);
         }
-        found.nodes.append(&mut pending);
+        discovered.nodes.append(&mut pending);
         let was_tried = |address: &NodeAddress| {
             let mut endpoints = address.endpoints.iter();
             endpoints.all(|endpoint| {
-                found
+                discovered
                     .nodes
                     .iter()
                     .any(|known| known.endpoints.contains(endpoint))
             })
         };
-        let listed = found.topology.iter().flat_map(|topology| &topology.nodes);
+        let listed = discovered
+            .topology
+            .iter()
+            .flat_map(|topology| &topology.nodes);
         let new = listed
             .filter(|(id, _)| !responded.contains(*id))
             .map(|(id, advertised)| address_of(*id, advertised));
         pending = new.filter(|address| !was_tried(address)).collect();
     }
-    found.nodes.append(&mut pending);
-    Ok(found)
+    discovered.nodes.append(&mut pending);
+    Ok(discovered)
 }
 
 fn address_of(id: NodeId, advertised: &[String]) -> NodeAddress {
     let parsed = advertised
         .iter()
-        .filter_map(|text| text.parse::<Advertised>().ok());
+        .filter_map(|text| text.parse::<AdvertisedEndpoint>().ok());
     NodeAddress::new(
         format!("node {}", id.0),
         parsed.map(|advertised| advertised.endpoint),
@@ -92,14 +96,14 @@ async fn query(
         let Ok(peer) = Peer::connect(domain, endpoint, &hello).await else {
             continue;
         };
-        let topology = topology_of(&peer).await;
+        let topology = fetch_topology(&peer).await;
         peer.close().await;
         return Some((peer.node(), topology));
     }
     None
 }
 
-async fn topology_of(peer: &Peer) -> Option<Topology> {
+async fn fetch_topology(peer: &Peer) -> Option<Topology> {
     let mut encoded = Vec::new();
     while encoded.len() < TOPOLOGY_BYTES_MAX {
         let offset = encoded.len() as u32;
@@ -178,7 +182,7 @@ mod tests {
         };
         let (stale, newest) = (topology(10, 2, 3), topology(20, 3, 1500));
         assert!(newest.to_bytes().len() > 2 * TOPOLOGY_CHUNK_BYTES);
-        nodes[0].inner.set_topology(Arc::new(stale));
+        nodes[0].state.set_topology(Arc::new(stale));
         nodes[1]
             .target(TargetId(2))
             .unwrap()
@@ -186,14 +190,14 @@ mod tests {
             .unwrap();
 
         let seed = NodeAddress::new("seed".to_owned(), nodes[0].endpoints().to_vec());
-        let found = discover(CLUSTER, &key(), vec![seed]).await.unwrap();
-        let names: Vec<&str> = found
+        let discovered = discover(CLUSTER, &key(), vec![seed]).await.unwrap();
+        let names: Vec<&str> = discovered
             .nodes
             .iter()
             .map(|address| address.name.as_str())
             .collect();
         assert_eq!(names, ["seed", "node 2", "node 3"]);
-        assert_eq!(found.topology, Some(newest));
+        assert_eq!(discovered.topology, Some(newest));
         for node in nodes {
             node.shutdown().await;
         }

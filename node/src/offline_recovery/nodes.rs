@@ -63,16 +63,16 @@ impl RecoveryDisks {
         addresses: &[NodeAddress],
     ) -> Result<(Self, Vec<(String, String)>), OpenError> {
         let domain = domain_for(&key, addresses)?;
-        let found = join_all(
+        let listings = join_all(
             addresses
                 .iter()
-                .map(|address| targets_of(&domain, cluster, address)),
+                .map(|address| list_disks(&domain, cluster, address)),
         )
         .await;
         let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         let mut seen = BTreeSet::new();
-        for (address, found) in addresses.iter().zip(found) {
-            match found {
+        for (address, listings) in addresses.iter().zip(listings) {
+            match listings {
                 Ok((open, closed)) => {
                     // Deduplicate nodes that were listed twice.
                     let new = open.into_iter().filter(|target| seen.insert(target.id()));
@@ -131,7 +131,7 @@ enum NodeError {
 }
 
 /// Returns a node's readable targets, and the errors of the others.
-async fn targets_of(
+async fn list_disks(
     domain: &Domain,
     cluster: ClusterId,
     address: &NodeAddress,

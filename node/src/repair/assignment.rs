@@ -60,7 +60,7 @@ impl<'a> Assignment<'a> {
 
     /// Returns whether `newer` assigns this node slots with lost shards that this assignment does
     /// not cover.
-    pub(super) fn misses_losses_in(&self, newer: &ClusterMap) -> bool {
+    pub(super) fn has_uncovered_losses(&self, newer: &ClusterMap) -> bool {
         let is_gone = |source: &TargetId| {
             let node = newer
                 .node_of(*source)
@@ -142,7 +142,10 @@ impl<'a> Assignment<'a> {
 
     /// Returns a stripe's urgency: the lower the rank, the fewer further losses it survives.
     pub(super) fn rank(&self, row: &StripeRow) -> usize {
-        self.map.redundancy(row).survives.map_or(0, |more| more + 1)
+        self.map
+            .redundancy(row)
+            .survives
+            .map_or(0, |further_losses| further_losses + 1)
     }
 }
 
@@ -299,7 +302,7 @@ mod tests {
         let mut newer = map.clone();
         newer.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
         assert!(
-            !assignment.misses_losses_in(&newer),
+            !assignment.has_uncovered_losses(&newer),
             "the loss is already known"
         );
     }
@@ -313,16 +316,19 @@ mod tests {
         map.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
         map.groups[1].slots[4].sources = vec![TargetId(14)];
         assert!(
-            !assignment.misses_losses_in(&map),
+            !assignment.has_uncovered_losses(&map),
             "one slot is already being repaired, and the other is not local"
         );
         map.groups[1].slots[3].sources = vec![TargetId(13)];
-        assert!(!assignment.misses_losses_in(&map), "a move is not a loss");
+        assert!(
+            !assignment.has_uncovered_losses(&map),
+            "a move is not a loss"
+        );
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Out;
-        assert!(assignment.misses_losses_in(&map));
+        assert!(assignment.has_uncovered_losses(&map));
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
         map.groups[1].slots[3].sources = vec![TargetId(14)];
-        assert!(assignment.misses_losses_in(&map));
+        assert!(assignment.has_uncovered_losses(&map));
     }
 
     #[test]

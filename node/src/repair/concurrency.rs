@@ -98,12 +98,12 @@ impl ConcurrencyLimit {
         let class = (method, bytes.next_power_of_two().ilog2());
         let baseline = self.baseline.entry(class).or_insert(time);
         *baseline = time.min(*baseline);
-        let before = self
+        let previous_minimum = self
             .previous_baseline
             .get(&class)
             .copied()
             .unwrap_or(Duration::MAX);
-        let baseline = before.min(*baseline);
+        let baseline = previous_minimum.min(*baseline);
         self.samples.0 += 1;
         self.samples.1 += usize::from(time > baseline * SLOW_FACTOR + SLOW_MARGIN);
         if self.samples.0 < self.current {

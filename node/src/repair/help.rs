@@ -41,7 +41,7 @@ const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 /// Handles reconstruction requests from the shard service.
 pub(crate) struct Helper {
     pub(super) resources: Arc<RepairResources>,
-    pub(super) opened: watch::Receiver<Targets>,
+    pub(super) open_disks: watch::Receiver<Targets>,
     pub(super) metadata: Metadata,
 }
 
@@ -64,22 +64,22 @@ impl Helper {
         let _reserved = pool
             .try_reserve(ten_shards_bytes(&row))
             .ok_or(ShardError::Overloaded)?;
-        let within = COMPUTE_TIMEOUT.scaled();
+        let time_limit = COMPUTE_TIMEOUT.scaled();
         if !self
             .resources
             .limiter
-            .can_finish_within(DATA_SHARDS * row.shard_bytes(), within / 2)
+            .can_finish_within(DATA_SHARDS * row.shard_bytes(), time_limit / 2)
         {
             return Err(ShardError::Overloaded);
         }
         let sources = ShardSources {
             map: self.metadata.map(),
-            targets: self.opened.borrow().clone(),
+            targets: self.open_disks.borrow().clone(),
             resources: Arc::clone(&self.resources),
             pool,
             level: self.metadata.level(),
         };
-        let computed = timeout(within, async {
+        let computed = timeout(time_limit, async {
             let others = sources.candidates(&row, &[index], None).await?;
             let mut memory = memory;
             for check in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
@@ -171,7 +171,9 @@ impl HelperLoads {
                 return (false, 0, true);
             };
             (
-                rejected.is_some_and(|at| now.duration_since(at) < REJECTION_BACKOFF),
+                rejected.is_some_and(|rejected_time| {
+                    now.duration_since(rejected_time) < REJECTION_BACKOFF
+                }),
                 *shards,
                 false,
             )

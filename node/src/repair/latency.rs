@@ -17,21 +17,21 @@ pub(super) struct TargetLatencies(Mutex<HashMap<TargetId, (Instant, Duration)>>)
 impl TargetLatencies {
     pub(super) fn record(&self, target: TargetId, time: Duration, now: Instant) {
         let mut latencies = self.0.lock();
-        let (since, mean) = latencies.entry(target).or_insert((now, time));
-        let is_recent = now.duration_since(*since) < SAMPLE_TTL;
+        let (sampled_at, mean) = latencies.entry(target).or_insert((now, time));
+        let is_recent = now.duration_since(*sampled_at) < SAMPLE_TTL;
         *mean = if is_recent {
             (*mean * (EWMA_DIVISOR - 1) + time) / EWMA_DIVISOR
         } else {
             time
         };
-        *since = now;
+        *sampled_at = now;
     }
 
     /// Returns the latency on a log2 scale, so that similarly fast targets share the work; 0
     /// without a recent sample.
     pub(super) fn slowness(&self, target: TargetId, now: Instant) -> u32 {
         let known = self.0.lock().get(&target).copied();
-        let recent = known.filter(|(since, _)| now.duration_since(*since) < SAMPLE_TTL);
+        let recent = known.filter(|(sampled_at, _)| now.duration_since(*sampled_at) < SAMPLE_TTL);
         recent.map_or(0, |(_, mean)| 1 + (mean.as_millis() as u64 + 1).ilog2())
     }
 }

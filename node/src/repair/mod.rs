@@ -73,14 +73,14 @@ pub struct Repair {
 impl Repair {
     pub(crate) fn start(
         config: &NodeConfig,
-        opened: watch::Receiver<Targets>,
+        open_disks: watch::Receiver<Targets>,
         metadata: Metadata,
     ) -> Self {
         let counters = Arc::<Counters>::default();
         let resources = Arc::new(RepairResources::new(config, &counters));
         let helper = Helper {
             resources: Arc::clone(&resources),
-            opened: opened.clone(),
+            open_disks: open_disks.clone(),
             metadata: metadata.clone(),
         };
         let worker = Worker {
@@ -95,7 +95,7 @@ impl Repair {
         Self {
             counters,
             helper: Arc::new(helper),
-            _task: BackgroundTask::spawn(worker.run(opened)),
+            _task: BackgroundTask::spawn(worker.run(open_disks)),
         }
     }
 
@@ -143,10 +143,10 @@ enum RoundError {
 }
 
 impl Worker {
-    async fn run(mut self, opened: watch::Receiver<Targets>) {
+    async fn run(mut self, open_disks: watch::Receiver<Targets>) {
         let mut next_spread = Instant::now();
         loop {
-            self.targets.clone_from(&opened.borrow());
+            self.targets.clone_from(&open_disks.borrow());
             let in_service = self
                 .targets
                 .values()
@@ -184,7 +184,11 @@ impl Worker {
             }
             self.resources.release_if_idle().await;
             // Wait for a new map, or for the poll interval.
-            let _ = timeout(POLL_INTERVAL.scaled(), self.metadata.map_after(epoch)).await;
+            let _ = timeout(
+                POLL_INTERVAL.scaled(),
+                self.metadata.wait_for_map_after(epoch),
+            )
+            .await;
         }
     }
 }

@@ -42,15 +42,15 @@ impl Peers {
     pub(super) async fn get(&self, node: NodeId, map: &ClusterMap) -> Option<Link> {
         let (link, failed) = {
             let mut links = self.links.lock().await;
-            let (since, link) = links
+            let (created_at, link) = links
                 .entry(node)
                 .or_insert_with(|| (Instant::now(), Link::default()));
             let has_failed = link
                 .get()
                 .is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
-            let should_reconnect = has_failed && since.elapsed() >= RECONNECT_DELAY.scaled();
+            let should_reconnect = has_failed && created_at.elapsed() >= RECONNECT_DELAY.scaled();
             let failed = should_reconnect.then(|| {
-                *since = Instant::now();
+                *created_at = Instant::now();
                 std::mem::take(link)
             });
             (Arc::clone(link), failed)

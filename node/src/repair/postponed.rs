@@ -57,7 +57,7 @@ struct State {
     failed: Arc<FailedShards>,
     conditions: RetryConditions,
     backoff: Duration,
-    until: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl Postponed {
@@ -68,8 +68,8 @@ impl Postponed {
             && conditions
                 .writable_targets
                 .is_subset(&state.conditions.writable_targets);
-        match state.until {
-            Some(until) if is_unchanged && now < until => Arc::clone(&state.failed),
+        match state.retry_at {
+            Some(retry_at) if is_unchanged && now < retry_at => Arc::clone(&state.failed),
             _ => Arc::default(),
         }
     }
@@ -82,17 +82,17 @@ impl Postponed {
             *state = State::default();
             return;
         }
-        let before = if conditions.epoch == state.conditions.epoch {
+        let previous_backoff = if conditions.epoch == state.conditions.epoch {
             state.backoff
         } else {
             Duration::ZERO
         };
-        let backoff = (2 * before).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
+        let backoff = (2 * previous_backoff).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
         *state = State {
             failed: Arc::new(failed),
             conditions,
             backoff,
-            until: Some(now + backoff.scaled()),
+            retry_at: Some(now + backoff.scaled()),
         };
     }
 }
@@ -109,7 +109,7 @@ mod tests {
             epoch: Epoch(epoch),
             writable_targets: writable_targets.iter().copied().map(TargetId).collect(),
         };
-        let fails = |conditions: RetryConditions, seconds| {
+        let record_failure = |conditions: RetryConditions, seconds| {
             let failed = FailedShards {
                 count: 1,
                 ..FailedShards::default()
@@ -122,7 +122,7 @@ mod tests {
         let (same, mut now) = (conditions(1, &[7]), 0);
         for backoff in [5, 10, 20, 40, 80, 160, 300, 300] {
             assert_eq!(skipped(&same, now), 0);
-            fails(same.clone(), now);
+            record_failure(same.clone(), now);
             assert_eq!(
                 (
                     skipped(&same, now + backoff - 1),
@@ -132,7 +132,7 @@ mod tests {
             );
             now += backoff;
         }
-        fails(same.clone(), now);
+        record_failure(same.clone(), now);
         assert_eq!(
             skipped(&conditions(1, &[]), now),
             1,
@@ -145,13 +145,13 @@ mod tests {
         );
         let newer = conditions(2, &[7]);
         assert_eq!(skipped(&newer, now), 0);
-        fails(newer.clone(), now);
+        record_failure(newer.clone(), now);
         assert_eq!(
             (skipped(&newer, now + 4), skipped(&newer, now + 5)),
             (1, 0),
             "a new epoch resets the backoff"
         );
-        fails(newer.clone(), now);
+        record_failure(newer.clone(), now);
         postponed.record(newer.clone(), FailedShards::default(), after(now));
         assert_eq!(skipped(&newer, now), 0);
     }

@@ -115,11 +115,11 @@ impl Job {
             }
             // Only a single lost shard goes to a helper; several are reconstructed locally from one
             // read.
-            if let [only] = lost[..] {
+            if let [lost_shard] = lost[..] {
                 let started = Instant::now();
-                if let Some(record) = context.compute_on_helper(&row, only).await {
+                if let Some(record) = context.compute_on_helper(&row, lost_shard).await {
                     context
-                        .store(only, record, &mut repaired, &mut failed)
+                        .store(lost_shard, record, &mut repaired, &mut failed)
                         .await;
                     latency = Some((RepairMethod::Computed, started.elapsed()));
                     lost.clear();

@@ -52,7 +52,7 @@ impl<'a> Round<'a> {
 
     pub(super) async fn run(self) -> Result<Outcome, RoundError> {
         let worker = self.worker;
-        let mut damaged = self.damaged().await?;
+        let mut damaged = self.damaged_jobs().await?;
         let has_moving = self.has_moving(&worker.metadata.map());
         if !has_moving {
             worker.deferred_slots.clear();
@@ -97,7 +97,7 @@ impl<'a> Round<'a> {
         let mut scheduler = RoundScheduler::new(worker, &map)?;
         let result = match scheduler.scan_all(&assignment, &ranks).await {
             Ok(()) => scheduler.repair_damaged(std::mem::take(&mut damaged)).await,
-            walked => walked,
+            scan_result => scan_result,
         };
         scheduler.close().await;
         result?;
@@ -130,10 +130,10 @@ impl<'a> Round<'a> {
     }
 
     fn assignment<'m>(&'m self, map: &'m ClusterMap) -> Assignment<'m> {
-        Assignment::new(map, self.healthy()).skipping(&self.skipped)
+        Assignment::new(map, self.healthy_disks()).skipping(&self.skipped)
     }
 
-    fn healthy(&self) -> impl Iterator<Item = TargetId> + '_ {
+    fn healthy_disks(&self) -> impl Iterator<Item = TargetId> + '_ {
         self.worker
             .targets
             .iter()
@@ -143,9 +143,9 @@ impl<'a> Round<'a> {
 
     /// Returns jobs for local copies that were found damaged, and that their stripes still
     /// reference.
-    async fn damaged(&self) -> Result<Vec<Job>, RoundError> {
-        let mut found: BTreeMap<StripeId, Vec<(TargetId, ShardKey)>> = BTreeMap::new();
-        for target in self.healthy() {
+    async fn damaged_jobs(&self) -> Result<Vec<Job>, RoundError> {
+        let mut damaged_copies: BTreeMap<StripeId, Vec<(TargetId, ShardKey)>> = BTreeMap::new();
+        for target in self.healthy_disks() {
             let keys = self
                 .worker
                 .targets
@@ -155,14 +155,19 @@ impl<'a> Round<'a> {
             let keys = keys
                 .into_iter()
                 .filter(|key| !self.skipped.contains(key.stripe, key.index));
-            keys.for_each(|key| found.entry(key.stripe).or_default().push((target, key)));
+            keys.for_each(|key| {
+                damaged_copies
+                    .entry(key.stripe)
+                    .or_default()
+                    .push((target, key))
+            });
         }
-        if found.is_empty() {
+        if damaged_copies.is_empty() {
             return Ok(Vec::new());
         }
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
-        for (stripe, copies) in found {
+        for (stripe, copies) in damaged_copies {
             // Shards of a metadata backup have no row, and are not repaired: the next backup
             // replaces them.
             let has_row = self

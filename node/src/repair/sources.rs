@@ -343,7 +343,7 @@ async fn read_local(
         index,
         digest: row.digests[index.get()],
     };
-    let whole = Range {
+    let full_range = Range {
         key,
         offset: 0,
         bytes: row.shard_bytes() as u32,
@@ -352,7 +352,7 @@ async fn read_local(
         unverified: verify_mode == VerifyMode::ResultOnly,
         background: true,
     };
-    let fetched = target.fetch_async(options, whole, memory);
+    let fetched = target.fetch_async(options, full_range, memory);
     let Fetched {
         memory,
         range,

@@ -70,7 +70,7 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
         worker
             .targets
             .get(target)
-            .is_some_and(|open| !open.is_poisoned())
+            .is_some_and(|disk| !disk.is_poisoned())
     };
     // If all disks have space, shards go to their homes instead.
     if reported().all(has_space) || !writable_targets.iter().any(is_local) {
@@ -103,7 +103,7 @@ async fn jobs_to_spread(
     writable_targets: &BTreeSet<TargetId>,
     is_local: impl Fn(&TargetId) -> bool,
 ) -> Result<Vec<Job>, RoundError> {
-    let mut due = Vec::new();
+    let mut candidates = Vec::new();
     for group in worker.metadata.index_groups() {
         let mut after = None;
         loop {
@@ -129,18 +129,18 @@ async fn jobs_to_spread(
                     })
                     .collect();
                 if !needed.is_empty() {
-                    due.push((map.redundancy(&row).survives, Job { row, needed }));
+                    candidates.push((map.redundancy(&row).survives, Job { row, needed }));
                 }
             }
             // Bound memory by keeping only the least redundant stripes.
-            if due.len() > BATCH_STRIPES {
-                due.sort_by_key(|(survives, _)| *survives);
-                due.truncate(BATCH_STRIPES);
+            if candidates.len() > BATCH_STRIPES {
+                candidates.sort_by_key(|(survives, _)| *survives);
+                candidates.truncate(BATCH_STRIPES);
             }
         }
     }
-    due.sort_by_key(|(survives, _)| *survives);
-    Ok(due.into_iter().map(|(_, job)| job).collect())
+    candidates.sort_by_key(|(survives, _)| *survives);
+    Ok(candidates.into_iter().map(|(_, job)| job).collect())
 }
 
 /// Commits a shard's new target to its row, provided that the copy is still intact.
@@ -158,7 +158,7 @@ async fn commit_override(
     else {
         return Ok(false);
     };
-    let Some(open) = context.sources.targets.get(&target) else {
+    let Some(disk) = context.sources.targets.get(&target) else {
         return Ok(false);
     };
     let key = ShardKey {
@@ -167,10 +167,10 @@ async fn commit_override(
         digest: row.digests[index.get()],
     };
     let verified = async {
-        let pin = open.pin().await;
-        open.verify_async(key).await.map(|()| pin)
+        let pin = disk.pin().await;
+        disk.verify_async(key).await.map(|()| pin)
     };
-    let verified = open
+    let verified = disk
         .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified)
         .await;
     let Ok(_pin) = verified else { return Ok(false) };

@@ -129,7 +129,7 @@ impl<'a> RoundScheduler<'a> {
         let map = self.worker.metadata.map();
         if map.epoch > self.checked_epoch {
             self.checked_epoch = map.epoch;
-            self.is_superseded |= assignment.misses_losses_in(&map);
+            self.is_superseded |= assignment.has_uncovered_losses(&map);
         }
         self.is_superseded
     }
@@ -138,7 +138,7 @@ impl<'a> RoundScheduler<'a> {
     async fn refresh_rebalance_rate(&mut self) {
         if self
             .rate_refreshed_at
-            .is_some_and(|at| at.elapsed() < RATE_REFRESH_INTERVAL.scaled())
+            .is_some_and(|refreshed_at| refreshed_at.elapsed() < RATE_REFRESH_INTERVAL.scaled())
         {
             return;
         }
@@ -166,8 +166,8 @@ impl<'a> RoundScheduler<'a> {
 
     /// Waits for all jobs.
     async fn drain(&mut self) -> Result<(), RoundError> {
-        while let Some(done) = self.jobs.join_next().await {
-            self.finish(done.ok()).await?;
+        while let Some(job_result) = self.jobs.join_next().await {
+            self.finish(job_result.ok()).await?;
         }
         self.clear_overrides(1).await
     }
@@ -179,8 +179,8 @@ impl<'a> RoundScheduler<'a> {
             .concurrency
             .can_start(rank, self.jobs.len(), self.bytes_in_flight + bytes)
         {
-            let done = self.jobs.join_next().await.and_then(Result::ok);
-            self.finish(done).await?;
+            let job_result = self.jobs.join_next().await.and_then(Result::ok);
+            self.finish(job_result).await?;
         }
         self.bytes_in_flight += bytes;
         let context = Arc::clone(&self.context);
@@ -188,14 +188,14 @@ impl<'a> RoundScheduler<'a> {
         Ok(())
     }
 
-    async fn finish(&mut self, done: Option<JobResult>) -> Result<(), RoundError> {
+    async fn finish(&mut self, job_result: Option<JobResult>) -> Result<(), RoundError> {
         // After a panic the affected slots are unknown, so the round must complete none.
         let Some(JobResult {
             row,
             repaired,
             failed,
             latency,
-        }) = done
+        }) = job_result
         else {
             return Err(RoundError::JobPanicked);
         };
@@ -231,7 +231,7 @@ impl<'a> RoundScheduler<'a> {
             if shards.len() < at_least {
                 continue;
             }
-            let command = IndexCommand::BringHome {
+            let command = IndexCommand::ClearOverrides {
                 epoch: self.context.sources.map.epoch,
                 shards: std::mem::take(shards),
             };

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 pub struct Scrub {
     /// Dropped first, since the scrubbers wait on `requested`.
     _scrubbers: BackgroundTask,
-    opened: watch::Receiver<Targets>,
+    open_disks: watch::Receiver<Targets>,
     counters: Arc<Counters>,
     requested: watch::Sender<u64>,
 }
@@ -42,7 +42,7 @@ pub struct Scrub {
 impl Scrub {
     pub(crate) fn start(
         config: &NodeConfig,
-        opened: watch::Receiver<Targets>,
+        open_disks: watch::Receiver<Targets>,
         metadata: &Metadata,
     ) -> Self {
         let (counters, requested) = (Arc::<Counters>::default(), watch::Sender::new(0));
@@ -53,13 +53,13 @@ impl Scrub {
             requested: requested.subscribe(),
         };
         // Register the targets now, so that they count as not having completed any request.
-        opened
+        open_disks
             .borrow()
             .keys()
             .for_each(|target| counters.set_state(*target, ScrubState::default(), 0));
         Self {
-            _scrubbers: BackgroundTask::spawn(spawner.run(opened.clone())),
-            opened,
+            _scrubbers: BackgroundTask::spawn(spawner.run(open_disks.clone())),
+            open_disks,
             counters,
             requested,
         }
@@ -73,7 +73,7 @@ impl Scrub {
     }
 
     pub fn progress(&self) -> ScrubProgress {
-        let targets = self.opened.borrow().clone();
+        let targets = self.open_disks.borrow().clone();
         let is_serving = |id| {
             targets
                 .get(&id)
@@ -97,10 +97,10 @@ struct ScrubberSpawner {
 }
 
 impl ScrubberSpawner {
-    async fn run(self, mut opened: watch::Receiver<Targets>) {
+    async fn run(self, mut open_disks: watch::Receiver<Targets>) {
         let mut scrubbers: BTreeMap<TargetId, BackgroundTask> = BTreeMap::new();
         loop {
-            let targets = opened.borrow_and_update().clone();
+            let targets = open_disks.borrow_and_update().clone();
             for (id, target) in targets {
                 scrubbers.entry(id).or_insert_with(|| {
                     let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
@@ -114,7 +114,7 @@ impl ScrubberSpawner {
                     BackgroundTask::spawn(scrubber.run())
                 });
             }
-            if opened.changed().await.is_err() {
+            if open_disks.changed().await.is_err() {
                 // The node has shut down.
                 return;
             }

@@ -23,7 +23,7 @@ pub(super) struct Counters(Mutex<BTreeMap<TargetId, TargetCounters>>);
 #[derive(Clone, Copy, Default)]
 struct TargetCounters {
     state: ScrubState,
-    to_read: u64,
+    bytes_to_read: u64,
     intact: u64,
     damaged: u64,
     unreadable: u64,
@@ -32,10 +32,10 @@ struct TargetCounters {
 
 impl Counters {
     /// Records a target's scrub state, and the total size of its copies.
-    pub(super) fn set_state(&self, target: TargetId, state: ScrubState, to_read: u64) {
-        let mut all = self.0.lock();
-        let target_counters = all.entry(target).or_default();
-        (target_counters.state, target_counters.to_read) = (state, to_read);
+    pub(super) fn set_state(&self, target: TargetId, state: ScrubState, bytes_to_read: u64) {
+        let mut by_disk = self.0.lock();
+        let target_counters = by_disk.entry(target).or_default();
+        (target_counters.state, target_counters.bytes_to_read) = (state, bytes_to_read);
     }
 
     pub(super) fn record_intact(&self, target: TargetId) {
@@ -43,8 +43,8 @@ impl Counters {
     }
 
     pub(super) fn record_finding(&self, target: TargetId, finding: Finding) {
-        let mut all = self.0.lock();
-        let target_counters = all.entry(target).or_default();
+        let mut by_disk = self.0.lock();
+        let target_counters = by_disk.entry(target).or_default();
         match finding {
             Finding::Damaged => target_counters.damaged += 1,
             Finding::Unreadable => target_counters.unreadable += 1,
@@ -59,13 +59,13 @@ impl Counters {
         requested: u64,
         is_serving: impl Fn(TargetId) -> bool,
     ) -> ScrubProgress {
-        let all = self.0.lock();
+        let by_disk = self.0.lock();
         let mut sum = ScrubProgress {
             fulfilled: requested,
             ended_seconds_ago: Some(0),
             ..ScrubProgress::default()
         };
-        for (target, target_counters) in all.iter() {
+        for (target, target_counters) in by_disk.iter() {
             sum.whole += target_counters.intact;
             sum.damaged += target_counters.damaged;
             sum.unreadable += target_counters.unreadable;
@@ -76,7 +76,7 @@ impl Counters {
             let state = &target_counters.state;
             sum.fulfilled = sum.fulfilled.min(state.completed_request);
             let ago = state
-                .ended
+                .ended_s
                 .map(|ended| state.uptime_s.saturating_sub(ended));
             sum.ended_seconds_ago = sum
                 .ended_seconds_ago
@@ -84,8 +84,8 @@ impl Counters {
                 .map(|(longest, ago)| longest.max(ago));
             if state.phase != Phase::Idle {
                 sum.running += 1;
-                sum.bytes_to_read += target_counters.to_read.max(state.read);
-                sum.bytes_read += state.read;
+                sum.bytes_to_read += target_counters.bytes_to_read.max(state.bytes_read);
+                sum.bytes_read += state.bytes_read;
             }
         }
         sum
@@ -110,7 +110,7 @@ mod tests {
             ..ScrubState::default()
         };
         second.begin(3, 1);
-        second.read = 10;
+        second.bytes_read = 10;
         counters.set_state(TargetId(1), first, 70);
         counters.set_state(TargetId(2), second, 40);
         counters.record_finding(TargetId(2), Finding::Missing);
@@ -131,15 +131,18 @@ mod tests {
             ),
             (10, 40, 1)
         );
-        let without = counters.progress(3, |target| target == TargetId(1));
+        let first_disk_only = counters.progress(3, |target| target == TargetId(1));
         assert_eq!(
             (
-                without.fulfilled,
-                without.running,
-                without.ended_seconds_ago
+                first_disk_only.fulfilled,
+                first_disk_only.running,
+                first_disk_only.ended_seconds_ago
             ),
             (3, 0, Some(0))
         );
-        assert_eq!(without.missing, 1, "findings on a lost target still count");
+        assert_eq!(
+            first_disk_only.missing, 1,
+            "findings on a lost target still count"
+        );
     }
 }

@@ -30,15 +30,15 @@ pub(super) struct ScrubState {
     /// The current time.
     pub(super) uptime_s: u64,
     /// When the current cycle started.
-    pub(super) started: u64,
+    pub(super) started_s: u64,
     /// When the last cycle ended.
-    pub(super) ended: Option<u64>,
+    pub(super) ended_s: Option<u64>,
     /// The latest request that this cycle covers.
     pub(super) request: u64,
     /// The latest request that was completed.
     pub(super) completed_request: u64,
     /// Bytes that the cycle has read.
-    pub(super) read: u64,
+    pub(super) bytes_read: u64,
     /// The cycle reads only copies with a lower sequence, which existed when it started. Otherwise
     /// it would never finish if writes outpace it.
     pub(super) sequence_limit: u64,
@@ -53,20 +53,20 @@ const FIRST_CYCLE_SPREAD: u32 = 5;
 impl ScrubState {
     /// Returns whether a cycle should start, on request or on schedule.
     pub(super) fn is_due(&self, target: TargetId, requested: u64, cycle: Option<Duration>) -> bool {
-        let is_time = |cycle: Duration| match self.ended {
-            Some(_) => self.uptime_s >= self.started + cycle.as_secs(),
+        let is_time = |cycle: Duration| match self.ended_s {
+            Some(_) => self.uptime_s >= self.started_s + cycle.as_secs(),
             None => self.uptime_s >= first_cycle_delay(target, cycle).as_secs(),
         };
         requested > self.request || (self.phase == Phase::Idle && cycle.is_some_and(is_time))
     }
 
     pub(super) fn begin(&mut self, requested: u64, next_sequence: u64) {
-        (self.phase, self.started, self.request) = (Phase::Table, self.uptime_s, requested);
-        (self.read, self.sequence_limit) = (0, next_sequence);
+        (self.phase, self.started_s, self.request) = (Phase::Table, self.uptime_s, requested);
+        (self.bytes_read, self.sequence_limit) = (0, next_sequence);
     }
 
     pub(super) fn end(&mut self) {
-        (self.phase, self.ended, self.completed_request) =
+        (self.phase, self.ended_s, self.completed_request) =
             (Phase::Idle, Some(self.uptime_s), self.request);
     }
 
@@ -76,15 +76,15 @@ impl ScrubState {
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
-        let ended = self.ended.unwrap_or(u64::MAX);
+        let ended = self.ended_s.unwrap_or(u64::MAX);
         let mut out = vec![VERSION];
         for number in [
             self.uptime_s,
-            self.started,
+            self.started_s,
             ended,
             self.request,
             self.completed_request,
-            self.read,
+            self.bytes_read,
             self.sequence_limit,
         ] {
             out.extend_from_slice(&number.to_le_bytes());
@@ -124,11 +124,11 @@ impl ScrubState {
         Some(Self {
             phase,
             uptime_s,
-            started,
-            ended,
+            started_s: started,
+            ended_s: ended,
             request,
             completed_request,
-            read,
+            bytes_read: read,
             sequence_limit,
         })
     }
@@ -170,15 +170,15 @@ mod tests {
             let state = ScrubState {
                 phase,
                 uptime_s: 9,
-                started: 5,
+                started_s: 5,
                 request: 2,
                 sequence_limit: 1 << 40,
                 ..ScrubState::default()
             };
             let bytes = state.to_bytes();
             assert_eq!(ScrubState::from_bytes(&bytes), Some(state));
-            let cut = ScrubState::from_bytes(&bytes[..bytes.len() - 1]);
-            assert!(cut.is_none(), "{cut:?}");
+            let truncated = ScrubState::from_bytes(&bytes[..bytes.len() - 1]);
+            assert!(truncated.is_none(), "{truncated:?}");
         }
     }
 

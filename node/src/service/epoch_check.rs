@@ -47,9 +47,9 @@ impl EpochCheck {
     }
 
     /// Checks whether a sender at this epoch may store a record on the target.
-    pub(super) fn admit(&self, target: TargetId, sender: Epoch) -> Result<(), ShardError> {
+    pub(super) fn admit(&self, target: TargetId, sender_epoch: Epoch) -> Result<(), ShardError> {
         let latest = self.latest.read();
-        match latest.is_stale_sender(target, sender) {
+        match latest.is_stale_sender(target, sender_epoch) {
             true => Err(ShardError::StaleEpoch),
             false if latest.is_out(self.node, target) || latest.map.is_lost(target) => {
                 Err(ShardError::TargetOut)
@@ -64,11 +64,16 @@ impl EpochCheck {
     }
 
     /// Replaces `error` with `StaleEpoch` if the sender's outdated map may have caused it.
-    pub(super) fn explain(&self, error: ShardError, target: TargetId, sender: Epoch) -> ShardError {
+    pub(super) fn explain(
+        &self,
+        error: ShardError,
+        target: TargetId,
+        sender_epoch: Epoch,
+    ) -> ShardError {
         let latest = self.latest.read();
         let is_stale = match error {
-            ShardError::UnknownTarget => sender < latest.map.epoch,
-            ShardError::NotFound => latest.is_stale_sender(target, sender),
+            ShardError::UnknownTarget => sender_epoch < latest.map.epoch,
+            ShardError::NotFound => latest.is_stale_sender(target, sender_epoch),
             _ => false,
         };
         if is_stale {
@@ -108,7 +113,7 @@ impl EpochCheck {
             }
             _ => diff(&old.groups, &new.groups)
                 .into_iter()
-                .map(|moved| moved.from)
+                .map(|slot_move| slot_move.from)
                 .collect(),
         };
         let accepts_new = |map: &ClusterMap, id| {
@@ -127,10 +132,10 @@ impl EpochCheck {
 }
 
 impl LatestMap {
-    fn is_stale_sender(&self, target: TargetId, sender: Epoch) -> bool {
+    fn is_stale_sender(&self, target: TargetId, sender_epoch: Epoch) -> bool {
         self.slot_lost_at
             .get(&target)
-            .is_some_and(|slot_lost_at| sender < *slot_lost_at)
+            .is_some_and(|slot_lost_at| sender_epoch < *slot_lost_at)
     }
 
     fn is_out(&self, node: NodeId, target: TargetId) -> bool {
@@ -223,14 +228,16 @@ mod tests {
             Err(ShardError::StaleEpoch)
         );
         assert_eq!(epoch_check.admit(LOCAL_TARGET, Epoch(8)), Ok(()));
-        let explained =
-            |sender| epoch_check.explain(ShardError::NotFound, LOCAL_TARGET, Epoch(sender));
+        let explained = |sender_epoch| {
+            epoch_check.explain(ShardError::NotFound, LOCAL_TARGET, Epoch(sender_epoch))
+        };
         assert_eq!(
             (explained(7), explained(8)),
             (ShardError::StaleEpoch, ShardError::NotFound)
         );
-        let explained =
-            |sender| epoch_check.explain(ShardError::UnknownTarget, TargetId(99), Epoch(sender));
+        let explained = |sender_epoch| {
+            epoch_check.explain(ShardError::UnknownTarget, TargetId(99), Epoch(sender_epoch))
+        };
         assert_eq!(
             (explained(7), explained(8)),
             (ShardError::StaleEpoch, ShardError::UnknownTarget)

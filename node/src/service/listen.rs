@@ -62,13 +62,13 @@ pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
 
 /// Returns the maximum size of the first message to a peer with this many slots.
 fn slots_message_bytes(slots: u16) -> usize {
-    let widest = Remote {
+    let largest_remote = Remote {
         address: u64::MAX,
         bytes: u32::MAX,
         key: u64::MAX,
     };
     FromNode::Slots {
-        slots: vec![widest; usize::from(slots)],
+        slots: vec![largest_remote; usize::from(slots)],
         epoch: Epoch(u64::MAX),
     }
     .to_bytes()
@@ -85,7 +85,7 @@ pub(crate) struct Listeners {
 impl Listeners {
     pub(crate) async fn start(
         config: &NodeConfig,
-        inner: &Arc<NodeState>,
+        node_state: &Arc<NodeState>,
     ) -> Result<Self, StartError> {
         let name = format!("node-{}", config.node.0);
         let key = config.cluster_key.clone();
@@ -105,13 +105,13 @@ impl Listeners {
             listeners.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
         for listener in listeners {
             this.endpoints.push(listener.local_endpoint());
-            let accepting = accept_all(
-                Arc::clone(inner),
+            let accept_task = accept_all(
+                Arc::clone(node_state),
                 staging.clone(),
                 listener,
                 stopped.clone(),
             );
-            this.tasks.push(tokio::spawn(accepting));
+            this.tasks.push(tokio::spawn(accept_task));
         }
         if this.endpoints.is_empty() {
             return Err(StartError::Config(
@@ -133,7 +133,7 @@ impl Listeners {
 }
 
 async fn accept_all(
-    inner: Arc<NodeState>,
+    node_state: Arc<NodeState>,
     staging: Staging,
     mut listener: Listener,
     mut stopped: watch::Receiver<bool>,
@@ -153,7 +153,7 @@ async fn accept_all(
         match incoming {
             Ok(incoming) if sessions.len() < CONNECTIONS_MAX => {
                 sessions.spawn(serve(
-                    Arc::clone(&inner),
+                    Arc::clone(&node_state),
                     staging.clone(),
                     incoming,
                     stopped.clone(),
@@ -175,23 +175,23 @@ async fn accept_all(
 
 /// Admits or rejects a peer, and runs its session.
 async fn serve(
-    inner: Arc<NodeState>,
+    node_state: Arc<NodeState>,
     staging: Staging,
     incoming: Incoming,
     mut stopped: watch::Receiver<bool>,
 ) {
     let hello = match Hello::from_bytes(incoming.private_data()) {
-        Ok(hello) if hello.cluster == inner.cluster && hello.accepts_any_node() => Hello {
-            node: inner.node,
+        Ok(hello) if hello.cluster == node_state.cluster && hello.accepts_any_node() => Hello {
+            node: node_state.node,
             ..hello
         },
-        Ok(_) if inner.backups_only => return incoming.reject().await,
-        Ok(hello) if (hello.cluster, hello.node) == (inner.cluster, inner.node) => hello,
+        Ok(_) if node_state.backups_only => return incoming.reject().await,
+        Ok(hello) if (hello.cluster, hello.node) == (node_state.cluster, node_state.node) => hello,
         Ok(hello) => {
-            let ours = (inner.cluster, inner.node);
+            let local_identity = (node_state.cluster, node_state.node);
             tracing::warn!(
                 ?hello,
-                ?ours,
+                ours = ?local_identity,
                 "rejected a peer that expects a different node or cluster"
             );
             return incoming.reject().await;
@@ -201,8 +201,8 @@ async fn serve(
             return incoming.reject().await;
         }
     };
-    let Some(reserved) = staging.reserve(if hello.will_store {
-        inner.slots_per_peer
+    let Some(reservation) = staging.reserve(if hello.will_store {
+        node_state.slots_per_peer
     } else {
         0
     }) else {
@@ -214,12 +214,12 @@ async fn serve(
         Err(error) => return tracing::debug!(%error, "failed to establish a connection"),
     };
     let memory = tokio::select! {
-        memory = reserved.memory(connection.pool()) => memory,
+        memory = reservation.lease_buffers(connection.pool()) => memory,
         () = wait_for_stop(&mut stopped) => return connection.close().await,
     };
     match memory {
         Ok(memory) => {
-            Session::new(inner, connection, reserved, !hello.will_store)
+            Session::new(node_state, connection, reservation, !hello.will_store)
                 .run(memory, stopped)
                 .await;
         }
@@ -250,7 +250,7 @@ mod tests {
         let pool = staging.domain.pool().clone();
         let in_use: Vec<_> = std::iter::from_fn(|| pool.try_lease(RECORD_BYTES_MAX)).collect();
         let config = NodeConfig::new(ClusterId([1; 16]), key.clone(), NodeId(1));
-        let inner = Arc::new(NodeState::new(&config));
+        let node_state = Arc::new(NodeState::new(&config));
         let mut listener = staging
             .domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
@@ -258,8 +258,15 @@ mod tests {
             .unwrap();
         let endpoint = listener.local_endpoint();
         let (stop, stopped) = watch::channel(false);
-        let serving =
-            async { serve(inner, staging, listener.accept().await.unwrap(), stopped).await };
+        let serving = async {
+            serve(
+                node_state,
+                staging,
+                listener.accept().await.unwrap(),
+                stopped,
+            )
+            .await
+        };
         let connecting = async {
             let hello = Hello {
                 cluster: config.cluster,

@@ -33,7 +33,7 @@ pub(crate) struct NodeState {
     /// The open targets.
     targets: watch::Sender<Targets>,
     /// The configured targets, as `status` shows them while they are not open.
-    configured: Vec<TargetStatus>,
+    configured_statuses: Vec<TargetStatus>,
     /// The state of the targets that are not open.
     pub(crate) disk_states: watch::Sender<DiskStates>,
     pub(crate) epoch_check: EpochCheck,
@@ -76,7 +76,7 @@ impl NodeState {
         );
         Self {
             targets,
-            configured,
+            configured_statuses: configured,
             disk_states,
             epoch_check: EpochCheck::new(node),
             helper: RwLock::default(),
@@ -157,7 +157,7 @@ impl NodeState {
         let targets = self.targets();
         let mut statuses: Vec<_> = targets.values().map(|target| target.status()).collect();
         let unopened = self
-            .configured
+            .configured_statuses
             .iter()
             .filter(|status| !targets.contains_key(&status.target));
         statuses.extend(unopened.cloned());

@@ -53,7 +53,7 @@ struct PendingVerify {
 type LeaseFuture = Pin<Box<dyn Future<Output = Result<Buffer, LeaseError>> + Send>>;
 
 pub(super) struct Session {
-    inner: Arc<NodeState>,
+    node_state: Arc<NodeState>,
     connection: Connection,
     pool: Pool,
     _reserved: SlotReservation,
@@ -61,12 +61,12 @@ pub(super) struct Session {
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
     /// Fetches waiting for memory, in order. `lease` is for the first one.
-    waiting: VecDeque<Fetch>,
+    waiting_fetches: VecDeque<Fetch>,
     lease: Option<LeaseFuture>,
-    fetching: usize,
-    listing: usize,
-    verifying: HashMap<u32, PendingVerify>,
-    deferred: VecDeque<Completion<()>>,
+    fetches_in_flight: usize,
+    listings_in_flight: usize,
+    pending_verifies: HashMap<u32, PendingVerify>,
+    deferred_completions: VecDeque<Completion<()>>,
     /// The peer is a repairing node, whose reads have lower priority than clients'.
     is_background: bool,
 }
@@ -89,28 +89,28 @@ enum SessionError {
 impl Session {
     /// `is_background` is set if the peer is a repairing node.
     pub(super) fn new(
-        inner: Arc<NodeState>,
+        node_state: Arc<NodeState>,
         connection: Connection,
-        reserved: SlotReservation,
+        reservation: SlotReservation,
         is_background: bool,
     ) -> Self {
         // The channel is unbounded, but each entry belongs to a slot, a fetch or a verified shard,
         // all of which are limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
-            inner,
+            node_state,
             pool: connection.pool().clone(),
             connection,
-            _reserved: reserved,
+            _reserved: reservation,
             slots: Vec::new(),
             response_tx,
             response_rx,
-            waiting: VecDeque::new(),
+            waiting_fetches: VecDeque::new(),
             lease: None,
-            fetching: 0,
-            listing: 0,
-            verifying: HashMap::new(),
-            deferred: VecDeque::new(),
+            fetches_in_flight: 0,
+            listings_in_flight: 0,
+            pending_verifies: HashMap::new(),
+            deferred_completions: VecDeque::new(),
             is_background,
         }
     }
@@ -171,7 +171,7 @@ impl Session {
         let slots = self.slots.iter().flatten().map(Grant::remote).collect();
         self.send(&FromNode::Slots {
             slots,
-            epoch: self.inner.epoch_check.epoch(),
+            epoch: self.node_state.epoch_check.epoch(),
         })
         .await
     }
@@ -202,14 +202,15 @@ impl Session {
             Err((memory, error)) => return self.on_stored(slot, memory, Err(error)).await,
         };
         let (id, sender) = (record.header().target, record.header().epoch);
-        let Some(target) = self.inner.target(id) else {
-            let error =
-                self.inner
-                    .epoch_check
-                    .explain(self.inner.unavailable_error(id), id, sender);
+        let Some(target) = self.node_state.target(id) else {
+            let error = self.node_state.epoch_check.explain(
+                self.node_state.unavailable_error(id),
+                id,
+                sender,
+            );
             return self.on_stored(slot, record.into_memory(), Err(error)).await;
         };
-        if let Err(error) = self.inner.epoch_check.admit(id, sender) {
+        if let Err(error) = self.node_state.epoch_check.admit(id, sender) {
             return self.on_stored(slot, record.into_memory(), Err(error)).await;
         }
         let pending = self.pending();
@@ -238,7 +239,7 @@ impl Session {
                 result,
             } => self.on_verified(request, position, result).await,
             StorageResponse::Copies { request, result } => {
-                self.listing = self.listing.saturating_sub(1);
+                self.listings_in_flight = self.listings_in_flight.saturating_sub(1);
                 self.send(&FromNode::Copies { request, result }).await
             }
             StorageResponse::JobDropped => Err(SessionError::JobDropped),
@@ -340,12 +341,12 @@ impl Session {
             } => self.compute(request, *row, index, into).await,
             ToNode::Verify { request, shards } => self.verify(request, &shards).await,
             ToNode::Status { request } => {
-                let targets = self.inner.statuses();
+                let targets = self.node_state.statuses();
                 self.send(&FromNode::Status { request, targets }).await
             }
             ToNode::Topology { request, offset } => {
                 let encoded = self
-                    .inner
+                    .node_state
                     .topology()
                     .map(|topology| topology.to_bytes())
                     .unwrap_or_default();
@@ -362,14 +363,14 @@ impl Session {
                 after,
                 limit,
             } => {
-                let error = match self.inner.target(target) {
-                    Some(target) if self.listing < PAGES_MAX => {
-                        self.listing += 1;
+                let error = match self.node_state.target(target) {
+                    Some(target) if self.listings_in_flight < PAGES_MAX => {
+                        self.listings_in_flight += 1;
                         list_page(target, after, limit, request, self.pending());
                         return Ok(());
                     }
                     Some(_) => ShardError::Overloaded,
-                    None => self.inner.unavailable_error(target),
+                    None => self.node_state.unavailable_error(target),
                 };
                 self.send(&FromNode::Copies {
                     request,
@@ -384,13 +385,13 @@ impl Session {
         let rejection = if fetch.into.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX
         {
             Some(ShardError::Malformed)
-        } else if self.inner.target(fetch.shard.target).is_none() {
-            Some(self.inner.unavailable_error(fetch.shard.target))
-        } else if !self.inner.epoch_check.serves(fetch.shard.target)
-            || self.inner.backups_only && !fetch.shard.stripe.is_backup()
+        } else if self.node_state.target(fetch.shard.target).is_none() {
+            Some(self.node_state.unavailable_error(fetch.shard.target))
+        } else if !self.node_state.epoch_check.serves(fetch.shard.target)
+            || self.node_state.backups_only && !fetch.shard.stripe.is_backup()
         {
             Some(ShardError::TargetOut)
-        } else if self.fetching + self.waiting.len() >= FETCHES_MAX {
+        } else if self.fetches_in_flight + self.waiting_fetches.len() >= FETCHES_MAX {
             Some(ShardError::Overloaded)
         } else {
             None
@@ -398,7 +399,7 @@ impl Session {
         if let Some(error) = rejection {
             return self.reject(&fetch, error).await;
         }
-        let memory = if self.waiting.is_empty() {
+        let memory = if self.waiting_fetches.is_empty() {
             self.pool.try_lease(buffer_bytes(&fetch))
         } else {
             None
@@ -406,7 +407,7 @@ impl Session {
         match memory {
             Some(memory) => self.read(fetch, memory),
             None => {
-                self.waiting.push_back(fetch);
+                self.waiting_fetches.push_back(fetch);
                 self.wait_for_memory();
             }
         }
@@ -415,8 +416,8 @@ impl Session {
 
     /// Requests memory for the first waiting fetch.
     fn wait_for_memory(&mut self) {
-        if let (None, Some(first)) = (&self.lease, self.waiting.front()) {
-            self.deferred.clear();
+        if let (None, Some(first)) = (&self.lease, self.waiting_fetches.front()) {
+            self.deferred_completions.clear();
             let (pool, bytes) = (self.pool.clone(), buffer_bytes(first));
             self.lease = Some(Box::pin(async move { pool.lease(bytes).await }));
         }
@@ -424,7 +425,7 @@ impl Session {
 
     async fn on_leased(&mut self, memory: Result<Buffer, LeaseError>) -> Result<(), SessionError> {
         self.lease = None;
-        let Some(fetch) = self.waiting.pop_front() else {
+        let Some(fetch) = self.waiting_fetches.pop_front() else {
             return Ok(());
         };
         self.wait_for_memory();
@@ -438,7 +439,7 @@ impl Session {
     }
 
     fn read(&mut self, fetch: Fetch, memory: Buffer) {
-        let Some(target) = self.inner.target(fetch.shard.target) else {
+        let Some(target) = self.node_state.target(fetch.shard.target) else {
             return;
         };
         let pending = self.pending();
@@ -447,7 +448,7 @@ impl Session {
             offset: fetch.offset,
             bytes: fetch.bytes,
         };
-        self.fetching += 1;
+        self.fetches_in_flight += 1;
         let on_done = move |result: Result<Fetched<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error);
             pending.send(StorageResponse::Fetched { fetch, result });
@@ -464,7 +465,7 @@ impl Session {
         fetch: Fetch,
         result: Result<Fetched<Buffer>, ShardError>,
     ) -> Result<(), SessionError> {
-        self.fetching = self.fetching.saturating_sub(1);
+        self.fetches_in_flight = self.fetches_in_flight.saturating_sub(1);
         match result {
             Ok(fetched) => self.send_shard(fetch.request, fetch.into, fetched).await,
             Err(error) => self.reject(&fetch, error).await,
@@ -511,7 +512,7 @@ impl Session {
 
     async fn reject(&mut self, fetch: &Fetch, error: ShardError) -> Result<(), SessionError> {
         let explained = |epoch| {
-            self.inner
+            self.node_state
                 .epoch_check
                 .explain(error, fetch.shard.target, epoch)
         };
@@ -524,17 +525,17 @@ impl Session {
     }
 
     async fn verify(&mut self, request: u32, shards: &[ShardRef]) -> Result<(), SessionError> {
-        if shards.len() > VERIFY_SHARDS_MAX || self.verifying.contains_key(&request) {
+        if shards.len() > VERIFY_SHARDS_MAX || self.pending_verifies.contains_key(&request) {
             return Err(SessionError::Protocol(
                 "verify request is too long or has a duplicate id",
             ));
         }
-        if shards.is_empty() || self.verifying.len() >= VERIFIES_MAX {
+        if shards.is_empty() || self.pending_verifies.len() >= VERIFIES_MAX {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
             return self.send(&FromNode::Verified { request, results }).await;
         }
         let results = vec![Err(ShardError::UnknownTarget); shards.len()];
-        self.verifying.insert(
+        self.pending_verifies.insert(
             request,
             PendingVerify {
                 results,
@@ -565,9 +566,9 @@ impl Session {
                     result,
                 });
             };
-            match self.inner.target(shard.target) {
+            match self.node_state.target(shard.target) {
                 Some(target) => target.verify(ShardKey::from(shard), Box::new(on_done)),
-                None => on_done(Err(self.inner.unavailable_error(shard.target))),
+                None => on_done(Err(self.node_state.unavailable_error(shard.target))),
             }
         }
         Ok(())
@@ -579,7 +580,7 @@ impl Session {
         position: usize,
         result: Result<(), ShardError>,
     ) -> Result<(), SessionError> {
-        let Some(verifying) = self.verifying.get_mut(&request) else {
+        let Some(verifying) = self.pending_verifies.get_mut(&request) else {
             return Ok(());
         };
         if let Some(entry) = verifying.results.get_mut(position) {
@@ -590,7 +591,7 @@ impl Session {
             return Ok(());
         }
         let results = self
-            .verifying
+            .pending_verifies
             .remove(&request)
             .map(|verifying| verifying.results)
             .unwrap_or_default();
@@ -607,9 +608,9 @@ impl Session {
     }
 
     fn defer(&mut self, completion: Completion<()>) {
-        self.deferred.push_back(completion);
-        if self.deferred.len() > DEFERRED_COMPLETIONS_MAX {
-            self.deferred.pop_front();
+        self.deferred_completions.push_back(completion);
+        if self.deferred_completions.len() > DEFERRED_COMPLETIONS_MAX {
+            self.deferred_completions.pop_front();
         }
     }
 }

@@ -33,14 +33,14 @@ impl Staging {
     /// `None` if none is free.
     pub(super) fn reserve(&self, max_slots: u16) -> Option<SlotReservation> {
         let mut slots = 0;
-        let taken =
+        let result =
             self.free_slots
                 .fetch_update(Ordering::AcqRel, Ordering::Acquire, |free_slots| {
                     slots = usize::from(max_slots)
                         .min(free_slots.saturating_sub(self.single_slot_threshold).max(1));
                     free_slots.checked_sub(slots)
                 });
-        taken.ok().map(|_| SlotReservation {
+        result.ok().map(|_| SlotReservation {
             staging: self.clone(),
             slots,
         })
@@ -56,15 +56,15 @@ pub(super) struct SlotReservation {
 impl SlotReservation {
     /// Leases as many slot buffers as are available now. Waits for the first one: a peer gets no
     /// more for the life of its connection, and could store nothing without any.
-    pub(super) async fn memory(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
+    pub(super) async fn lease_buffers(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut memory = Vec::with_capacity(self.slots);
         if self.slots > 0 {
             memory.push(pool.lease(RECORD_BYTES_MAX).await?);
         }
         while memory.len() < self.slots
-            && let Some(more) = pool.try_lease(RECORD_BYTES_MAX)
+            && let Some(buffer) = pool.try_lease(RECORD_BYTES_MAX)
         {
-            memory.push(more);
+            memory.push(buffer);
         }
         Ok(memory)
     }

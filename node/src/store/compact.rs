@@ -84,7 +84,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 self.backfill();
                 continue;
             }
-            let victims = self.victims();
+            let victims = self.select_victims();
             for header in victims {
                 if let Err(error) = self.compact_segment(&header) {
                     tracing::debug!(
@@ -102,12 +102,15 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn wait(&self) -> bool {
         let mut state = self.shared.space.lock();
         if !state.stopping && state.gap.is_none() {
-            self.shared.space.idle.wait_for(&mut state, POLL_INTERVAL);
+            self.shared
+                .space
+                .compactor_wakeup
+                .wait_for(&mut state, POLL_INTERVAL);
         }
         !state.stopping && !self.shared.health.is_poisoned()
     }
 
-    fn victims(&mut self) -> Vec<SegmentHeader> {
+    fn select_victims(&mut self) -> Vec<SegmentHeader> {
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
         self.attempts
@@ -129,7 +132,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let usable = self.shared.space.segment_bytes - FIRST_RECORD;
         // If the tombstones alone would fill half a segment, wait until some become obsolete.
         if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable as usize / 2 {
-            let found: HashSet<(u64, u64)> = tombstones.iter().map(tombstone_id).collect();
+            let victim_tombstone_ids: HashSet<(u64, u64)> =
+                tombstones.iter().map(tombstone_id).collect();
             {
                 let state = self.shared.space.lock();
                 tombstones.extend(
@@ -138,10 +142,10 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                         .filter(|tombstone| state.generations.contains(&tombstone.generation)),
                 );
             }
-            let moved = self.move_out(header, records, &mut tombstones);
-            tombstones.retain(|tombstone| !found.contains(&tombstone_id(tombstone)));
+            let move_result = self.move_out(header, records, &mut tombstones);
+            tombstones.retain(|tombstone| !victim_tombstone_ids.contains(&tombstone_id(tombstone)));
             self.pending_tombstones = tombstones;
-            moved?;
+            move_result?;
             self.forget_tombstones(header);
         }
         let state = self.shared.space.lock();
@@ -149,11 +153,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let remaining = state
             .segments
             .get(&header.number)
-            .filter(|segment| segment.header.generation == header.generation);
+            .filter(|segment| segment.header.generation_id == header.generation_id);
         if let Some(remaining) = remaining {
             let retry_at_order = state.next_order + state.segments.len() as u64 / 2;
             self.attempts.insert(
-                header.generation,
+                header.generation_id,
                 Attempt {
                     records: remaining.live.records,
                     retry_at_order,
@@ -207,7 +211,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);
         state.update_free(&self.shared.space);
-        self.shared.space.work.notify_one();
+        self.shared.space.maintenance_wakeup.notify_one();
     }
 
     /// Scans a segment's record headers for live records and needed tombstones.
@@ -222,7 +226,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             .disk
             .length(&file)
             .map_err(|_| ShardError::Disk)?;
-        if generation != header.generation {
+        if generation != header.generation_id {
             return Err(ShardError::NotFound);
         }
         let mut live = LiveContents::default();
@@ -234,19 +238,20 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             FIRST_RECORD,
             false,
         );
-        while let Some(found) = scan.next_record() {
-            match found.entry {
+        while let Some(record) = scan.next_record() {
+            match record.entry {
                 Entry::Shard(shard) => {
                     let key = ShardKey::from(&shard);
                     let row = self.shared.find(&key)?;
-                    let is_current =
-                        |row: &IndexRow| (row.segment, row.offset) == (header.number, found.offset);
+                    let is_current = |row: &IndexRow| {
+                        (row.segment, row.offset) == (header.number, record.offset)
+                    };
                     live.records
                         .extend(row.filter(is_current).map(|row| (key, row)));
                 }
                 Entry::Tombstones(entries) => {
                     let is_needed = |entry: &Tombstone| {
-                        entry.generation != header.generation
+                        entry.generation != header.generation_id
                             && generations.contains(&entry.generation)
                     };
                     live.tombstones
@@ -298,15 +303,20 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     fn throttle(&self, bytes: u64) {
-        let (per_second, mut state) = (
+        let (bytes_per_second, mut state) = (
             self.shared.space.compaction_rate.load(Ordering::Relaxed),
             self.shared.space.lock(),
         );
-        let milliseconds = (bytes * 1000).checked_div(per_second).unwrap_or(0);
-        let until = Instant::now() + Duration::from_millis(milliseconds);
-        while Instant::now() < until && !state.is_nearly_full(&self.shared.space) && !state.stopping
+        let milliseconds = (bytes * 1000).checked_div(bytes_per_second).unwrap_or(0);
+        let deadline = Instant::now() + Duration::from_millis(milliseconds);
+        while Instant::now() < deadline
+            && !state.is_nearly_full(&self.shared.space)
+            && !state.stopping
         {
-            self.shared.space.idle.wait_until(&mut state, until);
+            self.shared
+                .space
+                .compactor_wakeup
+                .wait_until(&mut state, deadline);
         }
     }
 }

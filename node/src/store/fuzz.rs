@@ -95,7 +95,7 @@ pub fn record(bytes: &[u8]) -> bool {
             }
         }
     };
-    try_verify(&with_good_checksums(bytes, Trust::Payload)) | try_verify(bytes)
+    try_verify(&with_valid_checksums(bytes, Trust::Payload)) | try_verify(bytes)
 }
 
 fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
@@ -116,7 +116,7 @@ pub fn scan(bytes: &[u8]) -> bool {
         for input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(BLOCKS_MAX) {
             let mut block = input.to_vec();
             block.resize(BLOCK_BYTES, 0);
-            file.extend(trust.map_or(block.clone(), |trust| with_good_checksums(&block, trust)));
+            file.extend(trust.map_or(block.clone(), |trust| with_valid_checksums(&block, trust)));
         }
         file
     };
@@ -143,7 +143,7 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     disk.damage("segment", |bytes| bytes.extend_from_slice(file));
     let (segment_bytes, file_bytes) = (file.len() as u32 - 1, file.len() as u64);
     let header = SegmentHeader {
-        generation: GENERATION,
+        generation_id: GENERATION,
         order: 1,
         min_sequence: 3,
         target_generation: 9,
@@ -155,42 +155,42 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     };
     let mut scan =
         SegmentScanner::new(&mut engine, &handle, file_bytes, header, 0, verify_payloads);
-    let mut all: Vec<ScannedRecord> = Vec::new();
+    let mut records: Vec<ScannedRecord> = Vec::new();
     let (mut end, mut last_sequence) = (FIRST_RECORD, None);
-    while let Some(found) = scan.next_record() {
+    while let Some(scanned) = scan.next_record() {
         assert!(
-            found.offset >= end && found.offset % BLOCK_BYTES as u32 == 0,
+            scanned.offset >= end && scanned.offset % BLOCK_BYTES as u32 == 0,
             "records overlap"
         );
-        let is_torn = matches!(found.entry, Entry::Torn(_));
-        end = found.offset
+        let is_torn = matches!(scanned.entry, Entry::Torn(_));
+        end = scanned.offset
             + if is_torn {
                 BLOCK_BYTES as u32
             } else {
-                found.record_bytes
+                scanned.record_bytes
             };
         assert!(end <= segment_bytes, "a record extends beyond the segment");
         assert!(
-            found.sequence >= 3
-                && last_sequence.is_none_or(|last_sequence| found.sequence > last_sequence)
+            scanned.sequence >= 3
+                && last_sequence.is_none_or(|last_sequence| scanned.sequence > last_sequence)
         );
         last_sequence = if is_torn {
             last_sequence
         } else {
-            Some(found.sequence)
+            Some(scanned.sequence)
         };
-        check_entry(&found, file, verify_payloads);
-        all.push(found);
+        check_entry(&scanned, file, verify_payloads);
+        records.push(scanned);
     }
-    all
+    records
 }
 
-fn check_entry(found: &ScannedRecord, file: &[u8], verify_payloads: bool) {
-    let start = found.offset as usize;
+fn check_entry(scanned: &ScannedRecord, file: &[u8], verify_payloads: bool) {
+    let start = scanned.offset as usize;
     let record = file
-        .get(start..start + found.record_bytes as usize)
+        .get(start..start + scanned.record_bytes as usize)
         .unwrap_or_default();
-    match &found.entry {
+    match &scanned.entry {
         Entry::Tombstones(entries) => {
             assert!(entries.len() <= TOMBSTONES_MAX);
             assert_eq!(
@@ -232,7 +232,7 @@ enum Trust {
 
 /// Corrects the checksums of a record's stamp, header, digest and tombstones, and also its block
 /// table unless that is trusted.
-fn with_good_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
+fn with_valid_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
     let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
         let count = record.get(74..76).map_or(0, |count| {
@@ -372,7 +372,7 @@ mod tests {
 
     fn header() -> SegmentHeader {
         SegmentHeader {
-            generation: GENERATION,
+            generation_id: GENERATION,
             order: 4,
             min_sequence: 1 << 20,
             target_generation: 9,

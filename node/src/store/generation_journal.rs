@@ -49,9 +49,11 @@ impl<F> GenerationJournal<F> {
         engine: &mut D::Engine,
         newest: &SegmentHeader,
     ) -> io::Result<Self> {
-        let found = Self::read(disk, newest.target_generation)?;
-        if let Some(found) = found.filter(|found| found.header_of(newest.order) == Some(newest)) {
-            return Ok(found);
+        let existing = Self::read(disk, newest.target_generation)?;
+        if let Some(existing) =
+            existing.filter(|existing| existing.header_for_order(newest.order) == Some(newest))
+        {
+            return Ok(existing);
         }
         remove(disk)?;
         Self::create(disk, engine, newest).or_else(|error| remove(disk).and(Err(error)))
@@ -115,13 +117,15 @@ impl<F> GenerationJournal<F> {
             .flatten()
             .map(|header| header.order)
             .max()?;
-        let before = order.checked_sub(1).filter(|before| *before <= newest)?;
-        (before..=newest)
-            .map(|order| self.header_of(order).map(|header| header.number))
+        let previous_order = order
+            .checked_sub(1)
+            .filter(|previous_order| *previous_order <= newest)?;
+        (previous_order..=newest)
+            .map(|order| self.header_for_order(order).map(|header| header.number))
             .collect()
     }
 
-    fn header_of(&self, order: u64) -> Option<&SegmentHeader> {
+    fn header_for_order(&self, order: u64) -> Option<&SegmentHeader> {
         self.ring
             .get(ring_position(order))?
             .as_ref()
@@ -186,7 +190,7 @@ mod tests {
     fn header(order: u64) -> SegmentHeader {
         let number = (order % 10) as u32;
         SegmentHeader {
-            generation: order << 7,
+            generation_id: order << 7,
             order,
             min_sequence: 0,
             target_generation: GENERATION,

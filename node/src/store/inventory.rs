@@ -39,7 +39,7 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
     }
     fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.index.load_value(name).unwrap_or_else(|error| {
-            self.index_failed(&error);
+            self.handle_index_error(&error);
             None
         })
     }

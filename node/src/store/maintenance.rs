@@ -103,7 +103,7 @@ impl<D: Disk> Maintenance<D> {
             if self.shared.health.is_poisoned() {
                 let mut state = self.shared.space.lock();
                 state.stopping = true;
-                self.shared.space.ready.notify_all();
+                self.shared.space.space_ready.notify_all();
                 return;
             }
         }
@@ -114,8 +114,8 @@ impl<D: Disk> Maintenance<D> {
         let space = &self.shared.space;
         let mut state = space.lock();
         loop {
-            let ahead = state.zero_ahead_bytes();
-            let urgent = zero_step(&state.active, ahead / 2);
+            let zero_ahead_bytes = state.zero_ahead_bytes();
+            let urgent_task = zero_step(&state.active, zero_ahead_bytes / 2);
             let is_broken = self.shared.index.is_broken();
             let is_checkpoint_pending =
                 state.checkpoint.is_some() && !state.is_checkpoint_blocked && !is_broken;
@@ -123,17 +123,17 @@ impl<D: Disk> Maintenance<D> {
                 return Task::Stop;
             }
             if !state.stopping {
-                if let Some(work) = urgent {
-                    return work;
+                if let Some(task) = urgent_task {
+                    return task;
                 }
                 let needs_next_segment = state
                     .active
                     .as_ref()
                     .is_none_or(|head| head.needs_next_segment(0));
                 let is_full = if state.needs_spare {
-                    state.completely_full
+                    state.is_completely_full
                 } else {
-                    state.full
+                    state.is_full
                 };
                 if state.next.is_none() && needs_next_segment && !is_full {
                     return Task::Prepare;
@@ -146,10 +146,10 @@ impl<D: Disk> Maintenance<D> {
             if is_checkpoint_pending && let Some(frozen) = state.checkpoint.take() {
                 return Task::Checkpoint(frozen);
             }
-            let background_step =
-                zero_step(&state.active, ahead).or_else(|| zero_step(&state.next, ahead / 2));
-            if let Some(work) = background_step {
-                return work;
+            let background_step = zero_step(&state.active, zero_ahead_bytes)
+                .or_else(|| zero_step(&state.next, zero_ahead_bytes / 2));
+            if let Some(task) = background_step {
+                return task;
             }
             // Run the check on schedule, however often the thread is woken.
             if self.last_check.elapsed() >= CHECK_INTERVAL {
@@ -159,7 +159,7 @@ impl<D: Disk> Maintenance<D> {
                 return Task::Check;
             }
             space
-                .work
+                .maintenance_wakeup
                 .wait_until(&mut state, self.last_check + CHECK_INTERVAL);
         }
     }
@@ -191,10 +191,10 @@ impl<D: Disk> Maintenance<D> {
             Err(_) => return Ok(()),
             Ok(file) => [file],
         };
-        let found = SegmentHeader::read(&mut self.engine, &files);
-        if !found
+        let stored = SegmentHeader::read(&mut self.engine, &files);
+        if !stored
             .iter()
-            .any(|found| matches!(found, Ok(Some(found)) if *found == header))
+            .any(|stored| matches!(stored, Ok(Some(stored)) if *stored == header))
         {
             tracing::warn!(
                 target_id = %self.shared.health.target,
@@ -227,10 +227,10 @@ impl<D: Disk> Maintenance<D> {
     }
 
     fn rebuild(&mut self) -> io::Result<()> {
-        let rebuilt = self.rebuilds.run(&self.shared);
+        let result = self.rebuilds.run(&self.shared);
         self.shared.space.lock().is_rebuilding = false;
         (self.index_failing_since, self.last_check) = (None, Instant::now());
-        rebuilt.map_err(|error| io::Error::other(format!("rebuilding the index: {error}")))
+        result.map_err(|error| io::Error::other(format!("rebuilding the index: {error}")))
     }
 
     fn zero(&mut self, number: u32, from: u32, to: u32) -> io::Result<()> {
@@ -269,7 +269,7 @@ impl<D: Disk> Maintenance<D> {
                 Err(()) => head.limit = head.zeroed,
             }
         }
-        self.shared.space.ready.notify_all();
+        self.shared.space.space_ready.notify_all();
         Ok(())
     }
 
@@ -309,7 +309,7 @@ impl<D: Disk> Maintenance<D> {
             )
         };
         let header = SegmentHeader {
-            generation: rand::random(),
+            generation_id: rand::random(),
             order,
             min_sequence,
             target_generation: shared.superblock_file.superblock.generation,
@@ -414,17 +414,17 @@ impl<D: Disk> Maintenance<D> {
         state.cache_file(header.number, Arc::clone(&head.file));
         state.next = Some(head);
         state.free = free;
-        self.shared.space.ready.notify_all();
+        self.shared.space.space_ready.notify_all();
     }
 
     fn mark_full(&self, is_completely_full: bool) {
         let mut state = self.shared.space.lock();
-        if !state.full {
+        if !state.is_full {
             tracing::warn!(target_id = %self.shared.health.target, "no space for another segment");
         }
-        state.full = true;
-        state.completely_full |= is_completely_full;
-        self.shared.space.ready.notify_all();
+        state.is_full = true;
+        state.is_completely_full |= is_completely_full;
+        self.shared.space.space_ready.notify_all();
     }
 
     /// Writes rows to the index. If the disk is full they stay in memory, which is safe since they
@@ -448,7 +448,7 @@ impl<D: Disk> Maintenance<D> {
         } else {
             (state.checkpoint, state.is_checkpoint_blocked) = (Some(frozen), true);
         }
-        self.shared.space.ready.notify_all();
+        self.shared.space.space_ready.notify_all();
         Ok(())
     }
 
@@ -493,13 +493,13 @@ fn is_transient(error: &fjall::Error, failing_for: Duration) -> bool {
 
 /// Returns the next range to zero, if fewer than `ahead` bytes are ready. The first step is small,
 /// since the appender may be waiting for it.
-fn zero_step<F>(head: &Option<WriteHead<F>>, ahead: u32) -> Option<Task> {
+fn zero_step<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<Task> {
     let head = head.as_ref()?;
-    let goal = head.end.saturating_add(ahead).min(head.limit);
+    let goal = head.end.saturating_add(ahead_bytes).min(head.limit);
     if head.zeroed >= goal {
         return None;
     }
-    let step_max = ZERO_STEP_BYTES_MIN.max(ahead / 4);
+    let step_max = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);
     let step = head
         .zeroed
         .saturating_sub(head.end)

@@ -104,16 +104,16 @@ mod tests {
             applied: [(MetaGroupId(1), 5), (MetaGroupId(2), 1 << 40)].into(),
         };
         first.write(&disk).unwrap();
-        let many = MetadataIncarnation {
+        let many_groups = MetadataIncarnation {
             mark: 8,
             applied: (1..=1000).map(|group| (MetaGroupId(group), 3)).collect(),
         };
         let disk = disk.after_power_cut(0, dir.path());
         assert_eq!(MetadataIncarnation::read(&disk).unwrap(), Some(first));
-        many.write(&disk).unwrap();
-        let found = MetadataIncarnation::read(&disk).unwrap().unwrap();
-        assert_eq!((found.mark, found.applied.len()), (8, GROUPS_MAX));
-        for at in [
+        many_groups.write(&disk).unwrap();
+        let loaded = MetadataIncarnation::read(&disk).unwrap().unwrap();
+        assert_eq!((loaded.mark, loaded.applied.len()), (8, GROUPS_MAX));
+        for offset in [
             0,
             9,
             10,
@@ -122,8 +122,8 @@ mod tests {
             HEADER_BYTES + GROUPS_MAX * GROUP_BYTES + 7,
         ] {
             let disk = disk.after_power_cut(0, dir.path());
-            disk.damage(FILE, |bytes| bytes[at] ^= 1);
-            assert!(MetadataIncarnation::read(&disk).is_err(), "{at}");
+            disk.damage(FILE, |bytes| bytes[offset] ^= 1);
+            assert!(MetadataIncarnation::read(&disk).is_err(), "{offset}");
         }
     }
 }

@@ -103,7 +103,7 @@ pub struct ReadOptions {
 
 /// An open target. Dropping it closes it cleanly.
 pub struct Target<M> {
-    append: Arc<Queue<AppendJob<M>>>,
+    append_queue: Arc<Queue<AppendJob<M>>>,
     read: Arc<Lanes<M>>,
     view: Arc<dyn TargetView>,
     threads: Mutex<Threads>,
@@ -130,7 +130,7 @@ impl<M: RecordMemory> Target<M> {
         settings: TargetSettings,
         on_poison: OnPoison,
     ) -> Result<Self, OpenError> {
-        check(&settings)?;
+        check_settings(&settings)?;
         let superblock = Superblock {
             cluster: settings.cluster,
             target: settings.target,
@@ -167,7 +167,7 @@ impl<M: RecordMemory> Target<M> {
         progress: &Progress,
         segments_max: usize,
     ) -> Result<Self, OpenError> {
-        check(&settings)?;
+        check_settings(&settings)?;
         let superblock_file =
             superblock::open(&disk, (settings.cluster, settings.node, settings.target))?;
         Self::start(
@@ -188,7 +188,11 @@ impl<M: RecordMemory> Target<M> {
         progress: &Progress,
         segments_max: usize,
     ) -> Result<Self, OpenError> {
-        let open::Recovered { index, space, torn } = open::recover(
+        let open::Recovered {
+            index,
+            space,
+            torn_offsets: torn,
+        } = open::recover(
             &disk,
             &superblock_file.superblock,
             settings.capacity_bytes,
@@ -211,7 +215,7 @@ impl<M: RecordMemory> Target<M> {
         let view: Arc<dyn TargetView> = Arc::new(Arc::clone(&shared));
         let threads = Mutex::default();
         let target = Self {
-            append: Arc::clone(&append),
+            append_queue: Arc::clone(&append),
             read: Arc::clone(&read),
             view,
             threads,
@@ -276,7 +280,7 @@ impl<M: RecordMemory> Target<M> {
     fn panic_handler(&self, thread: &'static str) -> impl FnOnce(&str) + Send + 'static {
         let (view, append, read) = (
             Arc::clone(&self.view),
-            Arc::clone(&self.append),
+            Arc::clone(&self.append_queue),
             Arc::clone(&self.read),
         );
         move |reason| {
@@ -311,7 +315,7 @@ impl<M: RecordMemory> Target<M> {
                 result: Err(error),
             });
         }
-        let (job, error) = match self.append.push(AppendJob::Store(record, callback)) {
+        let (job, error) = match self.append_queue.push(AppendJob::Store(record, callback)) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
             Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
@@ -322,7 +326,7 @@ impl<M: RecordMemory> Target<M> {
     /// Tombstones copies. On success, the tombstones are durable and the index rows are removed.
     /// Missing copies count as deleted.
     pub fn delete(&self, keys: Vec<ShardKey>, callback: DeleteCallback) {
-        let (job, error) = match self.append.push(AppendJob::Delete(keys, callback)) {
+        let (job, error) = match self.append_queue.push(AppendJob::Delete(keys, callback)) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
             Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
@@ -499,7 +503,7 @@ impl<M> Target<M> {
             writes: timing.writes.times(),
             flushes: timing.flushes.times(),
             reads: timing.reads.times(),
-            waiting: (self.append.len() + self.read.len()) as u64,
+            waiting: (self.append_queue.len() + self.read.len()) as u64,
             busy_ms: timing.busy_ms(),
             errors: timing.errors.load(Ordering::Relaxed),
             unread_segments: self.rebuild_progress().map_or(0, Progress::remaining),
@@ -514,7 +518,7 @@ impl<M> Target<M> {
             maintenance,
             compactor,
         } = std::mem::take(&mut *self.threads.lock());
-        self.append.close();
+        self.append_queue.close();
         self.read.close();
         for thread in appender.into_iter().chain(readers) {
             join(thread);
@@ -538,7 +542,7 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-fn check(settings: &TargetSettings) -> Result<(), OpenError> {
+fn check_settings(settings: &TargetSettings) -> Result<(), OpenError> {
     let TargetSettings {
         segment_bytes,
         capacity_bytes,

@@ -30,9 +30,10 @@ pub struct OfflineTarget {
 impl OfflineTarget {
     /// Opens the target in `dir`, which must belong to `cluster`. Blocks.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
-        let found = superblock_of(dir)?.ok_or(OpenError::Missing)?;
+        let superblock = superblock_of(dir)?.ok_or(OpenError::Missing)?;
         let disk = RealDisk::open(dir)?;
-        let superblock_file = superblock::open(&disk, (cluster, found.node, found.target))?;
+        let superblock_file =
+            superblock::open(&disk, (cluster, superblock.node, superblock.target))?;
         // The capacity is irrelevant, since nothing is appended.
         let recovered = || {
             recover(
@@ -89,7 +90,7 @@ impl OfflineTarget {
             return Err(ShardError::NotFound);
         }
         let mut record = AlignedBuffer::zeroed(record_bytes(row.payload_bytes as usize));
-        let read = self.disk.open(&file_name(row.segment)).and_then(|file| {
+        let read_result = self.disk.open(&file_name(row.segment)).and_then(|file| {
             read_one(
                 &mut self.disk.engine()?,
                 &file,
@@ -97,13 +98,13 @@ impl OfflineTarget {
                 &mut record,
             )
         });
-        read.map_err(|_| ShardError::Disk)?;
+        read_result.map_err(|_| ShardError::Disk)?;
         let stamp = Stamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
-        let is_expected = (stamp.segment, stamp.sequence) == (segment.generation, row.sequence)
+        let is_expected = (stamp.segment, stamp.sequence) == (segment.generation_id, row.sequence)
             && ShardKey::from(&header) == *key
             && header.target == self.superblock_file.superblock.target;
-        let sums = header
+        let block_checksums = header
             .read_table(&record)
             .map_err(|_| ShardError::Damaged)?;
         let (start, bytes) = (
@@ -114,7 +115,7 @@ impl OfflineTarget {
             .get(start..start + bytes)
             .filter(|_| is_expected)
             .ok_or(ShardError::Damaged)?;
-        verify_blocks(payload, 0, &sums).map_err(|_| ShardError::Damaged)?;
+        verify_blocks(payload, 0, &block_checksums).map_err(|_| ShardError::Damaged)?;
         Ok(payload.to_vec())
     }
 }

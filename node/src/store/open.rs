@@ -35,7 +35,7 @@ pub(super) struct Recovered<D: Disk> {
     pub(super) space: Space<D::File>,
     /// Offsets of unacknowledged or corrupt records in the active segment. They must be erased
     /// before anything is appended.
-    pub(super) torn: Vec<u32>,
+    pub(super) torn_offsets: Vec<u32>,
 }
 
 /// Number of segment headers read concurrently.
@@ -59,11 +59,11 @@ pub(super) fn recover<D: Disk>(
 ) -> Result<Recovered<D>, OpenError> {
     let _span = target_span(superblock.target, &disk.dir()).entered();
     let dir = disk.index_dir();
-    let found = Index::open(&dir, superblock.generation)?;
+    let opened_index = Index::open(&dir, superblock.generation)?;
     // Keep a damaged index until the segment headers have been read, since the disk itself may be
     // failing.
-    let segments = load_segments(disk, superblock, found.as_ref().ok(), progress)?;
-    let index = found.or_else(|reason| {
+    let segments = load_segments(disk, superblock, opened_index.as_ref().ok(), progress)?;
+    let index = opened_index.or_else(|reason| {
         tracing::warn!(folder = %dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
         Index::create(&dir, superblock.generation)
     })?;
@@ -82,7 +82,7 @@ pub(super) fn recover<D: Disk>(
     let Replay {
         index,
         mut state,
-        torn,
+        torn_offsets,
         ..
     } = replay;
     state.next_sequence += SEQUENCE_GAP;
@@ -99,7 +99,11 @@ pub(super) fn recover<D: Disk>(
         });
     }
     let space = Space::new(superblock.segment_bytes, capacity_bytes, state);
-    Ok(Recovered { index, space, torn })
+    Ok(Recovered {
+        index,
+        space,
+        torn_offsets,
+    })
 }
 
 /// The headers read (`None` where neither copy is valid), and the segments with read errors.
@@ -125,12 +129,12 @@ fn load_segments<D: Disk>(
         None => BTreeMap::new(),
     };
     checkpointed.retain(|number, _| numbers.binary_search(number).is_ok());
-    let others: Vec<u32> = numbers
+    let unchecked_segments: Vec<u32> = numbers
         .iter()
         .copied()
         .filter(|number| !checkpointed.contains_key(number))
         .collect();
-    let mut read = read_headers(disk, &mut engine, &others, progress);
+    let mut read = read_headers(disk, &mut engine, &unchecked_segments, progress);
     if !checkpointed.is_empty()
         && !read
             .as_ref()
@@ -141,7 +145,7 @@ fn load_segments<D: Disk>(
         checkpointed.clear();
         read = read_headers(disk, &mut engine, &numbers, progress);
     }
-    let (found, unreadable) = read?;
+    let (headers, unreadable) = read?;
     let mut segments: BTreeMap<u32, Segment> = checkpointed
         .into_iter()
         .map(|(number, header)| (number, Segment::new(header)))
@@ -155,7 +159,7 @@ fn load_segments<D: Disk>(
         quarantine(disk, &mut names, number)?;
         changed = true;
     }
-    for (number, header) in found {
+    for (number, header) in headers {
         match header.filter(|header| {
             header.number == number && header.target_generation == superblock.generation
         }) {
@@ -192,26 +196,26 @@ fn checkpointed_headers<D: Disk>(
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
     let checkpointed = index.checkpoint().and_then(|checkpoint| {
-        let below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
-        below
-            .map(|below| Ok((below, index.segment_summaries()?)))
+        let generations_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
+        generations_below
+            .map(|generations_below| Ok((generations_below, index.segment_summaries()?)))
             .transpose()
     });
-    let (below, summaries) = match checkpointed {
+    let (generations_below, summaries) = match checkpointed {
         Ok(Some(checkpointed)) => checkpointed,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
         // After an error, replay rebuilds the index.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
     let journal = GenerationJournal::read(disk, superblock.generation)?;
-    let Some(recent) = journal.and_then(|journal| journal.segments_since(below)) else {
+    let Some(recent) = journal.and_then(|journal| journal.segments_since(generations_below)) else {
         tracing::warn!(
             "cannot tell which segments were reused since the last checkpoint; reading all \
              segment headers"
         );
         return Ok(BTreeMap::new());
     };
-    let is_ours = |header: &SegmentHeader| {
+    let matches_superblock = |header: &SegmentHeader| {
         (header.target_generation, header.segment_bytes)
             == (superblock.generation, superblock.segment_bytes)
     };
@@ -219,7 +223,7 @@ fn checkpointed_headers<D: Disk>(
         .into_iter()
         .filter_map(|(number, checkpointed)| Some((number, checkpointed.header?)));
     let is_trusted = |(number, header): &(u32, SegmentHeader)| {
-        header.number == *number && is_ours(header) && !recent.contains(number)
+        header.number == *number && matches_superblock(header) && !recent.contains(number)
     };
     Ok(headers.filter(is_trusted).collect())
 }
@@ -231,12 +235,12 @@ fn read_headers<D: Disk>(
     numbers: &[u32],
     progress: &Progress,
 ) -> Result<Headers, OpenError> {
-    let (mut found, mut unreadable) = (Vec::new(), Vec::new());
+    let (mut headers, mut unreadable) = (Vec::new(), Vec::new());
     for batch in numbers.chunks(HEADER_BATCH) {
         progress.step()?;
         for (number, header) in read_with_retries(disk, engine, batch)? {
             match header {
-                Ok(header) => found.push((number, header)),
+                Ok(header) => headers.push((number, header)),
                 Err(error) => unreadable.push((number, error)),
             }
         }
@@ -246,7 +250,7 @@ fn read_headers<D: Disk>(
             return Err(error.into());
         }
     }
-    Ok((found, unreadable))
+    Ok((headers, unreadable))
 }
 
 /// Reads these segments' headers, retrying after a pause so that a transient fault does not cost an
@@ -269,9 +273,9 @@ fn read_with_retries<D: Disk>(
                 .collect::<Vec<_>>(),
         )
     };
-    let mut found: BTreeMap<_, _> = read(numbers)?.into_iter().collect();
+    let mut headers: BTreeMap<_, _> = read(numbers)?.into_iter().collect();
     for _ in 0..HEADER_RETRIES {
-        let unreadable: Vec<u32> = found
+        let unreadable: Vec<u32> = headers
             .iter()
             .filter(|(_, header)| header.is_err())
             .map(|(number, _)| *number)
@@ -281,9 +285,9 @@ fn read_with_retries<D: Disk>(
         }
         tracing::warn!(segments = ?unreadable, "failed to read some segment headers; retrying");
         std::thread::sleep(HEADER_RETRY_DELAY.scaled());
-        found.extend(read(&unreadable)?);
+        headers.extend(read(&unreadable)?);
     }
-    Ok(found)
+    Ok(headers)
 }
 
 /// Renames a segment to a unique name that recovery ignores, which frees its number for reuse.

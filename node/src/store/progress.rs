@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// Scan counters, which keep advancing while the disk responds.
 #[derive(Debug, Default)]
 pub struct Progress {
-    read: AtomicU64,
+    segments_scanned: AtomicU64,
     total: AtomicU64,
     steps: AtomicU64,
     is_stopped: AtomicBool,
@@ -17,7 +17,7 @@ impl Progress {
     /// Returns the number of segments scanned, and the total, which is zero until known.
     pub fn segments(&self) -> (u64, u64) {
         (
-            self.read.load(Ordering::Relaxed),
+            self.segments_scanned.load(Ordering::Relaxed),
             self.total.load(Ordering::Relaxed),
         )
     }
@@ -39,12 +39,12 @@ impl Progress {
     }
 
     pub(super) fn begin(&self, segments: usize) {
-        self.read.store(0, Ordering::Relaxed);
+        self.segments_scanned.store(0, Ordering::Relaxed);
         self.total.store(segments as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn segment_read(&self) {
-        self.read.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn record_segment_scanned(&self) {
+        self.segments_scanned.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that the disk has responded. Fails if the scan was cancelled.

@@ -92,7 +92,7 @@ impl<T> Queue<T> {
 
     /// Waits for jobs, then moves up to `limit` foreground jobs and a few background jobs to
     /// `into`. Returns false if the queue is closed and empty.
-    pub(super) fn take(&self, into: &mut Vec<T>, limit: usize) -> bool {
+    pub(super) fn take(&self, batch: &mut Vec<T>, limit: usize) -> bool {
         let mut state = self.state.lock();
         while state.jobs.is_empty() && state.background.is_empty() {
             if state.closed {
@@ -101,7 +101,7 @@ impl<T> Queue<T> {
             self.arrived.wait(&mut state);
         }
         state.take_batch(
-            into,
+            batch,
             limit,
             Instant::now(),
             self.is_sibling_busy(BUSY_WINDOW),
@@ -110,27 +110,27 @@ impl<T> Queue<T> {
     }
 
     /// Like `take`, but does not wait.
-    pub(super) fn try_take(&self, into: &mut Vec<T>, limit: usize) {
+    pub(super) fn try_take(&self, batch: &mut Vec<T>, limit: usize) {
         let is_sibling_active = self.is_sibling_busy(BUSY_WINDOW);
         self.state
             .lock()
-            .take_batch(into, limit, Instant::now(), is_sibling_active);
+            .take_batch(batch, limit, Instant::now(), is_sibling_active);
     }
 
     /// Returns whether the sibling queue, if any, had a foreground job within this time.
-    pub(super) fn is_sibling_busy(&self, within: Duration) -> bool {
+    pub(super) fn is_sibling_busy(&self, window: Duration) -> bool {
         self.sibling
             .as_ref()
-            .is_some_and(|other| other.was_used(within))
+            .is_some_and(|other| other.had_foreground_job(window))
     }
 
     /// Returns whether this queue had a foreground job within this time.
-    fn was_used(&self, within: Duration) -> bool {
+    fn had_foreground_job(&self, window: Duration) -> bool {
         let state = self.state.lock();
         !state.jobs.is_empty()
             || state
                 .last_foreground
-                .is_some_and(|last_foreground| last_foreground.elapsed() < within)
+                .is_some_and(|last_foreground| last_foreground.elapsed() < window)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -141,9 +141,9 @@ impl<T> Queue<T> {
     /// Removes all waiting jobs. Used when the consumer thread is gone.
     pub(super) fn drain(&self) -> VecDeque<T> {
         let mut state = self.state.lock();
-        let mut all = std::mem::take(&mut state.jobs);
-        all.append(&mut state.background);
-        all
+        let mut all_jobs = std::mem::take(&mut state.jobs);
+        all_jobs.append(&mut state.background);
+        all_jobs
     }
 
     /// Rejects further jobs. Queued jobs are still executed.
@@ -154,9 +154,15 @@ impl<T> Queue<T> {
 }
 
 impl<T> State<T> {
-    fn take_batch(&mut self, into: &mut Vec<T>, limit: usize, now: Instant, is_sibling_busy: bool) {
+    fn take_batch(
+        &mut self,
+        batch: &mut Vec<T>,
+        limit: usize,
+        now: Instant,
+        is_sibling_busy: bool,
+    ) {
         let count = self.jobs.len().min(limit);
-        into.extend(self.jobs.drain(..count));
+        batch.extend(self.jobs.drain(..count));
         if count > 0 {
             self.last_foreground = Some(now);
         }
@@ -170,7 +176,7 @@ impl<T> State<T> {
             .len()
             .div_ceil(divisor)
             .min(BACKGROUND_BATCH_MAX);
-        into.extend(self.background.drain(..background));
+        batch.extend(self.background.drain(..background));
     }
 }
 
@@ -192,16 +198,19 @@ mod tests {
             (0..foreground).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
         };
         let take = |now: Instant| {
-            let mut taken = Vec::new();
-            queue.state.lock().take_batch(&mut taken, 32, now, false);
-            let foreground = taken.iter().filter(|job| **job >= 1000).count();
-            (foreground, taken.len() - foreground)
+            let mut batch = Vec::new();
+            queue.state.lock().take_batch(&mut batch, 32, now, false);
+            let foreground = batch.iter().filter(|job| **job >= 1000).count();
+            (foreground, batch.len() - foreground)
         };
         let hour = Duration::from_secs(3600);
         push(60, 0);
-        assert!(!queue.was_used(hour), "background jobs do not count as use");
+        assert!(
+            !queue.had_foreground_job(hour),
+            "background jobs do not count as use"
+        );
         push(0, 40);
-        assert!(queue.was_used(Duration::ZERO));
+        assert!(queue.had_foreground_job(Duration::ZERO));
         let started = Instant::now();
         assert_eq!(
             (take(started), take(started)),
@@ -215,7 +224,7 @@ mod tests {
             assert!(take(started + 2 * BUSY_WINDOW).1 > 0);
         }
         assert_eq!(queue.drain().len(), 1);
-        assert!(queue.was_used(hour) && !queue.was_used(Duration::ZERO));
+        assert!(queue.had_foreground_job(hour) && !queue.had_foreground_job(Duration::ZERO));
     }
 
     #[test]
@@ -224,9 +233,9 @@ mod tests {
         let queue = Queue::sibling(&sibling);
         assert!((0..20).all(|job| queue.push_background(job).is_ok()));
         let take = || {
-            let mut taken = Vec::new();
-            assert!(queue.take(&mut taken, 32));
-            taken.len()
+            let mut batch = Vec::new();
+            assert!(queue.take(&mut batch, 32));
+            batch.len()
         };
         assert!(sibling.push(20).is_ok());
         assert_eq!(take(), 3, "one in eight");
@@ -241,14 +250,14 @@ mod tests {
         assert!(matches!(queue.push_background(2), Err(PushError::Full(2))));
         assert!(queue.push(3).is_ok());
         queue.close();
-        let mut taken = Vec::new();
+        let mut batch = Vec::new();
         assert!(
-            queue.take(&mut taken, 32) && queue.take(&mut taken, 32),
+            queue.take(&mut batch, 32) && queue.take(&mut batch, 32),
             "queued jobs are still taken after close"
         );
-        taken.sort_unstable();
+        batch.sort_unstable();
         assert_eq!(
-            (taken, queue.take(&mut Vec::new(), 32)),
+            (batch, queue.take(&mut Vec::new(), 32)),
             (vec![0, 1, 3], false)
         );
     }

@@ -29,7 +29,7 @@ pub(super) struct RebuildLimiter {
 
 impl RebuildLimiter {
     pub(super) fn can_start(&self, now: Instant) -> bool {
-        self.not_before.is_none_or(|then| now >= then)
+        self.not_before.is_none_or(|not_before| now >= not_before)
     }
 
     /// Starts a rebuild. An error means that the disk must be taken out of service.
@@ -89,15 +89,15 @@ fn is_transient(error: &OpenError) -> bool {
 /// (`compact/backfill.rs`).
 fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
     shared.index.close();
-    let fresh = Index::create(
+    let new_index = Index::create(
         &shared.disk.index_dir(),
         shared.superblock_file.superblock.generation,
     )?;
     let mut state = shared.space.lock();
     state.mark_all_unindexed();
     shared.index.begin_gap();
-    shared.index.replace_with(fresh);
-    shared.space.idle.notify_all();
+    shared.index.replace_with(new_index);
+    shared.space.compactor_wakeup.notify_all();
     Ok(())
 }
 

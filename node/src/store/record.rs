@@ -143,8 +143,8 @@ impl<M: RecordMemory> Verified<M> {
         if memory.len() < header.record_bytes() {
             return None;
         }
-        let head = memory.get_mut(..header_bytes(header.payload_bytes as usize))?;
-        if !header.write(block_sums, crc64, head) {
+        let header_buffer = memory.get_mut(..header_bytes(header.payload_bytes as usize))?;
+        if !header.write(block_sums, crc64, header_buffer) {
             return None;
         }
         pad(&header, &mut memory);
@@ -194,13 +194,13 @@ fn check(memory: &[u8], bytes: usize) -> Result<ShardHeader, ShardError> {
     if (bytes != end && bytes != header.record_bytes()) || memory.len() < header.record_bytes() {
         return Err(ShardError::Malformed);
     }
-    let sums = header
+    let block_checksums = header
         .read_table(record)
         .map_err(|_| ShardError::ChecksumMismatch)?;
     let payload = record
         .get(header_bytes(header.payload_bytes as usize)..end)
         .ok_or(ShardError::Malformed)?;
-    verify_blocks(payload, 0, &sums).map_err(|_| ShardError::ChecksumMismatch)?;
+    verify_blocks(payload, 0, &block_checksums).map_err(|_| ShardError::ChecksumMismatch)?;
     Ok(header)
 }
 
@@ -257,18 +257,18 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let entries = entries.get(..TOMBSTONES_MAX).unwrap_or(entries);
     let body: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
-    let mut head = Vec::with_capacity(64);
-    head.extend_from_slice(&MAGIC);
-    head.extend_from_slice(&VERSION.to_le_bytes());
-    head.extend_from_slice(&(entries.len() as u16).to_le_bytes());
-    head.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
-    head.extend_from_slice(&crc64(&body).to_le_bytes());
-    head.extend_from_slice(&[0; 24]);
-    head.extend_from_slice(&crc64(&head).to_le_bytes());
+    let mut header_buffer = Vec::with_capacity(64);
+    header_buffer.extend_from_slice(&MAGIC);
+    header_buffer.extend_from_slice(&VERSION.to_le_bytes());
+    header_buffer.extend_from_slice(&(entries.len() as u16).to_le_bytes());
+    header_buffer.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
+    header_buffer.extend_from_slice(&crc64(&body).to_le_bytes());
+    header_buffer.extend_from_slice(&[0; 24]);
+    header_buffer.extend_from_slice(&crc64(&header_buffer).to_le_bytes());
     for (dest, byte) in block
         .iter_mut()
         .skip(HEADER.start)
-        .zip(head.into_iter().chain(body))
+        .zip(header_buffer.into_iter().chain(body))
     {
         *dest = byte;
     }
@@ -277,11 +277,11 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
 
 /// Decodes a tombstone record. Returns `None` if it is not a valid one.
 pub fn read_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
-    let (head, crc) = record.get(HEADER)?.split_at_checked(56)?;
-    if crc64(head).to_le_bytes() != crc {
+    let (header_buffer, crc) = record.get(HEADER)?.split_at_checked(56)?;
+    if crc64(header_buffer).to_le_bytes() != crc {
         return None;
     }
-    let mut fields = Fields(head);
+    let mut fields = Fields(header_buffer);
     let magic: [u8; 8] = fields.take()?;
     let version = u16::from_le_bytes(fields.take()?);
     let count = usize::from(u16::from_le_bytes(fields.take()?));

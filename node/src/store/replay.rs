@@ -75,7 +75,7 @@ pub(super) struct Replay<'a, D: Disk> {
     pub(super) index: Index,
     pub(super) state: State<D::File>,
     from: Position,
-    pub(super) torn: Vec<u32>,
+    pub(super) torn_offsets: Vec<u32>,
     progress: &'a Progress,
 }
 
@@ -87,7 +87,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         mut segments: BTreeMap<u32, Segment>,
         progress: &'a Progress,
     ) -> Result<Self, OpenError> {
-        let highest = segments
+        let highest_order = segments
             .values()
             .map(|segment| segment.header.order)
             .max()
@@ -96,7 +96,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let mut from = checkpoint
             .map(|checkpoint| checkpoint.position)
             .unwrap_or_default();
-        if from.order > highest || lacks_summaries(disk, &segments, &summaries, from)? {
+        if from.order > highest_order || lacks_summaries(disk, &segments, &summaries, from)? {
             tracing::warn!(
                 "the index is ahead of the segments or omits one of them; rebuilding it"
             );
@@ -136,7 +136,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             index,
             state,
             from,
-            torn: Vec::new(),
+            torn_offsets: Vec::new(),
             progress,
         })
     }
@@ -298,7 +298,7 @@ impl<'a, D: Disk> Replay<'a, D> {
                 self.checkpoint(position)?;
             }
         }
-        self.progress.segment_read();
+        self.progress.record_segment_scanned();
         let is_tail_unreadable = scan.is_tail_unreadable();
         if may_be_torn {
             let last_group = from.max(end.saturating_sub(LAST_GROUP_BYTES));
@@ -323,7 +323,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         if let Entry::Torn(key) = &record.entry {
             let (segment, offset) = (segment.number, record.offset);
             tracing::warn!(?key, segment, offset, "erasing a torn record");
-            self.torn.push(offset);
+            self.torn_offsets.push(offset);
             // Bit rot in an acknowledged record looks like a torn write. Repair rebuilds the shard
             // if a stripe still refers to it.
             if self.index.get(key)?.is_none() {
@@ -370,7 +370,7 @@ mod tests {
             .write(&index.freeze(Position::default(), summaries).unwrap())
             .unwrap();
         let header = SegmentHeader {
-            generation: 5,
+            generation_id: 5,
             order: 3,
             min_sequence: 0,
             target_generation: 1,

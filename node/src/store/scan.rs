@@ -98,15 +98,15 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             .is_some_and(|end| end <= self.end)
         {
             match self.try_record() {
-                Some(found) if matches!(found.entry, Entry::Torn(_)) => {
+                Some(record) if matches!(record.entry, Entry::Torn(_)) => {
                     self.offset += BLOCK;
-                    return Some(found);
+                    return Some(record);
                 }
-                Some(found) => {
-                    self.offset = found.offset + found.record_bytes;
-                    self.last_sequence = Some(found.sequence);
+                Some(record) => {
+                    self.offset = record.offset + record.record_bytes;
+                    self.last_sequence = Some(record.sequence);
                     self.is_tail_unreadable = false;
-                    return Some(found);
+                    return Some(record);
                 }
                 None => self.offset += BLOCK,
             }
@@ -136,15 +136,14 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let shard = ShardHeader::read(first, crc64)
             .ok()
             .filter(|shard| shard.read_table(first).is_ok());
-        let in_order = self
-            .last_sequence
-            .map_or(stamp.sequence >= self.segment.min_sequence, |above| {
-                stamp.sequence > above
-            });
+        let in_order = self.last_sequence.map_or(
+            stamp.sequence >= self.segment.min_sequence,
+            |previous_sequence| stamp.sequence > previous_sequence,
+        );
         let fits = offset
             .checked_add(stamp.record_bytes)
             .is_some_and(|end| end <= self.end);
-        if stamp.segment != self.segment.generation
+        if stamp.segment != self.segment.generation_id
             || !stamp.belongs_at(offset)
             || !in_order
             || !fits
@@ -186,7 +185,9 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let start = header_bytes(payload);
         Some(
             match (shard.read_table(record), record.get(start..start + payload)) {
-                (Ok(sums), Some(payload)) => verify_blocks(payload, 0, &sums).is_ok(),
+                (Ok(block_checksums), Some(payload)) => {
+                    verify_blocks(payload, 0, &block_checksums).is_ok()
+                }
                 _ => false,
             },
         )
@@ -194,9 +195,9 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
 
     /// Returns a range of the segment through the read window, or `None` if it is unreadable.
     fn bytes(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
-        let inside =
+        let is_in_window =
             offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
-        if !inside {
+        if !is_in_window {
             let read_bytes = if self.verify_payloads {
                 self.window.len() as u32
             } else {

@@ -29,7 +29,7 @@ const FILE_PREFIX: &str = "segment-";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
     /// Random id of this use of the file.
-    pub generation: u64,
+    pub generation_id: u64,
     /// Position of this generation among those of all the target's segments.
     pub order: u64,
     /// Lower bound for the sequences of this generation's records.
@@ -71,7 +71,7 @@ impl SegmentHeader {
         body.extend_from_slice(&VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
         for number in [
-            self.generation,
+            self.generation_id,
             self.order,
             self.min_sequence,
             self.target_generation,
@@ -96,7 +96,7 @@ impl SegmentHeader {
         let version = u16::from_le_bytes(fields.take()?);
         fields.take::<6>()?;
         let header = Self {
-            generation: u64::from_le_bytes(fields.take()?),
+            generation_id: u64::from_le_bytes(fields.take()?),
             order: u64::from_le_bytes(fields.take()?),
             min_sequence: u64::from_le_bytes(fields.take()?),
             target_generation: u64::from_le_bytes(fields.take()?),
@@ -135,29 +135,29 @@ impl SegmentHeader {
             .map(|((file, offset), into)| Read {
                 file,
                 offset,
-                into,
+                buffer: into,
                 result: Ok(()),
             })
             .collect();
         engine.read(&mut reads);
         let newest = |copies: &mut [Read<'_, E::File>]| {
             let readable = copies.iter().filter(|copy| copy.result.is_ok());
-            let good = readable
-                .filter_map(|copy| Self::from_bytes(copy.into))
+            let newest_valid = readable
+                .filter_map(|copy| Self::from_bytes(copy.buffer))
                 .max_by_key(|header| header.order);
-            let failed = copies
+            let errors = copies
                 .iter_mut()
                 .filter_map(|copy| std::mem::replace(&mut copy.result, Ok(())).err());
-            match failed
+            match errors
                 .filter(|error| error.kind() != ErrorKind::UnexpectedEof)
                 .last()
             {
-                Some(error) if good.is_none() => Err(error),
+                Some(error) if newest_valid.is_none() => Err(error),
                 Some(error) => {
                     tracing::warn!(%error, "failed to read one copy of a segment header");
-                    Ok(good)
+                    Ok(newest_valid)
                 }
-                None => Ok(good),
+                None => Ok(newest_valid),
             }
         };
         reads.chunks_mut(2).map(newest).collect()
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn header_round_trips_and_bit_flips_are_detected() {
         let header = SegmentHeader {
-            generation: 1,
+            generation_id: 1,
             order: 2,
             min_sequence: 3,
             target_generation: 4,

@@ -153,7 +153,7 @@ impl<D: Disk> Shared<D> {
 
     /// Handles an index read error. Usually returns a retryable error, since the index will become
     /// readable again or be rebuilt.
-    pub(super) fn index_failed(&self, error: &fjall::Error) -> ShardError {
+    pub(super) fn handle_index_error(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
             tracing::debug!(
                 target_id = %self.health.target,
@@ -178,8 +178,8 @@ impl<D: Disk> Shared<D> {
                 %error,
                 "{REBUILD_MESSAGE}"
             );
-            self.space.work.notify_one();
-            self.space.ready.notify_all();
+            self.space.maintenance_wakeup.notify_one();
+            self.space.space_ready.notify_all();
         }
     }
 
@@ -191,7 +191,7 @@ impl<D: Disk> Shared<D> {
             Err(ShardError::NotFound) if !self.index.was_complete_since(generation) => {
                 Err(ShardError::Overloaded)
             }
-            located => located,
+            result => result,
         }
     }
 
@@ -199,7 +199,7 @@ impl<D: Disk> Shared<D> {
     pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let row = self.health.timing.lookups.run(|| self.index.get(key));
         let row = row
-            .map_err(|error| self.index_failed(&error))?
+            .map_err(|error| self.handle_index_error(&error))?
             .ok_or(ShardError::NotFound)?;
         match self.space.lock().segments.get(&row.segment) {
             Some(segment) if row.sequence < segment.header.min_sequence => {
@@ -226,7 +226,7 @@ impl<D: Disk> Shared<D> {
             .lock()
             .segments
             .get(&segment)
-            .is_some_and(|segment| segment.header.generation == generation)
+            .is_some_and(|segment| segment.header.generation_id == generation)
     }
 
     /// Returns the segment's file and generation.
@@ -236,7 +236,7 @@ impl<D: Disk> Shared<D> {
             .lock()
             .segments
             .get(&number)
-            .map(|segment| segment.header.generation);
+            .map(|segment| segment.header.generation_id);
         let generation = generation.ok_or(io::ErrorKind::NotFound)?;
         if let Some(file) = self.space.file(number) {
             return Ok((file, generation));

@@ -11,7 +11,7 @@ pub(super) fn replace<D: Disk>(
     temp_name: &str,
     bytes: &[u8],
 ) -> io::Result<()> {
-    if disk.list()?.iter().any(|found| found == temp_name) {
+    if disk.list()?.iter().any(|entry| entry == temp_name) {
         disk.remove(temp_name)?;
     }
     let file = disk.create(temp_name)?;

@@ -109,7 +109,7 @@ pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     };
     match read() {
         Err(OpenError::Disk(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
-        found => found,
+        result => result,
     }
 }
 
@@ -121,9 +121,9 @@ pub(super) fn create<D: Disk>(
 ) -> Result<OpenSuperblock<D::File>, OpenError> {
     let names = disk.list()?;
     let exists = names.iter().any(|name| name == SUPERBLOCK);
-    if exists && let Some(found) = read(disk, &disk.open(SUPERBLOCK)?)? {
+    if exists && let Some(existing) = read(disk, &disk.open(SUPERBLOCK)?)? {
         return Err(OpenError::Exists {
-            target: found.target,
+            target: existing.target,
         });
     }
     if names.iter().any(|name| is_segment(name)) {

@@ -18,7 +18,7 @@ pub(super) struct OpTimer {
     times: Histogram,
     /// Per thread, the start of its current operation in milliseconds after [`START`], plus one; 0
     /// while idle.
-    since: [AtomicU64; THREADS],
+    started_ms: [AtomicU64; THREADS],
 }
 
 fn now_ms() -> u64 {
@@ -28,17 +28,17 @@ fn now_ms() -> u64 {
 impl OpTimer {
     pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let now = now_ms();
-        let try_claim = |since: &&AtomicU64| {
-            since
+        let try_claim = |started_ms: &&AtomicU64| {
+            started_ms
                 .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok()
         };
-        let slot = self.since.iter().find(try_claim);
+        let slot = self.started_ms.iter().find(try_claim);
         let started = Instant::now();
         let result = work();
         self.times.record(started.elapsed());
-        if let Some(since) = slot {
-            since.store(0, Ordering::Relaxed);
+        if let Some(started_ms) = slot {
+            started_ms.store(0, Ordering::Relaxed);
         }
         result
     }
@@ -50,13 +50,13 @@ impl OpTimer {
     /// Returns the age of the oldest operation in progress.
     fn busy_ms(&self) -> u64 {
         let started = self
-            .since
+            .started_ms
             .iter()
-            .map(|since| since.load(Ordering::Relaxed))
-            .filter(|since| *since > 0);
+            .map(|started_ms| started_ms.load(Ordering::Relaxed))
+            .filter(|started_ms| *started_ms > 0);
         started
             .min()
-            .map_or(0, |since| now_ms().saturating_sub(since))
+            .map_or(0, |started_ms| now_ms().saturating_sub(started_ms))
     }
 }
 
@@ -75,14 +75,14 @@ pub(super) struct DiskTimers {
 
 impl DiskTimers {
     pub(super) fn busy_ms(&self) -> u64 {
-        let all = [
+        let timers = [
             &self.writes,
             &self.flushes,
             &self.reads,
             &self.lookups,
             &self.waits,
         ];
-        all.map(OpTimer::busy_ms).into_iter().max().unwrap_or(0)
+        timers.map(OpTimer::busy_ms).into_iter().max().unwrap_or(0)
     }
 
     /// Returns `result`, counting it if it is a disk error. A truncated file does not count.
@@ -106,13 +106,13 @@ mod tests {
     fn hung_operation_is_visible_before_it_finishes() {
         let timing = DiskTimers::default();
         assert_eq!(timing.busy_ms(), 0);
-        let seen = timing.flushes.run(|| {
+        let busy_ms = timing.flushes.run(|| {
             std::thread::sleep(Duration::from_millis(20));
             // Another operation finishing does not hide the one in progress.
             timing.flushes.run(|| {});
             timing.busy_ms()
         });
-        assert!(seen >= 19, "{seen}");
+        assert!(busy_ms >= 19, "{busy_ms}");
         assert_eq!((timing.busy_ms(), timing.flushes.times().count()), (0, 2));
         assert!(
             timing

@@ -52,7 +52,7 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
         let page = self
             .index
             .page(after, limit)
-            .map_err(|error| self.index_failed(&error))?;
+            .map_err(|error| self.handle_index_error(&error))?;
         // Never return a page from an incomplete index: the caller would treat the missing copies
         // as lost.
         if self.index.was_complete_since(generation) {
@@ -85,9 +85,9 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
     fn stop(&self) {
         self.rebuild_progress.stop();
         self.space.lock().stopping = true;
-        self.space.work.notify_all();
-        self.space.ready.notify_all();
-        self.space.idle.notify_all();
+        self.space.maintenance_wakeup.notify_all();
+        self.space.space_ready.notify_all();
+        self.space.compactor_wakeup.notify_all();
     }
     fn dead_bytes(&self) -> u64 {
         self.space.dead_bytes.load(Ordering::Relaxed)

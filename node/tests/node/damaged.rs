@@ -64,24 +64,24 @@ pub fn flush(index: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
 
 /// Lists the files under `dir` recursively.
 pub fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files(&path));
+            paths.extend(files(&path));
         } else {
-            found.push(path);
+            paths.push(path);
         }
     }
-    found.sort();
-    found
+    paths.sort();
+    paths
 }
 
 /// Inverts up to 16 bytes at offset `at`.
-pub fn flip(path: &Path, at: u64) {
+pub fn flip(path: &Path, offset: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
-    let mut bytes = vec![0; 16.min(file.metadata().unwrap().len() - at) as usize];
-    file.read_exact_at(&mut bytes, at).unwrap();
+    let mut bytes = vec![0; 16.min(file.metadata().unwrap().len() - offset) as usize];
+    file.read_exact_at(&mut bytes, offset).unwrap();
     bytes.iter_mut().for_each(|byte| *byte ^= 0xff);
-    file.write_all_at(&bytes, at).unwrap();
+    file.write_all_at(&bytes, offset).unwrap();
 }

@@ -32,7 +32,7 @@ enum Step {
     /// Inverts 16 bytes of an index file, while the target is closed or open.
     Flip {
         file: usize,
-        at: u64,
+        offset: u64,
         open: bool,
     },
     /// A power cut with stores in flight. Each unflushed block may or may not survive.
@@ -152,7 +152,7 @@ impl Model {
                 }
                 self.target = self.open_target();
             }
-            Step::Flip { file, at, open } => self.flip(*file, *at, *open),
+            Step::Flip { file, offset, open } => self.flip(*file, *offset, *open),
             Step::PowerCut {
                 in_flight,
                 seed,
@@ -161,7 +161,7 @@ impl Model {
         }
     }
 
-    fn flip(&mut self, file: usize, at: u64, is_open: bool) {
+    fn flip(&mut self, file: usize, offset: u64, is_open: bool) {
         self.target = None;
         let dir = self.fixture.index_dir();
         // Fails if earlier damage has not been detected yet.
@@ -172,7 +172,7 @@ impl Model {
             .filter(|path| length(path) > 0)
             .collect();
         let path = &files[file % files.len()];
-        flip(path, at % length(path));
+        flip(path, offset % length(path));
         self.target = before.or_else(|| self.open_target());
     }
 
@@ -214,22 +214,22 @@ impl Model {
         for (number, state) in &mut self.shards {
             let target = self.target.as_ref().unwrap();
             let bytes = bytes_of(*number);
-            let found = after_rebuild(target, || fetch(target, *number, bytes));
+            let result = after_rebuild(target, || fetch(target, *number, bytes));
             assert_eq!(
                 after_rebuild(target, || verify(target, *number, bytes)),
-                found
+                result
             );
-            let expected = match (*state, found) {
+            let expected = match (*state, result) {
                 (ShardState::Present, _) | (ShardState::Either, Ok(())) => Ok(()),
                 _ => Err(ShardError::NotFound),
             };
-            assert_eq!(found, expected, "shard {number}, which is {state:?}");
-            *state = if found.is_ok() {
+            assert_eq!(result, expected, "shard {number}, which is {state:?}");
+            *state = if result.is_ok() {
                 ShardState::Present
             } else {
                 ShardState::Absent
             };
-            present += u64::from(found.is_ok());
+            present += u64::from(result.is_ok());
         }
         assert_eq!(self.target().status().shards, present);
         self.check_list();
@@ -274,7 +274,7 @@ fn step() -> impl Strategy<Value = Step> {
         5 => numbers().prop_map(Step::Store),
         2 => numbers().prop_map(Step::Delete),
         1 => any::<bool>().prop_map(|index| Step::Reopen { index }),
-        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, at, open)| Step::Flip { file, at, open }),
+        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::Flip { file, offset, open }),
         2 => (numbers(), any::<u64>(), any::<bool>())
             .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight, seed, stale_index }),
     ]

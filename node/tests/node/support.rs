@@ -152,21 +152,25 @@ pub fn fetch_range(
 ) -> Result<Vec<u8>, ShardError> {
     let (sender, receiver) = channel();
     let memory = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
-    let done = move |result: Result<Fetched<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
+    let on_complete = move |result: Result<Fetched<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
         let bytes = result
             .map(|fetched| fetched.memory[fetched.range].to_vec())
             .map_err(|(_, error)| error);
         drop(sender.send(bytes));
     };
-    target.fetch(FetchRange { key, offset, bytes }, memory, Box::new(done));
+    target.fetch(
+        FetchRange { key, offset, bytes },
+        memory,
+        Box::new(on_complete),
+    );
     wait(&receiver)
 }
 
 /// Fetches a whole shard and checks its contents.
 pub fn fetch(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
-    let found = fetch_range(target, key(number, bytes), 0, bytes as u32)?;
+    let data = fetch_range(target, key(number, bytes), 0, bytes as u32)?;
     assert!(
-        found == payload(number, bytes),
+        data == payload(number, bytes),
         "shard {number} has the wrong contents"
     );
     Ok(())
@@ -247,10 +251,10 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
 
 /// Waits until the disk has been idle for `quiet`. Use a longer period where a descheduled thread
 /// must not be mistaken for a finished one.
-pub fn wait_until_idle_for(disk: &FaultyDisk, quiet: Duration) {
+pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
     let mut counts = disk.counts();
     loop {
-        std::thread::sleep(quiet);
+        std::thread::sleep(idle_period);
         if std::mem::replace(&mut counts, disk.counts()) == disk.counts() {
             return;
         }

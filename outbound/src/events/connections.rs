@@ -61,12 +61,12 @@ impl<P: Protocol> Pool<P> {
             self.protocol.ready().await;
             Ok(permit)
         };
-        let busy = |_| {
+        let busy_error = |_| {
             SendError::new(
                 "timed out waiting to send: the broker is slow or is throttling this client",
             )
         };
-        let _permit = with_timeout(acquire).await.map_err(busy)?;
+        let _permit = with_timeout(acquire).await.map_err(busy_error)?;
         // If one connection is dead, the idle ones probably are too.
         with_timeout(self.publish(message))
             .await

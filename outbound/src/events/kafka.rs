@@ -89,11 +89,11 @@ impl Kafka {
     /// Returns the partition for a key, and the connection pool of its leader.
     async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
-        let failed = *self.last_failure.lock();
-        if routes.fetched_at <= failed
+        let last_failure = *self.last_failure.lock();
+        if routes.fetched_at <= last_failure
             || routes
                 .fetched_at
-                .is_some_and(|at| at.elapsed() >= METADATA_MAX_AGE)
+                .is_some_and(|fetched_at| fetched_at.elapsed() >= METADATA_MAX_AGE)
         {
             let discovered = routes
                 .brokers
@@ -138,13 +138,13 @@ impl Kafka {
 
 impl Routes {
     fn update(&mut self, TopicMetadata { brokers, leaders }: TopicMetadata) {
-        let mut known = std::mem::take(&mut self.brokers);
+        let mut previous_pools = std::mem::take(&mut self.brokers);
         for address in brokers.values() {
             let broker = Broker {
                 address: address.clone(),
                 throttled_until: Mutex::new(Instant::now()),
             };
-            let pool = known
+            let pool = previous_pools
                 .remove(address)
                 .unwrap_or_else(|| Arc::new(Pool::new(broker)));
             self.brokers.insert(address.clone(), pool);
@@ -165,9 +165,9 @@ impl Protocol for Broker {
     }
 
     async fn ready(&self) {
-        let until = *self.throttled_until.lock();
-        if until > Instant::now() {
-            sleep_until(until).await;
+        let deadline = *self.throttled_until.lock();
+        if deadline > Instant::now() {
+            sleep_until(deadline).await;
         }
     }
 
@@ -181,7 +181,7 @@ impl Protocol for Broker {
         let response = wire::read_produce(version, response)?;
         let mut throttled_until = self.throttled_until.lock();
         *throttled_until = (Instant::now() + response.throttle).max(*throttled_until);
-        Ok(wire::check(response.error).map_err(SendError::new))
+        Ok(wire::check_error_code(response.error).map_err(SendError::new))
     }
 }
 

@@ -144,7 +144,7 @@ impl EventTargets {
     pub fn new(config: &EventsConfig) -> Result<Self, EventsConfigError> {
         let mut targets = BTreeMap::new();
         for (name, target) in &config.targets {
-            let is_name_char = |next: char| next.is_ascii_alphanumeric() || "-_".contains(next);
+            let is_name_char = |ch: char| ch.is_ascii_alphanumeric() || "-_".contains(ch);
             if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(is_name_char) {
                 return Err(EventsConfigError::Name(name.clone()));
             }
@@ -184,7 +184,7 @@ impl EventTargets {
     pub fn has_kind(&self, name: &str, kind: &str) -> bool {
         self.targets
             .get(name)
-            .is_some_and(|(known, _)| *known == kind)
+            .is_some_and(|(target_kind, _)| *target_kind == kind)
     }
 
     /// Delivers a message. Messages with the same key stay in order, provided that each is sent
@@ -203,9 +203,11 @@ impl EventTargets {
     }
 }
 
-async fn with_timeout<T>(step: impl Future<Output = Result<T, SendError>>) -> Result<T, SendError> {
+async fn with_timeout<T>(
+    future: impl Future<Output = Result<T, SendError>>,
+) -> Result<T, SendError> {
     let limit = SEND_TIMEOUT.scaled();
-    timeout(limit, step)
+    timeout(limit, future)
         .await
         .map_err(|_| SendError::new(format!("no response within {} s", limit.as_secs())))?
 }
@@ -232,12 +234,14 @@ mod tests {
 
     #[tokio::test]
     async fn target_names_and_urls_are_validated() {
-        let known = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
+        let configured = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
         assert!(
-            known.has_kind("a", "webhook") && !known.has_kind("a", "nats") && !known.contains("c")
+            configured.has_kind("a", "webhook")
+                && !configured.has_kind("a", "nats")
+                && !configured.contains("c")
         );
         assert!(
-            known
+            configured
                 .send("c", "k", Bytes::new())
                 .await
                 .unwrap_err()

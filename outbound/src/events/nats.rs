@@ -40,7 +40,7 @@ struct Server {
     /// `HOST:PORT`.
     address: String,
     /// The name to verify in the server's TLS certificate.
-    name: String,
+    tls_name: String,
     requires_tls: bool,
     /// `USER:PASSWORD` or a token, percent-encoded.
     credentials: Option<String>,
@@ -111,7 +111,7 @@ impl Nats {
             .ok_or_else(|| io::Error::other(format!("{} is not a NATS server", server.address)))?;
         let uses_tls = server.requires_tls || info.tls_required;
         let stream: Box<dyn Stream> = if uses_tls {
-            let name = ServerName::try_from(server.name.clone()).map_err(io::Error::other)?;
+            let name = ServerName::try_from(server.tls_name.clone()).map_err(io::Error::other)?;
             let connector = TlsConnector::from(Arc::new(
                 tls_client::config(None).map_err(io::Error::other)?,
             ));
@@ -148,7 +148,10 @@ impl Nats {
         connection
             .write(format!("CONNECT {options}\r\n{subscribe}PING\r\n").as_bytes())
             .await?;
-        connection.pong().await?.map_err(io::Error::other)?;
+        connection
+            .wait_for_pong()
+            .await?
+            .map_err(io::Error::other)?;
 
         // Servers advertise IP addresses, which certificates rarely name.
         let member = |address| Server {
@@ -203,16 +206,16 @@ impl Protocol for Nats {
     ) -> io::Result<Result<(), SendError>> {
         let (subject, length) = (&self.subject, message.len());
         if !self.jetstream {
-            let head = format!("PUB {subject} {length}\r\n");
+            let header = format!("PUB {subject} {length}\r\n");
             connection
-                .write(&[head.as_bytes(), message, b"\r\nPING\r\n"].concat())
+                .write(&[header.as_bytes(), message, b"\r\nPING\r\n"].concat())
                 .await?;
-            return connection.pong().await;
+            return connection.wait_for_pong().await;
         }
         let reply_to = format!("{}.{}", connection.inbox, rand::random::<u64>());
-        let head = format!("PUB {subject} {reply_to} {length}\r\n");
+        let header = format!("PUB {subject} {reply_to} {length}\r\n");
         connection
-            .write(&[head.as_bytes(), message, b"\r\n"].concat())
+            .write(&[header.as_bytes(), message, b"\r\n"].concat())
             .await?;
         loop {
             match connection.read().await? {
@@ -253,7 +256,7 @@ impl Server {
                 authority.host(),
                 authority.port_u16().unwrap_or(DEFAULT_PORT)
             ),
-            name: authority.host().trim_matches(['[', ']']).to_owned(),
+            tls_name: authority.host().trim_matches(['[', ']']).to_owned(),
             requires_tls,
             credentials: (!credentials.is_empty()).then(|| credentials.to_owned()),
         })
@@ -266,7 +269,7 @@ impl Connection {
         self.stream.flush().await
     }
 
-    async fn pong(&mut self) -> io::Result<Result<(), SendError>> {
+    async fn wait_for_pong(&mut self) -> io::Result<Result<(), SendError>> {
         loop {
             match self.read().await? {
                 Response::Pong => return Ok(Ok(())),

@@ -100,11 +100,11 @@ pub fn is_proxied(uri: &Uri) -> bool {
 
 /// Builds the proxy matcher from environment variables. Unlike `Matcher::from_env`, ignores
 /// `ALL_PROXY`, which usually names a SOCKS proxy.
-fn proxies(variable: impl Fn(&str) -> Option<String>) -> Matcher {
+fn proxies(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
     let value = |name: &str| {
-        let value = variable(name).filter(|value| !value.is_empty());
+        let value = read_env(name).filter(|value| !value.is_empty());
         value
-            .or_else(|| variable(&name.to_lowercase()))
+            .or_else(|| read_env(&name.to_lowercase()))
             .unwrap_or_default()
     };
     let exceptions = value("NO_PROXY");

@@ -129,7 +129,7 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
 }
 
 #[tokio::test]
-async fn tunnel_goes_to_the_checked_address_instead_of_the_name() {
+async fn tunnel_connects_to_checked_address() {
     let ((proxy, url), (server, _)) = (listen().await, listen().await);
     let address = server.local_addr().unwrap();
     let options = Options {

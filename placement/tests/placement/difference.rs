@@ -67,12 +67,17 @@ fn map() -> impl Strategy<Value = ClusterMap> {
 }
 
 /// Generates a map that differs slightly from `old`.
-fn changed(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
+fn modified_map(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
     let nodes =
         prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
     let slots = prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);
     (nodes, slots, prop::collection::vec(row(), 0..2), 0..3_usize).prop_map(
-        move |(nodes, slots, more, fewer): (BTreeMap<NodeId, Option<Node>>, _, _, _)| {
+        move |(nodes, slots, added_groups, removed_groups): (
+            BTreeMap<NodeId, Option<Node>>,
+            _,
+            _,
+            _,
+        )| {
             let mut new = ClusterMap {
                 epoch: Epoch(old.epoch.0 + 1),
                 ..old.clone()
@@ -89,8 +94,9 @@ fn changed(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
                     new.groups[group].slots[index] = slot;
                 }
             }
-            new.groups.truncate(new.groups.len().saturating_sub(fewer));
-            new.groups.extend(more);
+            new.groups
+                .truncate(new.groups.len().saturating_sub(removed_groups));
+            new.groups.extend(added_groups);
             new
         },
     )
@@ -105,7 +111,7 @@ proptest! {
 
     #[test]
     fn steps_lead_from_each_map_to_the_last((first, second, third) in map().prop_flat_map(|old| {
-        (Just(old.clone()), changed(old)).prop_flat_map(|(old, next)| (Just(old), Just(next.clone()), changed(next)))
+        (Just(old.clone()), modified_map(old)).prop_flat_map(|(old, next)| (Just(old), Just(next.clone()), modified_map(next)))
     })) {
         let steps = [MapDelta::between(&first, &second), MapDelta::between(&second, &third)];
         let applied = MapDelta::apply_all(&steps, &first).unwrap();

@@ -147,13 +147,13 @@ fn drain_moves_little_beyond_the_nodes_slots() {
         let label =
             format!("one of {nodes} nodes in {racks} racks, {max_concurrent} slots at once");
         let mut map = cluster(nodes, racks);
-        let held = loads(&map)[&TargetId(3)];
+        let slot_count = loads(&map)[&TargetId(3)];
         map.targets
             .get_mut(&TargetId(3))
             .expect("the object should exist")
             .state = TargetState::Draining;
         let (moved, _) = settle(&mut map, max_concurrent, nodes < 15);
-        assert_near(moved, held, &label);
+        assert_near(moved, slot_count, &label);
         assert_eq!(loads(&map)[&TargetId(3)], 0, "{label}");
     }
 }
@@ -257,14 +257,14 @@ fn loss_immediately_moves_only_lost_slots() {
                 .expect("the object should exist")
                 .state = TargetState::Draining;
         }
-        let held = loads(&map)[&TargetId(3)];
+        let slot_count = loads(&map)[&TargetId(3)];
         map.nodes
             .get_mut(&NodeId(3))
             .expect("the object should exist")
             .state = NodeState::Out;
         let rows = refill(&map.groups, &map);
         let moves = diff(&map.groups, &rows);
-        assert_eq!(moves.len(), held, "{nodes} nodes");
+        assert_eq!(moves.len(), slot_count, "{nodes} nodes");
         assert!(
             moves
                 .iter()
@@ -278,8 +278,8 @@ fn loss_immediately_moves_only_lost_slots() {
         if draining.is_none() {
             let (moved, _) = settle(&mut map, 100, false);
             assert!(
-                moved * 10 <= held * 3,
-                "{nodes} nodes: {moved} further moves after {held} slots were lost"
+                moved * 10 <= slot_count * 3,
+                "{nodes} nodes: {moved} further moves after {slot_count} slots were lost"
             );
         }
     }

@@ -6,7 +6,7 @@ use proptest::test_runner::RngSeed;
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
     ClusterMap, Node, NodeState, PlacementGroup, Target, TargetState, default_group_count, diff,
-    even_node_tolerance, node_tolerance, plan, rebalance, recommended_group_count, refill,
+    node_tolerance, plan, rebalance, recommended_group_count, refill, tolerance_with_even_spread,
 };
 use tenfour_types::{Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
 
@@ -51,7 +51,7 @@ fn add_node(map: &mut ClusterMap, id: u32, rack: &str, targets: u32) {
 }
 
 /// Returns a row's shard count per failure domain, in descending order.
-fn shape<D: Ord>(
+fn shards_per_domain<D: Ord>(
     targets: impl IntoIterator<Item = TargetId>,
     domain: impl Fn(TargetId) -> D,
 ) -> Vec<usize> {
@@ -69,12 +69,12 @@ fn targets(row: &PlacementGroup) -> Vec<TargetId> {
 }
 
 /// Distributes `shards` over `domains` as evenly as possible.
-fn even(shards: usize, domains: usize) -> Vec<usize> {
-    let mut shape: Vec<usize> = (0..domains)
+fn even_distribution(shards: usize, domains: usize) -> Vec<usize> {
+    let mut shards_per_domain: Vec<usize> = (0..domains)
         .map(|domain| shards / domains + usize::from(domain < shards % domains))
         .collect();
-    shape.retain(|&count| count > 0);
-    shape
+    shards_per_domain.retain(|&count| count > 0);
+    shards_per_domain
 }
 
 fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<TargetId, usize> {
@@ -115,10 +115,10 @@ fn groups_are_maximally_spread_for_any_node_count() {
         for targets_per_node in [1, 2, 5] {
             let map = cluster(&vec![targets_per_node; nodes], 3);
             for row in plan(&map, 64) {
-                let shape = shape(targets(&row), |target| map.node_of(target));
+                let shape = shards_per_domain(targets(&row), |target| map.node_of(target));
                 assert_eq!(
                     shape,
-                    even(TOTAL, nodes),
+                    even_distribution(TOTAL, nodes),
                     "{nodes} nodes of {targets_per_node} targets"
                 );
             }
@@ -132,8 +132,8 @@ fn targets_of_one_node_share_a_row_evenly() {
         let map = cluster(&[count], 1);
         for row in plan(&map, 64) {
             assert_eq!(
-                shape(targets(&row), |target| target),
-                even(TOTAL, count as usize)
+                shards_per_domain(targets(&row), |target| target),
+                even_distribution(TOTAL, count as usize)
             );
         }
     }
@@ -146,13 +146,13 @@ fn racks_share_a_row_evenly_when_their_nodes_allow_it() {
         for row in plan(&map, 64) {
             let rack = |target| map.nodes[&map.node_of(target).expect("known")].rack.clone();
             assert_eq!(
-                shape(targets(&row), |target| map.node_of(target)),
+                shards_per_domain(targets(&row), |target| map.node_of(target)),
                 [1; TOTAL],
                 "{racks} racks"
             );
             assert_eq!(
-                shape(targets(&row), rack),
-                even(TOTAL, racks as usize),
+                shards_per_domain(targets(&row), rack),
+                even_distribution(TOTAL, racks as usize),
                 "{racks} racks"
             );
         }
@@ -166,11 +166,11 @@ fn small_rack_is_limited_by_its_nodes() {
     add_node(&mut map, 101, "small", 4);
     for row in plan(&map, 64) {
         assert_eq!(
-            shape(targets(&row), |target| map.node_of(target)),
+            shards_per_domain(targets(&row), |target| map.node_of(target)),
             [1; TOTAL]
         );
         assert_eq!(
-            shape(targets(&row), |target| map.nodes
+            shards_per_domain(targets(&row), |target| map.nodes
                 [&map.node_of(target).expect("known")]
                 .rack
                 .clone()),
@@ -189,8 +189,11 @@ fn a_hundred_targets_are_balanced_within_a_tenth() {
     ] {
         let map = cluster(&targets_of_nodes, racks);
         let rows = plan(&map, default_group_count(map.targets.len()));
-        let off = imbalance(&map, &rows);
-        assert!(off < 0.1, "{targets_of_nodes:?} in {racks} racks: {off}");
+        let deviation = imbalance(&map, &rows);
+        assert!(
+            deviation < 0.1,
+            "{targets_of_nodes:?} in {racks} racks: {deviation}"
+        );
     }
 }
 
@@ -198,8 +201,8 @@ fn a_hundred_targets_are_balanced_within_a_tenth() {
 fn plans_and_rebalances_a_thousand_targets() {
     let mut map = cluster(&[10; 100], 20);
     let rows = plan(&map, default_group_count(map.targets.len()));
-    let off = imbalance(&map, &rows);
-    assert!(off < 0.1, "{off}");
+    let deviation = imbalance(&map, &rows);
+    assert!(deviation < 0.1, "{deviation}");
     let minimum: usize = loads(&map, &rows).values().skip(500).take(10).sum();
     map.nodes
         .get_mut(&NodeId(50))
@@ -219,8 +222,8 @@ fn slots_follow_the_weights() {
         target.weight = [1000, 2000, 4000, 3700][(id.0 % 4) as usize];
     }
     let rows = plan(&map, default_group_count(map.targets.len()));
-    let off = imbalance(&map, &rows);
-    assert!(off < 0.1, "{off}");
+    let deviation = imbalance(&map, &rows);
+    assert!(deviation < 0.1, "{deviation}");
 }
 
 #[test]
@@ -252,19 +255,19 @@ fn rebalance_and_check(
     let new = rebalance(old, map);
     for (row, fresh) in new.iter().zip(plan(map, old.len())) {
         let (nodes, fresh_nodes) = (
-            shape(targets(row), |t| map.node_of(t)),
-            shape(targets(&fresh), |t| map.node_of(t)),
+            shards_per_domain(targets(row), |t| map.node_of(t)),
+            shards_per_domain(targets(&fresh), |t| map.node_of(t)),
         );
         assert_eq!(nodes, fresh_nodes, "{label}: nodes");
         let rack = |target| map.nodes[&map.node_of(target).expect("known")].rack.clone();
         assert_eq!(
-            shape(targets(row), rack),
-            shape(targets(&fresh), rack),
+            shards_per_domain(targets(row), rack),
+            shards_per_domain(targets(&fresh), rack),
             "{label}: racks"
         );
     }
-    let off = imbalance(map, &new);
-    assert!(off < 0.1, "{label}: imbalance of {off}");
+    let deviation = imbalance(map, &new);
+    assert!(deviation < 0.1, "{label}: imbalance of {deviation}");
     let moves = diff(old, &new);
     for step in &moves {
         let slot = new[step.group.0 as usize].slot(step.index);
@@ -398,7 +401,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     }
     for row in &rows {
         assert_eq!(
-            shape(targets(row), |target| map.node_of(target)),
+            shards_per_domain(targets(row), |target| map.node_of(target)),
             [1; TOTAL]
         );
     }
@@ -561,8 +564,8 @@ fn plan_matches_first_release() {
             .get_mut(&TargetId(1))
             .expect("the object should exist")
             .state = TargetState::Up;
-        let found = [planned, filled, digest(&rebalance(&map.groups, &map))];
-        assert_eq!(found, expected, "{} nodes", map.nodes.len());
+        let digests = [planned, filled, digest(&rebalance(&map.groups, &map))];
+        assert_eq!(digests, expected, "{} nodes", map.nodes.len());
     }
 }
 
@@ -640,12 +643,12 @@ fn substitutes(
         .filter(|index| !absent.contains(index))
         .map(|index| row.slot(index).target);
     let others: Vec<TargetId> = staying.chain(avoid.iter().copied()).collect();
-    let own: Vec<TargetId> = absent.iter().map(|index| row.slot(*index).target).collect();
+    let own_targets: Vec<TargetId> = absent.iter().map(|index| row.slot(*index).target).collect();
     let excluding = |rejected: &[&[TargetId]]| {
         let space = |target| u64::from(!rejected.iter().any(|rejected| rejected.contains(&target)));
         map.substitutes(&others, absent, space, seed)
     };
-    excluding(&[avoid, &own]).or_else(|| excluding(&[avoid]))
+    excluding(&[avoid, &own_targets]).or_else(|| excluding(&[avoid]))
 }
 
 #[test]
@@ -693,7 +696,10 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
         let all: Vec<TargetId> = remaining
             .chain(substitutes.iter().map(|&(_, target)| target))
             .collect();
-        assert_eq!(shape(all, |target| map.node_of(target)), even(TOTAL, 10));
+        assert_eq!(
+            shards_per_domain(all, |target| map.node_of(target)),
+            even_distribution(TOTAL, 10)
+        );
     }
 }
 
@@ -716,8 +722,8 @@ fn substitute_avoids_node_of_failed_target() {
 
 #[test]
 fn new_stripes_use_new_nodes_before_slots_move() {
-    for (few, many) in [(1, 14), (3, 20), (3, 7), (5, 12), (13, 14)] {
-        let mut map = cluster(&vec![2; few], 1);
+    for (initial_nodes, final_nodes) in [(1, 14), (3, 20), (3, 7), (5, 12), (13, 14)] {
+        let mut map = cluster(&vec![2; initial_nodes], 1);
         map.groups = plan(&map, 16);
         let homes = |map: &ClusterMap, group: usize| {
             map.groups[group].slots.each_ref().map(|slot| slot.target)
@@ -728,7 +734,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
                 .is_empty()),
             "the planned groups are already evenly spread"
         );
-        (few..many).for_each(|node| add_node(&mut map, node as u32, "new", 1));
+        (initial_nodes..final_nodes).for_each(|node| add_node(&mut map, node as u32, "new", 1));
         for group in 0..16 {
             let mut all = homes(&map, group);
             let crowded = map.overcrowded_shards(&all, |_| true);
@@ -740,7 +746,10 @@ fn new_stripes_use_new_nodes_before_slots_move() {
             substitutes
                 .into_iter()
                 .for_each(|(index, target)| all[index.get()] = target);
-            assert_eq!(shape(all, |target| map.node_of(target)), even(TOTAL, many));
+            assert_eq!(
+                shards_per_domain(all, |target| map.node_of(target)),
+                even_distribution(TOTAL, final_nodes)
+            );
         }
     }
 }
@@ -796,7 +805,7 @@ proptest! {
     #[test]
     fn every_row_is_planned_even_over_nodes_whatever_the_weights(map in any_cluster()) {
         for row in &map.groups {
-            prop_assert_eq!(shape(targets(row), |target| map.node_of(target)), even(TOTAL, map.nodes.len()));
+            prop_assert_eq!(shards_per_domain(targets(row), |target| map.node_of(target)), even_distribution(TOTAL, map.nodes.len()));
         }
     }
 
@@ -880,7 +889,7 @@ proptest! {
                 substitutes.into_iter().for_each(|(index, target)| all[index.get()] = target);
                 prop_assert!(all.iter().all(|target| has_room(*target)));
                 let survives = node_tolerance(all.into_iter().filter_map(|target| map.node_of(target)));
-                prop_assert_eq!(survives, Some(even_node_tolerance(nodes.len())));
+                prop_assert_eq!(survives, Some(tolerance_with_even_spread(nodes.len())));
             }
         }
     }

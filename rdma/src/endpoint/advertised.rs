@@ -21,7 +21,7 @@ pub struct HostId(u64);
 
 /// An endpoint as advertised to peers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Advertised {
+pub struct AdvertisedEndpoint {
     pub endpoint: Endpoint,
     /// `None` if the endpoint does not depend on the host, or the host is unknown.
     pub host: Option<HostId>,
@@ -40,7 +40,7 @@ impl HostId {
     }
 }
 
-impl Advertised {
+impl AdvertisedEndpoint {
     /// Returns the advertised form of an endpoint that this process listens on.
     pub fn local(endpoint: Endpoint) -> Self {
         let host = match endpoint {
@@ -62,7 +62,7 @@ impl fmt::Display for HostId {
     }
 }
 
-impl fmt::Display for Advertised {
+impl fmt::Display for AdvertisedEndpoint {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.endpoint, self.host) {
             (Endpoint::Shm(path), Some(host)) => write!(out, "shm@{host}:{}", path.display()),
@@ -71,7 +71,7 @@ impl fmt::Display for Advertised {
     }
 }
 
-impl FromStr for Advertised {
+impl FromStr for AdvertisedEndpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
@@ -83,8 +83,8 @@ impl FromStr for Advertised {
         };
         let (host, path) = rest.split_once(':').unwrap_or_default();
         let endpoint = format!("shm:{path}").parse()?;
-        let digits = host.len() == 16 && host.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let host = u64::from_str_radix(host, 16).ok().filter(|_| digits);
+        let is_valid_hex = host.len() == 16 && host.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let host = u64::from_str_radix(host, 16).ok().filter(|_| is_valid_hex);
         let host = host.map(HostId).ok_or_else(|| EndpointError::new(text))?;
         Ok(Self {
             endpoint,
@@ -99,11 +99,11 @@ mod tests {
 
     #[test]
     fn socket_is_reachable_only_on_its_host() {
-        let local_endpoint = Advertised::local("shm:/run/a.sock".parse().unwrap());
-        let parsed: Advertised = local_endpoint.to_string().parse().unwrap();
+        let local_endpoint = AdvertisedEndpoint::local("shm:/run/a.sock".parse().unwrap());
+        let parsed: AdvertisedEndpoint = local_endpoint.to_string().parse().unwrap();
         assert_eq!(parsed, local_endpoint);
         assert!(local_endpoint.host.is_some() && local_endpoint.is_reachable());
-        let remote: Advertised = "shm@0123456789abcdef:/run/a.sock".parse().unwrap();
+        let remote: AdvertisedEndpoint = "shm@0123456789abcdef:/run/a.sock".parse().unwrap();
         assert!(!remote.is_reachable());
         assert_eq!(remote.to_string(), "shm@0123456789abcdef:/run/a.sock");
     }
@@ -115,7 +115,7 @@ mod tests {
             "verbs:10.77.0.1:7001",
             "shm:/run/a.sock",
         ] {
-            let advertised: Advertised = text.parse().unwrap();
+            let advertised: AdvertisedEndpoint = text.parse().unwrap();
             assert_eq!(
                 (advertised.to_string().as_str(), advertised.is_reachable()),
                 (text, true)
@@ -128,7 +128,7 @@ mod tests {
             "shm@0123456789abcdef:",
             "shm@+123456789abcdef:/a",
         ] {
-            assert!(text.parse::<Advertised>().is_err(), "{text}");
+            assert!(text.parse::<AdvertisedEndpoint>().is_err(), "{text}");
         }
     }
 }

@@ -37,8 +37,8 @@ enum LookupError {
 
 /// The latest lookup of a name, and its last known addresses.
 struct CacheEntry {
-    running: watch::Receiver<Option<LookupResult>>,
-    last: Vec<IpAddr>,
+    lookup: watch::Receiver<Option<LookupResult>>,
+    last_known: Vec<IpAddr>,
 }
 
 /// Returns a host's addresses in the order to try them. The list is never empty.
@@ -54,10 +54,10 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
     let found = match timeout(CACHE_FALLBACK_AFTER.scaled(), wait_for_lookup(&mut lookup)).await {
         Ok(Ok(found)) => found,
         Ok(Err(_)) | Err(_) if !last.is_empty() => last,
-        Ok(Err(reason)) => return Err(unresolved(name, &reason)),
+        Ok(Err(reason)) => return Err(resolve_error(name, &reason)),
         Err(_) => wait_for_lookup(&mut lookup)
             .await
-            .map_err(|reason| unresolved(name, &reason))?,
+            .map_err(|reason| resolve_error(name, &reason))?,
     };
     Ok(found
         .into_iter()
@@ -81,10 +81,10 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     total_timeout: Duration,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<T> {
-    let share = total_timeout / addresses.len().max(1) as u32;
+    let per_address_timeout = total_timeout / addresses.len().max(1) as u32;
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses {
-        connected = timeout(share, connect(*address))
+        connected = timeout(per_address_timeout, connect(*address))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         if connected.is_ok() {
@@ -156,7 +156,7 @@ pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpA
     }
 }
 
-fn unresolved(name: &HostName, reason: &LookupError) -> io::Error {
+fn resolve_error(name: &HostName, reason: &LookupError) -> io::Error {
     io::Error::new(
         io::ErrorKind::NotFound,
         format!(
@@ -192,13 +192,14 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
 ) -> (watch::Receiver<Option<LookupResult>>, Vec<IpAddr>) {
     let mut cache = CACHE.lock();
     let entry = cache.get(name);
-    let last = entry.map(|entry| entry.last.clone()).unwrap_or_default();
+    let last = entry
+        .map(|entry| entry.last_known.clone())
+        .unwrap_or_default();
     // A lookup whose runtime has shut down will never finish.
-    let is_running = |entry: &&CacheEntry| {
-        entry.running.borrow().is_none() && entry.running.has_changed().is_ok()
-    };
+    let is_running =
+        |entry: &&CacheEntry| entry.lookup.borrow().is_none() && entry.lookup.has_changed().is_ok();
     if let Some(entry) = entry.filter(is_running) {
-        return (entry.running.clone(), last);
+        return (entry.lookup.clone(), last);
     }
     let (sender, running) = watch::channel(None);
     if cache.len() >= CACHE_ENTRIES_MAX {
@@ -207,15 +208,15 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     cache.insert(
         name.to_owned(),
         CacheEntry {
-            running: running.clone(),
-            last: last.clone(),
+            lookup: running.clone(),
+            last_known: last.clone(),
         },
     );
     let (name, lookup) = (name.to_owned(), resolver(name.to_owned()));
     tokio::spawn(async move {
         let found = lookup.await;
         if let (Ok(found), Some(entry)) = (&found, CACHE.lock().get_mut(&name)) {
-            entry.last.clone_from(found);
+            entry.last_known.clone_from(found);
         }
         sender.send_replace(Some(found));
     });

@@ -18,7 +18,7 @@ mod handles;
 pub use handles::{DeviceGrant, Grant, Open, ReadGrant, Sealed};
 pub(crate) use handles::{grant_device, grant_read, grant_write, random_key};
 
-use super::guard::{Guard, Permission};
+use super::guard::{Permission, RevocationHandle};
 use crate::config::GRANTS_MAX;
 use crate::memory::{Buffer, Frozen, Keepalive};
 use crate::wire::payload::{EncryptedWrite, WriteKey, WriteNotice};
@@ -58,7 +58,7 @@ struct Entry {
     /// `None` if the grant has no time limit.
     expires: Option<Instant>,
     /// Declared before `memory`, so that it is dropped first.
-    guard: Option<Guard>,
+    guard: Option<RevocationHandle>,
     memory: Memory,
     /// Encrypted WRITEs that still have to be decrypted.
     encrypted_writes: Vec<EncryptedWrite>,
@@ -121,7 +121,7 @@ enum Memory {
 enum Owner {
     Grant,
     Sealer(oneshot::Sender<Buffer>),
-    Nobody,
+    Released,
 }
 
 impl GrantTable {
@@ -149,7 +149,7 @@ impl GrantTable {
                 let key = device_key.unwrap_or_else(rand::random::<u64>);
                 match state.entries.entry(key) {
                     Slot::Vacant(slot) => {
-                        let guard = permission.map(Guard::new);
+                        let guard = permission.map(RevocationHandle::new);
                         slot.insert(Entry {
                             address,
                             bytes,
@@ -286,7 +286,7 @@ impl GrantTable {
             .entries
             .values()
             .filter_map(|entry| entry.guard.as_ref())
-            .map(Guard::share)
+            .map(RevocationHandle::share)
             .collect();
         drop(state);
         guards.iter().for_each(|guard| guard.end(Box::new(|| {})));
@@ -310,7 +310,7 @@ impl GrantTable {
         let owner = if sealing {
             Owner::Sealer(sender)
         } else {
-            Owner::Nobody
+            Owner::Released
         };
         slot.get_mut().memory = Memory::InUse(owner);
         drop(state);

@@ -5,7 +5,7 @@ use crate::WHILE_CONNECTED;
 use crate::memory::Pool;
 use proptest::prelude::*;
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG_EXPIRY: Duration = Duration::from_secs(60);
 
 fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
     let pool = Pool::create("test", 1 << 16).unwrap();
@@ -14,7 +14,7 @@ fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
         &table,
         pool.try_lease(4096).unwrap(),
         range,
-        LONG,
+        LONG_EXPIRY,
         random_key,
     )
     .unwrap();
@@ -84,7 +84,7 @@ fn connection_lifetime_grant_never_expires() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let much_later = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
-    for (expires, has_expired) in [(WHILE_CONNECTED, false), (LONG, true)] {
+    for (expires, has_expired) in [(WHILE_CONNECTED, false), (LONG_EXPIRY, true)] {
         let grant = grant_write(
             &table,
             pool.try_lease(4096).unwrap(),
@@ -113,7 +113,7 @@ async fn seal_spares_newer_grant_with_same_key() {
             &table,
             pool.try_lease(4096).unwrap(),
             0..4096,
-            LONG,
+            LONG_EXPIRY,
             same_key,
         )
         .unwrap()
@@ -143,9 +143,15 @@ async fn closed_table_rejects_and_returns_memory() {
         table.begin_write(remote.key, remote.address, 1).err(),
         Some(OperationError::Flushed)
     );
-    let rejected = grant_write(&table, pool.try_lease(1).unwrap(), 0..1, LONG, random_key)
-        .err()
-        .unwrap();
+    let rejected = grant_write(
+        &table,
+        pool.try_lease(1).unwrap(),
+        0..1,
+        LONG_EXPIRY,
+        random_key,
+    )
+    .err()
+    .unwrap();
     assert_eq!(
         (rejected.error, rejected.buffer.len()),
         (GrantError::Disconnected, 1),
@@ -164,35 +170,35 @@ fn grants_are_capped_and_ranges_checked() {
     let outside = Range { start: 5, end: 4 };
     for range in [0..4097, 4097..4097, outside, usize::MAX..usize::MAX] {
         assert_eq!(
-            grant_read(&table, &source, range, LONG, random_key).err(),
+            grant_read(&table, &source, range, LONG_EXPIRY, random_key).err(),
             Some(GrantError::OutOfRange)
         );
     }
-    let held: Vec<_> = (0..GRANTS_MAX)
-        .map(|_| grant_read(&table, &source, 0..1, LONG, random_key).unwrap())
+    let grants: Vec<_> = (0..GRANTS_MAX)
+        .map(|_| grant_read(&table, &source, 0..1, LONG_EXPIRY, random_key).unwrap())
         .collect();
     assert_eq!(
-        grant_read(&table, &source, 0..1, LONG, random_key).err(),
+        grant_read(&table, &source, 0..1, LONG_EXPIRY, random_key).err(),
         Some(GrantError::TooMany)
     );
     let mut buffer = pool.try_lease(100).unwrap();
     buffer.fill(7);
-    let rejected = grant_write(&table, buffer, 0..100, LONG, random_key)
+    let rejected = grant_write(&table, buffer, 0..100, LONG_EXPIRY, random_key)
         .err()
         .unwrap();
     assert_eq!(
         (rejected.error, &rejected.buffer[..]),
         (GrantError::TooMany, &[7; 100][..])
     );
-    let rejected = grant_write(&table, rejected.buffer, 0..101, LONG, random_key)
+    let rejected = grant_write(&table, rejected.buffer, 0..101, LONG_EXPIRY, random_key)
         .err()
         .unwrap();
     assert_eq!(
         (rejected.error, &rejected.buffer[..]),
         (GrantError::OutOfRange, &[7; 100][..])
     );
-    drop(held);
-    assert!(grant_read(&table, &source, 0..1, LONG, random_key).is_ok());
+    drop(grants);
+    assert!(grant_read(&table, &source, 0..1, LONG_EXPIRY, random_key).is_ok());
 }
 
 proptest! {

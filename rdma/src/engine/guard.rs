@@ -3,7 +3,7 @@
 //!
 //! That takes a moment, so revocation is asynchronous: a callback runs when the device confirms it.
 //!
-//! Invariant: every callback passed to [`Guard::end`] is called exactly once, after the device
+//! Invariant: every callback passed to [`RevocationHandle::end`] is called exactly once, after the device
 //! rejects the key, regardless of which caller started the revocation.
 
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ pub(crate) trait Permission: Send {
 }
 
 /// A shared handle through which a `Permission` can be revoked.
-pub(super) struct Guard(Arc<Mutex<State>>);
+pub(super) struct RevocationHandle(Arc<Mutex<State>>);
 
 enum State {
     Open(Box<dyn Permission>),
@@ -29,7 +29,7 @@ enum State {
     Revoked,
 }
 
-impl Guard {
+impl RevocationHandle {
     pub(super) fn new(permission: Box<dyn Permission>) -> Self {
         Self(Arc::new(Mutex::new(State::Open(permission))))
     }
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn each_revoker_is_notified_once() {
         let (device, calls) = (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
-        let guard = Guard::new(Box::new(SlowDevice(device.clone())));
+        let guard = RevocationHandle::new(Box::new(SlowDevice(device.clone())));
         let revoke = || {
             let calls = calls.clone();
             guard.end(Box::new(move || _ = calls.fetch_add(1, Ordering::Relaxed)));

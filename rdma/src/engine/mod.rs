@@ -59,7 +59,7 @@ impl QueuePair {
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,
-        oldest: OperationError,
+        oldest_operation_error: OperationError,
     ) -> Option<Vec<send_queue::Operation>> {
         {
             let mut error = self.error.lock();
@@ -69,7 +69,7 @@ impl QueuePair {
             *error = Some(reason);
         }
         self.grants.close();
-        let held = self.sends.fail(oldest);
+        let pending_operations = self.sends.fail(oldest_operation_error);
         self.receives.close(reason);
         self.failed.notify_waiters();
         if reason == ConnectionError::Closed || reason == ConnectionError::PeerClosed {
@@ -77,12 +77,12 @@ impl QueuePair {
         } else {
             tracing::info!(connection = self.id, %reason, "fabric connection failed");
         }
-        Some(held)
+        Some(pending_operations)
     }
 
     /// Returns the payload cipher of an encrypted `shm` or `verbs` connection.
     pub(crate) fn payload_cipher(&self) -> Option<&PayloadCipher> {
-        self.protection.get()?.payloads.as_ref()
+        self.protection.get()?.payload_cipher.as_ref()
     }
 
     /// Longest message that the peer may send.

@@ -188,23 +188,23 @@ impl SendQueue {
 
     /// Fails the oldest operation with `oldest`, flushes the rest, and returns them all with their
     /// memory.
-    pub(crate) fn fail(&self, oldest: OperationError) -> Vec<Operation> {
+    pub(crate) fn fail(&self, oldest_operation_error: OperationError) -> Vec<Operation> {
         let pending = {
             let mut state = self.state.lock();
             state.failed = true;
             std::mem::take(&mut state.pending)
         };
         self.permits.close();
-        let mut error = oldest;
-        let mut held = Vec::with_capacity(pending.len());
+        let mut error = oldest_operation_error;
+        let mut operations = Vec::with_capacity(pending.len());
         for entry in pending {
             let reported = !matches!(entry.done, Completer::ByNext);
-            held.push(entry.fail(error));
+            operations.push(entry.fail(error));
             if reported {
                 error = OperationError::Flushed;
             }
         }
-        held
+        operations
     }
 
     /// Returns how long the oldest operation has been seen at the head of the queue. Time spent
@@ -213,12 +213,12 @@ impl SendQueue {
     pub(crate) fn oldest_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let (oldest, now) = (state.pending.front()?.sequence, Instant::now());
-        let since = state
+        let at_head_since = state
             .oldest
             .filter(|(known, _)| *known == oldest)
-            .map_or(now, |(_, since)| since);
-        state.oldest = Some((oldest, since));
-        Some(now - since)
+            .map_or(now, |(_, at_head_since)| at_head_since);
+        state.oldest = Some((oldest, at_head_since));
+        Some(now - at_head_since)
     }
 }
 
@@ -247,7 +247,7 @@ impl SendState {
     pub(crate) fn push(
         &mut self,
         operation: Operation,
-        done: Completer,
+        completer: Completer,
     ) -> Result<u64, OperationError> {
         if self.failed {
             return Err(OperationError::Flushed);
@@ -257,7 +257,7 @@ impl SendState {
         self.pending.push_back(PendingOperation {
             sequence,
             operation,
-            done,
+            done: completer,
             ring_end: None,
         });
         Ok(sequence)

@@ -16,7 +16,7 @@ pub struct UnauthenticatedPeers {
 
 #[derive(Default)]
 struct State {
-    next: u64,
+    next_number: u64,
     /// Ordered by last activity, oldest first.
     peers: BTreeMap<u64, Arc<Notify>>,
 }
@@ -58,8 +58,8 @@ impl UnauthenticatedPeers {
 impl State {
     /// Registers a peer as the most recently active, and returns its number.
     fn add(&mut self, peer: Arc<Notify>) -> u64 {
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_number;
+        self.next_number += 1;
         self.peers.insert(number, peer);
         number
     }
@@ -78,7 +78,7 @@ impl UnauthenticatedPeer {
     pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            done = future => Some(done),
+            output = future => Some(output),
             () = self.evicted.notified() => None,
         }
     }

@@ -33,7 +33,7 @@ use std::time::Instant;
 
 /// Base of adopted memory in the address space that peers see: beyond any pool, and not a real
 /// address. Peers tell regions apart by their grants' keys.
-const OFFSET: usize = 1 << 45;
+const ADOPTED_MEMORY_BASE: usize = 1 << 45;
 /// Devices require an I/O address to have the same page offset as the real address, also for huge
 /// pages.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
@@ -77,7 +77,7 @@ pub(crate) struct DmaBuf {
 pub(crate) struct AdoptedMemory {
     /// Must be dropped before the memory.
     #[cfg(feature = "verbs")]
-    pub(crate) registered: Mutex<Registrations>,
+    pub(crate) registrations: Mutex<Registrations>,
     /// The domain's pool.
     pub(super) pool: Arc<PagePool>,
     /// For device memory, this is a device address and is never dereferenced.
@@ -123,7 +123,7 @@ impl AdoptedMemory {
         pool.host.record_adopted(bytes);
         Arc::new(Self {
             #[cfg(feature = "verbs")]
-            registered: Mutex::default(),
+            registrations: Mutex::default(),
             pool,
             start,
             bytes,
@@ -139,7 +139,7 @@ impl AdoptedMemory {
 
     /// Returns the memory's offset in the address space that peers see.
     pub(crate) fn offset(&self) -> usize {
-        OFFSET + self.start.as_ptr() as usize % HUGE_PAGE_BYTES
+        ADOPTED_MEMORY_BASE + self.start.as_ptr() as usize % HUGE_PAGE_BYTES
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -157,7 +157,7 @@ impl AdoptedMemory {
     }
 
     #[cfg(feature = "verbs")]
-    pub(crate) fn counts(&self) -> &AtomicHostCounters {
+    pub(crate) fn counters(&self) -> &AtomicHostCounters {
         &self.pool.host
     }
 }

@@ -65,7 +65,9 @@ impl Mapping {
         partitions: &[NumaPartition],
     ) -> io::Result<Self> {
         let mapping = Self::create_large(name, bytes)?;
-        partitions.iter().for_each(|part| mapping.prefer_node(part));
+        partitions
+            .iter()
+            .for_each(|partition| mapping.prefer_node(partition));
         Ok(mapping)
     }
 
@@ -94,7 +96,9 @@ impl Mapping {
         if !mapping.is_sealed() {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        partitions.iter().for_each(|part| mapping.prefer_node(part));
+        partitions
+            .iter()
+            .for_each(|partition| mapping.prefer_node(partition));
         mapping.populate()?;
         Ok(mapping)
     }
@@ -162,9 +166,9 @@ impl Mapping {
     /// Requests transparent huge pages. Failure only costs performance.
     fn advise_huge_pages(&self) {
         // SAFETY: the range is this mapping, and the advice changes no contents.
-        let advised =
+        let result =
             unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxHugepage) };
-        if let Err(error) = advised {
+        if let Err(error) = result {
             tracing::debug!(%error, "failed to enable huge pages for registered memory");
         }
     }

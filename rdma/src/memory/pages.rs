@@ -59,7 +59,7 @@ struct State {
 
 struct Waiter {
     count: u32,
-    grant: oneshot::Sender<Pages>,
+    sender: oneshot::Sender<Pages>,
 }
 
 /// A run of pages with a single owner, returned to the pool on drop.
@@ -109,8 +109,8 @@ impl PagePool {
         let bytes = pages
             .checked_mul(PAGE_BYTES)
             .ok_or(io::ErrorKind::InvalidInput)?;
-        let parts = partition(count, nodes);
-        let mapping = map(bytes, &parts)?;
+        let partitions = partition(count, nodes);
+        let mapping = map(bytes, &partitions)?;
         let state = Mutex::new(State {
             allocator: Allocator::new(count),
             waiters: VecDeque::new(),
@@ -118,7 +118,7 @@ impl PagePool {
         let (has_waiters, reclaim) = (AtomicBool::new(false), OnceLock::new());
         Ok(Arc::new(Self {
             mapping,
-            partitions: parts,
+            partitions,
             state,
             has_waiters,
             reclaim,
@@ -128,19 +128,23 @@ impl PagePool {
 
     /// Leases `count` pages if they are free and no other lease is waiting. Prefers the NUMA node
     /// `near`, or else the caller's.
-    pub(super) fn try_lease(self: &Arc<Self>, count: u32, near: Option<usize>) -> Option<Pages> {
-        self.try_allocate(count, near).or_else(|| {
+    pub(super) fn try_lease(
+        self: &Arc<Self>,
+        count: u32,
+        numa_node: Option<usize>,
+    ) -> Option<Pages> {
+        self.try_allocate(count, numa_node).or_else(|| {
             self.reclaim();
-            self.try_allocate(count, near)
+            self.try_allocate(count, numa_node)
         })
     }
 
-    fn try_allocate(self: &Arc<Self>, count: u32, near: Option<usize>) -> Option<Pages> {
+    fn try_allocate(self: &Arc<Self>, count: u32, numa_node: Option<usize>) -> Option<Pages> {
         let mut state = self.state.lock();
         if !state.waiters.is_empty() {
             return None;
         }
-        let first = self.allocate(&mut state, count, near)?;
+        let first = self.allocate(&mut state, count, numa_node)?;
         Some(Pages {
             pool: self.clone(),
             first,
@@ -148,18 +152,18 @@ impl PagePool {
         })
     }
 
-    fn allocate(&self, state: &mut State, count: u32, near: Option<usize>) -> Option<u32> {
+    fn allocate(&self, state: &mut State, count: u32, numa_node: Option<usize>) -> Option<u32> {
         let preferred = self
-            .preferred_partition(near)
+            .preferred_partition(numa_node)
             .and_then(|part| state.allocator.allocate_within(count, &part.pages));
         preferred.or_else(|| state.allocator.allocate(count))
     }
 
-    fn preferred_partition(&self, near: Option<usize>) -> Option<&NumaPartition> {
+    fn preferred_partition(&self, numa_node: Option<usize>) -> Option<&NumaPartition> {
         if self.partitions.len() < 2 {
             return None;
         }
-        let node = near.or_else(|| Numa::for_process().current())?;
+        let node = numa_node.or_else(|| Numa::for_process().current())?;
         self.partitions.iter().find(|part| part.node == node)
     }
 
@@ -168,12 +172,12 @@ impl PagePool {
     pub(super) async fn lease(
         self: &Arc<Self>,
         count: u32,
-        near: Option<usize>,
+        numa_node: Option<usize>,
     ) -> Result<Pages, LeaseError> {
-        let granted = {
+        let receiver = {
             let mut state = self.state.lock();
             if state.waiters.is_empty()
-                && let Some(first) = self.allocate(&mut state, count, near)
+                && let Some(first) = self.allocate(&mut state, count, numa_node)
             {
                 return Ok(Pages {
                     pool: self.clone(),
@@ -184,20 +188,23 @@ impl PagePool {
             if state.waiters.len() >= WAITERS_MAX {
                 return Err(LeaseError::Overloaded);
             }
-            let (grant, granted) = oneshot::channel();
-            state.waiters.push_back(Waiter { count, grant });
+            let (grant, receiver) = oneshot::channel();
+            state.waiters.push_back(Waiter {
+                count,
+                sender: grant,
+            });
             self.has_waiters.store(true, Ordering::Release);
-            granted
+            receiver
         };
         let mut guard = WaitGuard {
             pool: self,
-            granted: Some(granted),
+            receiver: Some(receiver),
         };
         self.reclaim();
-        match guard.granted.as_mut() {
+        match guard.receiver.as_mut() {
             // The sender is never dropped unused: it is in the queue of a pool that `self` keeps
             // alive.
-            Some(granted) => granted.await.map_err(|_| LeaseError::Overloaded),
+            Some(receiver) => receiver.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
         }
     }
@@ -238,13 +245,13 @@ impl PagePool {
     fn take_served(self: &Arc<Self>, state: &mut State) -> Vec<(oneshot::Sender<Pages>, Pages)> {
         let mut served = Vec::new();
         while let Some(waiter) = state.waiters.pop_front() {
-            if waiter.grant.is_closed() {
+            if waiter.sender.is_closed() {
                 continue;
             }
             match state.allocator.allocate(waiter.count) {
                 Some(first) => {
                     served.push((
-                        waiter.grant,
+                        waiter.sender,
                         Pages {
                             pool: self.clone(),
                             first,
@@ -275,12 +282,12 @@ fn wake_waiters(served: Vec<(oneshot::Sender<Pages>, Pages)>) {
 /// A position in the wait queue. Dropping it may unblock the waiters behind it.
 struct WaitGuard<'a> {
     pool: &'a Arc<PagePool>,
-    granted: Option<oneshot::Receiver<Pages>>,
+    receiver: Option<oneshot::Receiver<Pages>>,
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        drop(self.granted.take());
+        drop(self.receiver.take());
         let served = self.pool.take_served(&mut self.pool.state.lock());
         wake_waiters(served);
     }

@@ -29,8 +29,8 @@ impl Pool {
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::with_partitions(bytes, nodes, |bytes, parts| {
-            Mapping::create_near(name, bytes, parts)
+        Self::with_partitions(bytes, nodes, |bytes, partitions| {
+            Mapping::create_near(name, bytes, partitions)
         })
     }
 
@@ -42,8 +42,8 @@ impl Pool {
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::with_partitions(bytes, nodes, |bytes, parts| {
-            Mapping::create_for_devices(name, bytes, parts)
+        Self::with_partitions(bytes, nodes, |bytes, partitions| {
+            Mapping::create_for_devices(name, bytes, partitions)
         })
     }
 
@@ -183,14 +183,14 @@ mod tests {
     #[tokio::test]
     async fn cancelled_lease_unblocks_later_waiters() {
         let pool = Pool::create("test", 2 * PAGE_BYTES).unwrap();
-        let held = pool.lease(1).await.unwrap();
+        let buffers = pool.lease(1).await.unwrap();
         let mut large = Box::pin(pool.lease(2 * PAGE_BYTES));
         assert!(timeout(SHORT_WAIT, &mut large).await.is_err());
         let mut small = Box::pin(pool.lease(1));
         assert!(timeout(SHORT_WAIT, &mut small).await.is_err());
         drop(large);
         drop(timeout(SHORT_WAIT, small).await.unwrap().unwrap());
-        drop(held);
+        drop(buffers);
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
@@ -200,14 +200,14 @@ mod tests {
         const PART_BYTES: usize = 2 << 20;
         let pool = Pool::create_near("test", 2 * PART_BYTES, [0, 1]).unwrap();
         let (first, second) = (pool.near(Some(0)), pool.near(Some(1)));
-        let mut held = Vec::new();
+        let mut buffers = Vec::new();
         for (near, expected) in [(&second, 1), (&first, 0), (&second, 1), (&second, 0)] {
             let buffer = near.lease(PART_BYTES / 2).await.unwrap();
             assert_eq!(buffer.pool_offset() / PART_BYTES, expected);
-            held.push(buffer);
+            buffers.push(buffer);
         }
         assert_eq!(pool.free_bytes(), 0);
-        drop(held);
+        drop(buffers);
         assert_eq!(
             second.try_lease(2 * PART_BYTES).unwrap().len(),
             2 * PART_BYTES,
@@ -219,8 +219,8 @@ mod tests {
     async fn oversized_lease_fails_immediately() {
         let pool = Pool::create("test", 1).unwrap();
         assert_eq!(pool.capacity_bytes(), PAGE_BYTES);
-        let rejected = pool.lease(PAGE_BYTES + 1).await.unwrap_err();
-        assert!(matches!(rejected, LeaseError::LargerThanPool { .. }) && !rejected.is_retryable());
+        let error = pool.lease(PAGE_BYTES + 1).await.unwrap_err();
+        assert!(matches!(error, LeaseError::LargerThanPool { .. }) && !error.is_retryable());
     }
 
     #[tokio::test]

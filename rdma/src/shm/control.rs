@@ -117,9 +117,9 @@ impl PeerControl {
     }
 
     /// Copies bytes out of the ring, reading each only once.
-    pub(super) fn read_ring(&self, position: u64, into: &mut [u8]) {
+    pub(super) fn read_ring(&self, position: u64, buffer: &mut [u8]) {
         let start = position % RING_BYTES;
-        let (head, tail) = into.split_at_mut(into.len().min((RING_BYTES - start) as usize));
+        let (head, tail) = buffer.split_at_mut(buffer.len().min((RING_BYTES - start) as usize));
         self.mapping.copy_out(RING_OFFSET as u64 + start, head);
         self.mapping.copy_out(RING_OFFSET as u64, tail);
     }

@@ -33,8 +33,8 @@ impl ShmLink {
         let needs_wakeup = {
             let mut state = self.queue_pair.sends.lock();
             let mut ring = self.ring.lock();
-            for (operation, done) in chain {
-                posted = state.push(operation, done)?;
+            for (operation, completer) in chain {
+                posted = state.push(operation, completer)?;
                 ring.backlog += 1;
             }
             self.place(&mut state, &mut ring);
@@ -55,7 +55,7 @@ impl ShmLink {
         } else {
             sequence
         };
-        self.own.store_max(ControlWord::Awaited, sequence);
+        self.own_control.store_max(ControlWord::Awaited, sequence);
         // Either the peer sees the request when it completes the operation, or we see the
         // completion.
         fence(Ordering::SeqCst);
@@ -116,7 +116,8 @@ impl ShmLink {
                     return Err(OperationError::RemoteOperation);
                 }
                 ring.reads_done += 1;
-                self.own.store(ControlWord::ReadsDone, ring.reads_done);
+                self.own_control
+                    .store(ControlWord::ReadsDone, ring.reads_done);
             }
             ring.freed = front.ring_end.unwrap_or(ring.freed);
             front.succeed();
@@ -130,24 +131,25 @@ impl ShmLink {
     fn place(&self, state: &mut SendState, ring: &mut Ring) {
         let first = state.pending.len().saturating_sub(ring.backlog);
         for entry in state.pending.range_mut(first..) {
-            let (descriptor, message) = describe(entry);
+            let (descriptor, message) = to_descriptor(entry);
             let end = ring.produced + descriptor.ring_bytes();
             if end - ring.freed > RING_BYTES {
                 break;
             }
-            self.own.write_ring(ring.produced, &descriptor.encode());
-            self.own
+            self.own_control
+                .write_ring(ring.produced, &descriptor.encode());
+            self.own_control
                 .write_ring(ring.produced + DESCRIPTOR_BYTES as u64, message);
             ring.produced = end;
             ring.newest = entry.sequence;
             ring.backlog -= 1;
             entry.ring_end = Some(end);
         }
-        self.own.store(ControlWord::Produced, ring.produced);
+        self.own_control.store(ControlWord::Produced, ring.produced);
     }
 }
 
-fn describe(entry: &PendingOperation) -> (Descriptor, &[u8]) {
+fn to_descriptor(entry: &PendingOperation) -> (Descriptor, &[u8]) {
     match &entry.operation {
         Operation::Write {
             source,

@@ -58,7 +58,7 @@ use tokio::sync::Notify;
 pub(crate) struct ShmLink {
     pub(crate) queue_pair: QueuePair,
     pub(crate) shutdown: ShutdownSignal,
-    own: OwnControl,
+    own_control: OwnControl,
     peer: PeerControl,
     peer_pool: PeerMapping,
     /// Wakes us.
@@ -91,7 +91,7 @@ impl ShmLink {
         let link = Arc::new(Self {
             queue_pair,
             shutdown: ShutdownSignal::default(),
-            own,
+            own_control: own,
             peer: control,
             peer_pool: pool,
             wake_event,
@@ -112,13 +112,14 @@ impl ShmLink {
 
     /// Enters the error state. The buffers of outstanding WRITEs are quarantined until the reactor
     /// knows that the peer has stopped.
-    pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
-        let Some(mut quarantined) = self.queue_pair.fail(reason, oldest) else {
+    pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
+        let Some(mut quarantined) = self.queue_pair.fail(reason, oldest_operation_error) else {
             return;
         };
         quarantined.retain(|operation| matches!(operation, Operation::Write { .. }));
         self.quarantine.lock().extend(quarantined);
-        self.own.store(ControlWord::Closed, control::CLOSING);
+        self.own_control
+            .store(ControlWord::Closed, control::CLOSING);
         self.doorbell.ring_always();
         self.failed.notify_one();
     }

@@ -67,12 +67,12 @@ impl PeerMapping {
     /// Copies a range out, or returns `false` if it is out of bounds. The copy is not atomic: a
     /// peer that writes concurrently gets a mix of old and new bytes, which corrupts only its own
     /// data.
-    pub(super) fn copy_out(&self, offset: u64, into: &mut [u8]) -> bool {
+    pub(super) fn copy_out(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let Ok(offset) = usize::try_from(offset) else {
             return false;
         };
         if offset
-            .checked_add(into.len())
+            .checked_add(buffer.len())
             .is_none_or(|end| end > self.bytes)
         {
             return false;
@@ -84,11 +84,11 @@ impl PeerMapping {
         unsafe {
             std::ptr::copy_nonoverlapping(
                 self.base.as_ptr().add(offset),
-                into.as_mut_ptr(),
-                into.len(),
+                buffer.as_mut_ptr(),
+                buffer.len(),
             );
         };
-        let copied = self.copied.fetch_add(into.len(), Ordering::Relaxed);
+        let copied = self.copied.fetch_add(buffer.len(), Ordering::Relaxed);
         if copied >= RESIDENT_BYTES_MAX {
             self.copied.store(0, Ordering::Relaxed);
             self.release_pages();
@@ -99,9 +99,9 @@ impl PeerMapping {
     fn release_pages(&self) {
         // SAFETY: the range is this mapping. It is shared and read-only: dropping its pages loses
         // nothing, the next access maps them again.
-        let advised =
+        let result =
             unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxDontNeed) };
-        if let Err(error) = advised {
+        if let Err(error) = result {
             tracing::debug!(%error, "failed to release a peer's pages");
         }
     }
@@ -157,9 +157,9 @@ mod tests {
         const BYTES: usize = 64 << 20;
         let sealed = Mapping::create("test", BYTES).unwrap();
         let peer = PeerMapping::map(sealed.file(), BYTES).unwrap();
-        let mut into = vec![0; 1 << 20];
-        for offset in (0..BYTES).step_by(into.len()) {
-            assert!(peer.copy_out(offset as u64, &mut into));
+        let mut buffer = vec![0; 1 << 20];
+        for offset in (0..BYTES).step_by(buffer.len()) {
+            assert!(peer.copy_out(offset as u64, &mut buffer));
         }
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let base = format!("{:x}-", peer.base().as_ptr() as usize);

@@ -71,25 +71,26 @@ impl<'a> Reactor<'a> {
         // Load this before the ring, so that everything the peer posted before it closed or died is
         // executed.
         let closed = link.peer.load(ControlWord::Closed);
-        let gone = self.peer_gone;
+        let is_peer_gone = self.peer_gone;
         let incoming = self.process_ring().await;
         self.notify_peer();
         if let Err(error) = incoming
             && error != OperationError::Flushed
         {
-            link.own.store(ControlWord::Status, u64::from(error.code()));
+            link.own_control
+                .store(ControlWord::Status, u64::from(error.code()));
             link.fail(ConnectionError::Rejected(error), OperationError::Flushed);
         }
         link.drain();
         self.unpin();
         if closed != 0 {
             link.fail(ConnectionError::PeerClosed, OperationError::Flushed);
-        } else if gone {
+        } else if is_peer_gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
         // Stop only once `fail` has finished, on any thread: until then a READ may still be
         // copying.
-        link.own.load(ControlWord::Closed) >= CLOSING
+        link.own_control.load(ControlWord::Closed) >= CLOSING
     }
 
     /// Executes all operations in the peer's ring.
@@ -108,7 +109,9 @@ impl<'a> Reactor<'a> {
                 }
                 self.execute_next(produced - self.consumed).await?;
                 self.completed += 1;
-                self.link.own.store(ControlWord::Completed, self.completed);
+                self.link
+                    .own_control
+                    .store(ControlWord::Completed, self.completed);
                 self.copied += OPERATION_BYTES;
                 if self.copied >= YIELD_BYTES {
                     self.copied = 0;
@@ -226,13 +229,14 @@ impl<'a> Reactor<'a> {
         tokio::pin!(space);
         loop {
             self.sleeps += 2;
-            link.own.store(ControlWord::Sleeping, self.sleeps - 1);
+            link.own_control
+                .store(ControlWord::Sleeping, self.sleeps - 1);
             fence(Ordering::SeqCst);
             link.drain();
             self.unpin();
             tokio::select! {
                 space = &mut space => {
-                    link.own.store(ControlWord::Sleeping, self.sleeps);
+                    link.own_control.store(ControlWord::Sleeping, self.sleeps);
                     return space;
                 }
                 () = link.wake_event.wait() => {}
@@ -254,8 +258,8 @@ impl<'a> Reactor<'a> {
 
     /// Releases the READ sources that the peer has copied.
     fn unpin(&mut self) {
-        let done = self.link.peer.load(ControlWord::ReadsDone);
-        while self.unpinned < done && self.pinned.pop_front().is_some() {
+        let reads_done = self.link.peer.load(ControlWord::ReadsDone);
+        while self.unpinned < reads_done && self.pinned.pop_front().is_some() {
             self.unpinned += 1;
         }
     }
@@ -273,11 +277,12 @@ impl<'a> Reactor<'a> {
 
     async fn sleep(&mut self) {
         let link = self.link;
-        if self.poll().await {
+        if self.spin_for_work().await {
             return;
         }
         self.sleeps += 2;
-        link.own.store(ControlWord::Sleeping, self.sleeps - 1);
+        link.own_control
+            .store(ControlWord::Sleeping, self.sleeps - 1);
         fence(Ordering::SeqCst);
         if !self.has_work() {
             tokio::select! {
@@ -286,11 +291,11 @@ impl<'a> Reactor<'a> {
                 () = wait_for_hangup(link) => self.peer_gone = true,
             }
         }
-        link.own.store(ControlWord::Sleeping, self.sleeps);
+        link.own_control.store(ControlWord::Sleeping, self.sleeps);
     }
 
     /// Spins for the configured time, and returns whether work arrived.
-    async fn poll(&self) -> bool {
+    async fn spin_for_work(&self) -> bool {
         let spin = self.link.queue_pair.tunables.spin;
         if spin.is_zero() {
             return false;
@@ -312,7 +317,7 @@ impl<'a> Reactor<'a> {
     /// stopped or died.
     async fn stop(&mut self) {
         let link = self.link;
-        link.own.store(ControlWord::Closed, STOPPED);
+        link.own_control.store(ControlWord::Closed, STOPPED);
         // Few wake-ups remain, so ring unconditionally and stop announcing sleeps.
         link.doorbell.ring_always();
         while !self.peer_gone && link.peer.load(ControlWord::Closed) != STOPPED {

@@ -41,7 +41,7 @@ pub(super) struct Peer {
 /// empty after each boot.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    if std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
+    if std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
         match std::os::unix::net::UnixStream::connect(path) {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 std::fs::remove_file(path)?;
@@ -81,8 +81,8 @@ pub(crate) async fn connect(
         .protection(&mut socket, offer, response.encrypts(offer)?)
         .await?;
     let peer = map_exports(&response, exports)?;
-    let pair = local.queue_pair(response.private_data, protection);
-    Ok(ShmLink::start(pair, own, wake_event, peer, socket))
+    let queue_pair = local.queue_pair(response.private_data, protection);
+    Ok(ShmLink::start(queue_pair, own, wake_event, peer, socket))
 }
 
 pub(crate) async fn accept(
@@ -130,8 +130,8 @@ pub(crate) async fn accept(
     )
     .await?;
     let protection = session.protection(&mut socket, offer, encrypts).await?;
-    let pair = local.queue_pair(request.private_data, protection);
-    Ok(ShmLink::start(pair, own, wake_event, peer, socket))
+    let queue_pair = local.queue_pair(request.private_data, protection);
+    Ok(ShmLink::start(queue_pair, own, wake_event, peer, socket))
 }
 
 pub(crate) async fn read_request(

@@ -209,7 +209,7 @@ async fn each_violation_has_its_own_error() {
 #[tokio::test]
 async fn source_beyond_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
-    for (offset, good) in [
+    for (offset, is_valid) in [
         (0, true),
         ((1 << 16) - 64, true),
         ((1 << 16) - 63, false),
@@ -244,7 +244,7 @@ async fn source_beyond_pool_is_rejected() {
         let received = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv())
             .await
             .unwrap();
-        assert_eq!(received.is_ok(), good, "offset {offset}");
+        assert_eq!(received.is_ok(), is_valid, "offset {offset}");
     }
 }
 
@@ -269,7 +269,7 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
     assert_eq!(posted.await, Err(OperationError::Flushed));
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(pool.free_bytes(), 0);
-    assert_eq!(peer.link.own.load(ControlWord::Closed), STOPPED);
+    assert_eq!(peer.link.own_control.load(ControlWord::Closed), STOPPED);
     peer.control.store(ControlWord::Closed, STOPPED);
     peer.wake();
     tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
@@ -324,7 +324,7 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
     peer.control
         .store(ControlWord::Produced, 2 * descriptor.ring_bytes());
     peer.wake();
-    while peer.link.own.load(ControlWord::Completed) < 2 {
+    while peer.link.own_control.load(ControlWord::Completed) < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     peer.control.store(ControlWord::Completed, 0);
@@ -333,5 +333,5 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
     // On a single thread, a busy-looping reactor would keep the timer from firing.
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(peer.connection.is_connected());
-    assert_eq!(peer.link.own.load(ControlWord::Sleeping) & 1, 1);
+    assert_eq!(peer.link.own_control.load(ControlWord::Sleeping) & 1, 1);
 }

@@ -64,10 +64,10 @@ impl TcpLink {
             stream,
             outbox,
         });
-        let running = link.clone();
+        let task_link = link.clone();
         tokio::spawn(async move {
-            tokio::join!(reader::run(&running, opener), writer::run(&running));
-            running.shutdown.set();
+            tokio::join!(reader::run(&task_link, opener), writer::run(&task_link));
+            task_link.shutdown.set();
         });
         link
     }
@@ -81,10 +81,10 @@ impl TcpLink {
         let mut posted = 0;
         {
             let mut state = self.queue_pair.sends.lock();
-            for (operation, done) in chain {
+            for (operation, completer) in chain {
                 let sequence = state.posted + 1;
                 let (frame, payload) = request_frame(sequence, &operation);
-                posted = state.push(operation, done)?;
+                posted = state.push(operation, completer)?;
                 self.outbox.push(frame, payload);
             }
         }
@@ -100,13 +100,13 @@ impl TcpLink {
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,
-        oldest: OperationError,
+        oldest_operation_error: OperationError,
         last: Option<Frame>,
     ) {
         // A TCP peer never reads our memory, so the buffers are freed immediately, except for a
         // partly written frame's.
-        if let Some(held) = self.queue_pair.fail(reason, oldest) {
-            drop(held);
+        if let Some(pending_buffers) = self.queue_pair.fail(reason, oldest_operation_error) {
+            drop(pending_buffers);
             self.outbox.finish(last.unwrap_or(Frame::Bye));
             self.flush();
             self.outbox.wake();

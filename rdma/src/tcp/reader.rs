@@ -109,11 +109,11 @@ impl<'a> Reader<'a> {
 
     /// Reads and handles one frame.
     async fn step(&mut self) -> Result<(), StopReason> {
-        let head = self.read_header().await?;
+        let header = self.read_header().await?;
         self.maybe_yield(FRAME_BYTES).await;
         let violation =
             StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation);
-        match Frame::decode(&head).ok_or(violation)? {
+        match Frame::decode(&header).ok_or(violation)? {
             Frame::Write {
                 sequence,
                 key,
@@ -157,14 +157,14 @@ impl<'a> Reader<'a> {
             }
             Frame::ReadData { sequence, bytes } => self.read_data(sequence, bytes).await?,
             Frame::Reject { sequence, code } => {
-                let before = sequence
+                let previous_sequence = sequence
                     .checked_sub(1)
                     .ok_or(StopReason::RejectedByPeer(OperationError::RemoteOperation))?;
                 self.link.outbox.wait_for_write();
                 self.link
                     .queue_pair
                     .sends
-                    .complete_through(before)
+                    .complete_through(previous_sequence)
                     .map_err(StopReason::RejectedByPeer)?;
                 return Err(StopReason::RejectedByPeer(OperationError::from_code(code)));
             }
@@ -280,7 +280,7 @@ impl<'a> Reader<'a> {
         let message = match self
             .input
             .get(self.start..self.end)
-            .and_then(|ready| ready.get(..bytes))
+            .and_then(|buffered| buffered.get(..bytes))
         {
             Some(whole) => {
                 let message = Bytes::copy_from_slice(whole);
@@ -315,11 +315,11 @@ impl<'a> Reader<'a> {
     /// Receives the data for our oldest outstanding operation, which must be a READ of that length.
     async fn read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
         let violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
-        let before = sequence.checked_sub(1).ok_or_else(violation)?;
+        let previous_sequence = sequence.checked_sub(1).ok_or_else(violation)?;
         self.link.outbox.wait_for_write();
         let sends = &self.link.queue_pair.sends;
         sends
-            .complete_through(before)
+            .complete_through(previous_sequence)
             .map_err(StopReason::RejectedByPeer)?;
         let front = {
             let mut state = sends.lock();
@@ -347,10 +347,10 @@ impl<'a> Reader<'a> {
 
     async fn read_header(&mut self) -> Result<[u8; HEADER_BYTES], StopReason> {
         loop {
-            let ready = self.input.get(self.start..self.end).unwrap_or_default();
-            if let Some(head) = ready.first_chunk::<HEADER_BYTES>() {
+            let buffered = self.input.get(self.start..self.end).unwrap_or_default();
+            if let Some(header) = buffered.first_chunk::<HEADER_BYTES>() {
                 self.start += HEADER_BYTES;
-                return Ok(*head);
+                return Ok(*header);
             }
             self.input.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
@@ -384,10 +384,10 @@ impl<'a> Reader<'a> {
     }
 
     fn take_buffered(&mut self, into: &mut [u8]) -> usize {
-        let ready = self.input.get(self.start..self.end).unwrap_or_default();
-        let bytes = ready.len().min(into.len());
-        if let (Some(into), Some(ready)) = (into.get_mut(..bytes), ready.get(..bytes)) {
-            into.copy_from_slice(ready);
+        let buffered = self.input.get(self.start..self.end).unwrap_or_default();
+        let bytes = buffered.len().min(into.len());
+        if let (Some(into), Some(buffered)) = (into.get_mut(..bytes), buffered.get(..bytes)) {
+            into.copy_from_slice(buffered);
         }
         self.start += bytes;
         bytes

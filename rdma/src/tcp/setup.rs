@@ -126,7 +126,7 @@ fn start(
     let protection = Protection {
         binding,
         is_preferred: offer >= EncryptionOffer::Preferred,
-        payloads: None,
+        payload_cipher: None,
     };
     TcpLink::start(
         local.queue_pair(peer_private_data, protection),

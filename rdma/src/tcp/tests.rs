@@ -62,12 +62,12 @@ impl MaliciousPeer {
     }
 
     async fn receive(&mut self) -> Frame {
-        let mut head = [0; HEADER_BYTES];
-        timeout(TIMEOUT, self.stream.read_exact(&mut head))
+        let mut header = [0; HEADER_BYTES];
+        timeout(TIMEOUT, self.stream.read_exact(&mut header))
             .await
             .unwrap()
             .unwrap();
-        Frame::decode(&head).unwrap()
+        Frame::decode(&header).unwrap()
     }
 }
 

@@ -29,7 +29,7 @@ const LINGER: Duration = Duration::from_secs(2);
 
 pub(super) struct Outbox {
     state: Mutex<State>,
-    work: Notify,
+    writer_wakeup: Notify,
 }
 
 #[derive(Default)]
@@ -89,7 +89,7 @@ impl Outbox {
                 sealed,
                 ..State::default()
             }),
-            work: Notify::new(),
+            writer_wakeup: Notify::new(),
         }
     }
 
@@ -151,7 +151,7 @@ impl Outbox {
     }
 
     pub(super) fn wake(&self) {
-        self.work.notify_one();
+        self.writer_wakeup.notify_one();
     }
 
     /// Writes as much as the socket accepts now. The reader reports a broken stream.
@@ -159,7 +159,7 @@ impl Outbox {
         let mut state = self.state.lock();
         if !state.blocked && state.write(stream) == Progress::Blocked {
             state.blocked = true;
-            self.work.notify_one();
+            self.writer_wakeup.notify_one();
         }
     }
 }
@@ -282,11 +282,11 @@ pub(super) async fn run(link: &TcpLink) {
     // Wait for the last frame to be queued, not for the error state, which is entered slightly
     // earlier.
     while !outbox.is_finished() {
-        outbox.work.notified().await;
+        outbox.writer_wakeup.notified().await;
         while !outbox.is_finished() && !outbox.resume(&link.stream) {
             tokio::select! {
                 writable = link.stream.writable() => if writable.is_err() { break },
-                () = outbox.work.notified() => {}
+                () = outbox.writer_wakeup.notified() => {}
             }
         }
     }

@@ -198,10 +198,14 @@ impl Cm {
     /// class, since it takes its route from the request (see `cma_resolve_iboe_route` and
     /// `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet manager maps the class to a
     /// service level.
-    pub(super) async fn resolve(&self, to: SocketAddr, traffic_class: u8) -> io::Result<()> {
+    pub(super) async fn resolve(
+        &self,
+        peer_address: SocketAddr,
+        traffic_class: u8,
+    ) -> io::Result<()> {
         self.set_option(OPTION_TOS, traffic_class, "traffic class");
         {
-            let mut address = socket_address(to);
+            let mut address = socket_address(peer_address);
             // SAFETY: a live id; the address is copied.
             check(unsafe {
                 rdma_resolve_addr(
@@ -320,8 +324,10 @@ pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
 
 /// Returns the local ACK timeout exponent, scaled for this machine's speed.
 pub(super) fn ack_timeout() -> u8 {
-    let slowness = Duration::from_secs(1).scaled().as_secs().max(1).ilog2() as u8;
-    ACK_TIMEOUT.saturating_add(slowness).min(ACK_TIMEOUT_MAX)
+    let scale_exponent = Duration::from_secs(1).scaled().as_secs().max(1).ilog2() as u8;
+    ACK_TIMEOUT
+        .saturating_add(scale_exponent)
+        .min(ACK_TIMEOUT_MAX)
 }
 
 fn take_event(channel: &Channel) -> io::Result<Event> {
@@ -387,7 +393,7 @@ fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
     let mut storage = unsafe { zeroed::<libc::sockaddr_storage>() };
     match address {
         SocketAddr::V4(v4) => {
-            let to = libc::sockaddr_in {
+            let sockaddr = libc::sockaddr_in {
                 sin_family: libc::AF_INET as libc::sa_family_t,
                 sin_port: v4.port().to_be(),
                 sin_addr: libc::in_addr {
@@ -396,10 +402,14 @@ fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
                 sin_zero: [0; 8],
             };
             // SAFETY: `sockaddr_storage` is large enough and aligned for every kind of address.
-            unsafe { (&raw mut storage).cast::<libc::sockaddr_in>().write(to) };
+            unsafe {
+                (&raw mut storage)
+                    .cast::<libc::sockaddr_in>()
+                    .write(sockaddr)
+            };
         }
         SocketAddr::V6(v6) => {
-            let to = libc::sockaddr_in6 {
+            let sockaddr = libc::sockaddr_in6 {
                 sin6_family: libc::AF_INET6 as libc::sa_family_t,
                 sin6_port: v6.port().to_be(),
                 sin6_flowinfo: v6.flowinfo(),
@@ -409,7 +419,11 @@ fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
                 sin6_scope_id: v6.scope_id(),
             };
             // SAFETY: as above.
-            unsafe { (&raw mut storage).cast::<libc::sockaddr_in6>().write(to) };
+            unsafe {
+                (&raw mut storage)
+                    .cast::<libc::sockaddr_in6>()
+                    .write(sockaddr)
+            };
         }
     }
     storage

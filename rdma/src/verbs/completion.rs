@@ -77,7 +77,7 @@ pub(super) struct Poller {
 pub(super) struct SharedQueue {
     pub(super) queue: CompletionQueue,
     /// Held while completions are polled and handled.
-    order: Mutex<()>,
+    poll_lock: Mutex<()>,
     reserved: Mutex<u32>,
     entries: u32,
     links: Arc<LinkTable>,
@@ -156,7 +156,7 @@ impl Poller {
         let (order, reserved, links) = (Mutex::new(()), Mutex::new(entries), self.links.clone());
         let queue = Arc::new(SharedQueue {
             queue,
-            order,
+            poll_lock: order,
             reserved,
             entries: self.entries,
             links,
@@ -239,7 +239,7 @@ async fn run(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
 impl SharedQueue {
     /// Handles up to one batch of completions, and returns their number.
     pub(super) fn poll_once(&self) -> usize {
-        let _order = self.order.lock();
+        let _guard = self.poll_lock.lock();
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
         let count = self.queue.poll(&mut completions);

@@ -72,8 +72,8 @@ impl Devices {
             spin,
             opened: Mutex::default(),
         });
-        if let [only] = &OpenDevice::all()?[..] {
-            this.device(**only)?;
+        if let [device] = &OpenDevice::all()?[..] {
+            this.device(**device)?;
         }
         Ok(this)
     }
@@ -149,7 +149,7 @@ pub(super) struct Device {
     /// On a software device, sends execute on the posting thread.
     pub(super) is_software: bool,
     /// Maximum number of outstanding READs per connection and direction.
-    pub(super) reads: u8,
+    pub(super) max_outstanding_reads: u8,
     pub(super) links: Arc<LinkTable>,
     pub(super) pool: Pool,
 }
@@ -204,7 +204,7 @@ impl Device {
             domain,
             grant_method,
             is_software,
-            reads: attributes
+            max_outstanding_reads: attributes
                 .max_qp_rd_atom
                 .min(attributes.max_qp_init_rd_atom)
                 .clamp(1, READS_MAX) as u8,
@@ -248,7 +248,7 @@ impl Device {
     }
 
     /// Allocates message memory for one connection.
-    pub(super) fn slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
+    pub(super) fn allocate_message_slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
         let mut messages = self.messages.lock();
         if messages.free.is_empty() {
             let chunk = Arc::new(MessageChunk::register(&self.domain)?);

@@ -16,10 +16,10 @@ fn resolve_register_fn() -> Option<RegisterFn> {
     static SYMBOL: OnceLock<Option<RegisterFn>> = OnceLock::new();
     *SYMBOL.get_or_init(|| {
         // SAFETY: this only looks up a symbol in the loaded libraries.
-        let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_reg_dmabuf_mr".as_ptr()) };
+        let symbol = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_reg_dmabuf_mr".as_ptr()) };
         // SAFETY: if the symbol exists, it has this type (libibverbs/verbs.h).
-        (!found.is_null())
-            .then(|| unsafe { std::mem::transmute::<*mut libc::c_void, RegisterFn>(found) })
+        (!symbol.is_null())
+            .then(|| unsafe { std::mem::transmute::<*mut libc::c_void, RegisterFn>(symbol) })
     })
 }
 
@@ -32,13 +32,13 @@ pub(super) fn register(
     address: u64,
     access: Access,
 ) -> io::Result<Region> {
-    let call = resolve_register_fn()
+    let register_fn = resolve_register_fn()
         .ok_or_else(|| io::Error::other("libibverbs is older than rdma-core 34"))?;
     let (offset, file) = (memory.offset + from as u64, memory.file.as_raw_fd());
     // SAFETY: a live domain and descriptor. The kernel checks the range, and keeps the memory as
     // long as the region.
     unsafe {
-        let region = call(
+        let region = register_fn(
             domain.as_ptr(),
             offset,
             bytes,

@@ -431,10 +431,15 @@ impl CompletionQueue {
     }
 
     /// Polls completions into `into`, and returns their number.
-    pub(super) fn poll(&self, into: &mut [ibv_wc]) -> usize {
+    pub(super) fn poll(&self, completions: &mut [ibv_wc]) -> usize {
         // SAFETY: a live queue, and `into` has space for the requested count.
-        let count =
-            unsafe { ibv_poll_cq(self.queue.as_ptr(), into.len() as i32, into.as_mut_ptr()) };
+        let count = unsafe {
+            ibv_poll_cq(
+                self.queue.as_ptr(),
+                completions.len() as i32,
+                completions.as_mut_ptr(),
+            )
+        };
         usize::try_from(count).unwrap_or(0)
     }
 }

@@ -35,13 +35,13 @@ impl Device {
         &self,
         host: &AdoptedMemory,
     ) -> io::Result<Arc<HostRegistration>> {
-        let mut registered = host.registered.lock();
+        let mut registered = host.registrations.lock();
         let mut registrations = registered
             .entries
             .iter()
             .filter_map(|entry| entry.clone().downcast::<HostRegistration>().ok());
-        if let Some(found) = registrations.find(|entry| entry.0.belongs_to(&self.domain)) {
-            return Ok(found);
+        if let Some(existing) = registrations.find(|entry| entry.0.belongs_to(&self.domain)) {
+            return Ok(existing);
         }
         if registered
             .last_failure
@@ -78,14 +78,14 @@ impl Device {
             registered.last_failure = Some(Instant::now());
         })?;
         let registration = Arc::new(HostRegistration(region));
-        host.counts().record_registration();
+        host.counters().record_registration();
         registered.entries.push(registration.clone());
         Ok(registration)
     }
 
     /// Returns the memory's local key, if it has been registered with this device.
     pub(super) fn host_key(&self, host: &AdoptedMemory) -> Option<u32> {
-        let registered = host.registered.lock();
+        let registered = host.registrations.lock();
         let mut registrations = registered
             .entries
             .iter()

@@ -119,10 +119,10 @@ impl VerbsLink {
         {
             let mut state = self.state.lock();
             let mut sends = self.pair.sends.lock();
-            for (operation, done) in chain {
-                let signalled = !matches!(done, Completer::ByNext);
+            for (operation, completer) in chain {
+                let signalled = !matches!(completer, Completer::ByNext);
                 let work_requests = self.work_requests(&operation);
-                posted = sends.push(operation, done)?;
+                posted = sends.push(operation, completer)?;
                 let count = work_requests.len();
                 let outgoing = work_requests
                     .into_iter()
@@ -159,7 +159,7 @@ impl VerbsLink {
             } => {
                 let local = local(source.pool_offset(), source.len(), source.host());
                 if let Some(host) = source.host() {
-                    host.counts().record_transfer(source.len());
+                    host.counters().record_transfer(source.len());
                 }
                 vec![Data::Write {
                     local,
@@ -208,7 +208,7 @@ impl VerbsLink {
         let mut state = self.state.lock();
         let is_match = |control: &Control| matches!(control, Control::Bind(other) if Arc::ptr_eq(other, binding));
         let found = state.control.iter().position(is_match);
-        found.is_some_and(|at| state.control.remove(at).is_some())
+        found.is_some_and(|index| state.control.remove(index).is_some())
     }
 
     pub(super) fn queue_credits(&self) {
@@ -237,7 +237,7 @@ impl VerbsLink {
 
     /// Drops the queued work requests, and queues `bye` as the final message after those already
     /// posted.
-    pub(super) fn begin_closing(&self, held: Vec<Operation>, bye: Option<Bye>) {
+    pub(super) fn begin_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.outbox.clear();
         let State {
@@ -250,7 +250,7 @@ impl VerbsLink {
                 Control::Credits | Control::Probe | Control::Bye(_) => {}
             }
         }
-        state.held = held;
+        state.failed_operations = failed_operations;
         state.phase = state.phase.max_of(Phase::Closing);
         if let Some(bye) = bye {
             state.control.push_back(Control::Bye(bye));
@@ -260,32 +260,32 @@ impl VerbsLink {
 
     fn on_send_completion(&self, number: u32, outcome: status::Type) {
         let failed = outcome != status::IBV_WC_SUCCESS;
-        let (mut through, mut failing, mut closed) = (0, false, Vec::new());
+        let (mut completed_through, mut failing, mut closed) = (0, false, Vec::new());
         {
             let mut state = self.state.lock();
-            let at = (number.wrapping_sub(state.oldest as u32) & !RECEIVE_FLAG) as usize;
-            if at >= state.posted.len() {
+            let index = (number.wrapping_sub(state.oldest_number as u32) & !RECEIVE_FLAG) as usize;
+            if index >= state.posted.len() {
                 return;
             }
-            for i in 0..=at {
+            for i in 0..=index {
                 let Some(entry) = state.posted.pop_front() else {
                     break;
                 };
-                state.oldest += 1;
-                let has_failed = failed && i == at;
+                state.oldest_number += 1;
+                let has_failed = failed && i == index;
                 let is_failing = has_failed && matches!(entry.kind, PostedKind::Data);
                 failing |= is_failing;
-                through = through.max(if is_failing {
+                completed_through = completed_through.max(if is_failing {
                     entry.sequence - 1
                 } else {
-                    entry.through
+                    entry.completes_through
                 });
                 closed.extend(state.retire(entry, !has_failed));
             }
         }
         closed.into_iter().for_each(|closing| closing.finish(self));
         // A fragmented operation is complete only when its last fragment is.
-        self.pair.sends.complete_placed_through(through);
+        self.pair.sends.complete_placed_through(completed_through);
         if failed {
             self.operation_failed(outcome, failing);
         } else {

@@ -77,7 +77,7 @@ fn create_link(
         .ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
     let device = devices.device(context)?;
     let reservation = device.reserve(COMPLETIONS)?;
-    let slots = device.slots()?;
+    let slots = device.allocate_message_slots()?;
     let queue_pair = DeviceQueuePair::create(&device, &cm.id, &reservation)?;
     let mut pair = local.unconnected_queue_pair();
     pair.pool = device.local_pool();
@@ -105,7 +105,8 @@ pub(crate) async fn connect(
     cm.resolve(address, local.config.tunables.traffic_class)
         .await?;
     let link = create_link(local, devices, cm, 0)?;
-    link.cm.connect(GREETING, link.device.reads)?;
+    link.cm
+        .connect(GREETING, link.device.max_outstanding_reads)?;
     let greeting = match link.cm.next_event().await? {
         Event::Established(greeting) => greeting.ok_or(ConnectError::Setup("missing greeting"))?,
         Event::Rejected(error) => return Err(error.into()),
@@ -143,15 +144,19 @@ pub(crate) struct VerbsListener {
 impl VerbsListener {
     /// Registers the pool with the address's device before listening, so that no peer has to wait
     /// for the registration.
-    pub(crate) fn bind(devices: Arc<Devices>, at: SocketAddr, backlog: usize) -> io::Result<Self> {
+    pub(crate) fn bind(
+        devices: Arc<Devices>,
+        bind_address: SocketAddr,
+        backlog: usize,
+    ) -> io::Result<Self> {
         let cm = Cm::create()?;
-        cm.bind(at)?;
+        cm.bind(bind_address)?;
         if let Some(context) = cm.id.context() {
             devices.device(context)?;
         }
         cm.set_ack_timeout();
         cm.listen(backlog)?;
-        let address = SocketAddr::new(at.ip(), cm.local_port());
+        let address = SocketAddr::new(bind_address.ip(), cm.local_port());
         Ok(Self {
             devices,
             cm: Some(cm),
@@ -232,7 +237,8 @@ pub(crate) async fn handshake(
     let ConnectRequest { cm, greeting } = request;
     cm.set_ack_timeout();
     let link = create_link(local, devices, cm, greeting.receives)?;
-    link.cm.accept(GREETING, link.device.reads)?;
+    link.cm
+        .accept(GREETING, link.device.max_outstanding_reads)?;
     match link.cm.next_event().await? {
         Event::Established(_) => {}
         Event::Rejected(error) => return Err(error.into()),

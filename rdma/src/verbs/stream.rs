@@ -19,7 +19,7 @@ type ReceiveFuture = Pin<Box<dyn Future<Output = Result<Received, ConnectionErro
 pub(super) struct MessageStream {
     link: Arc<VerbsLink>,
     /// The unread part of the last message.
-    rest: Bytes,
+    unread: Bytes,
     receiving: Option<ReceiveFuture>,
 }
 
@@ -27,7 +27,7 @@ impl MessageStream {
     pub(super) fn new(link: Arc<VerbsLink>) -> Self {
         Self {
             link,
-            rest: Bytes::new(),
+            unread: Bytes::new(),
             receiving: None,
         }
     }
@@ -37,9 +37,9 @@ impl AsyncRead for MessageStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.rest.is_empty() {
+        while self.unread.is_empty() {
             let link = self.link.clone();
             let receiving = self
                 .receiving
@@ -47,7 +47,7 @@ impl AsyncRead for MessageStream {
             let received = ready!(receiving.as_mut().poll(context));
             self.receiving = None;
             match received {
-                Ok(Received::Message(message)) => self.rest = message,
+                Ok(Received::Message(message)) => self.unread = message,
                 Ok(Received::Immediate { .. }) => {
                     return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
                 }
@@ -55,9 +55,9 @@ impl AsyncRead for MessageStream {
                 Err(_) => return Poll::Ready(Ok(())),
             }
         }
-        let bytes = self.rest.len().min(into.remaining());
-        into.put_slice(self.rest.get(..bytes).unwrap_or_default());
-        self.rest.advance(bytes);
+        let bytes = self.unread.len().min(buf.remaining());
+        buf.put_slice(self.unread.get(..bytes).unwrap_or_default());
+        self.unread.advance(bytes);
         Poll::Ready(Ok(()))
     }
 }
@@ -74,10 +74,10 @@ impl AsyncWrite for MessageStream {
         if !self.link.pair.sends.try_reserve(1).map_err(broken)? {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
-        let (done, _) = oneshot::channel();
+        let (completion_tx, _) = oneshot::channel();
         let message = Bytes::copy_from_slice(bytes);
         self.link
-            .post([(Operation::Send { message }, Completer::Unit(done))].into_iter())
+            .post([(Operation::Send { message }, Completer::Unit(completion_tx))].into_iter())
             .map_err(broken)?;
         Poll::Ready(Ok(bytes.len()))
     }

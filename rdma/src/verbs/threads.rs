@@ -69,11 +69,11 @@ mod tests {
             .rfind(|processor| allowed.is_set(*processor))
             .unwrap();
         let runtime = pinned_runtime(1, &[last]).unwrap();
-        let found = runtime
+        let affinity = runtime
             .block_on(async { tokio::spawn(async { sched_getaffinity(None) }).await })
             .unwrap()
             .unwrap();
-        assert!(found.count() == 1 && found.is_set(last));
+        assert!(affinity.count() == 1 && affinity.is_set(last));
     }
 
     #[tokio::test]

@@ -28,7 +28,7 @@ pub(crate) struct Protection {
     pub(crate) is_preferred: bool,
     /// Set for encrypted connections with direct memory access, which encrypt payloads rather than
     /// a stream.
-    pub(crate) payloads: Option<PayloadCipher>,
+    pub(crate) payload_cipher: Option<PayloadCipher>,
 }
 
 /// One end's support and preference for encryption.
@@ -82,8 +82,8 @@ impl EncryptionOffer {
     }
 
     /// Returns whether the connection is encrypted. Symmetric, so both ends get the same result.
-    pub fn negotiate(self, theirs: Self) -> Result<bool, PlainTextRejected> {
-        match (self.min(theirs), self.max(theirs)) {
+    pub fn negotiate(self, peer_offer: Self) -> Result<bool, PlainTextRejected> {
+        match (self.min(peer_offer), self.max(peer_offer)) {
             (Self::PlainText, Self::Required) => Err(PlainTextRejected),
             (min, max) => Ok(min > Self::PlainText && max > Self::Supported),
         }
@@ -123,8 +123,8 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let offers =
-            [Never, Auto, Always].map(|each| EncryptionOffer::for_stream(&stream, each).unwrap());
+        let offers = [Never, Auto, Always]
+            .map(|setting| EncryptionOffer::for_stream(&stream, setting).unwrap());
         assert_eq!(
             offers,
             [

@@ -117,24 +117,27 @@ pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, Direction>);
 impl PayloadCipher {
     /// Derives the cipher for a connection with direct memory access (`shm` or `verbs`).
     pub(crate) fn derive(secret: &SharedSecret, is_initiator: bool) -> Result<Self, Unspecified> {
-        let initiators = (
+        let initiator_keys = (
             secret.keys("initiator to acceptor")?,
             secret.keys("written by the initiator")?,
         );
-        let acceptors = (
+        let acceptor_keys = (
             secret.keys("acceptor to initiator")?,
             secret.keys("written by the acceptor")?,
         );
-        let (ours, theirs) = if is_initiator {
-            (initiators, acceptors)
+        let (outgoing_keys, incoming_keys) = if is_initiator {
+            (initiator_keys, acceptor_keys)
         } else {
-            (acceptors, initiators)
+            (acceptor_keys, initiator_keys)
         };
-        Ok(Self::new(ours, theirs))
+        Ok(Self::new(outgoing_keys, incoming_keys))
     }
 
     /// Takes the (message, WRITE) keys for the outgoing and for the incoming direction.
-    pub(crate) fn new(ours: (RecordKeys, RecordKeys), theirs: (RecordKeys, RecordKeys)) -> Self {
+    pub(crate) fn new(
+        outgoing_keys: (RecordKeys, RecordKeys),
+        incoming_keys: (RecordKeys, RecordKeys),
+    ) -> Self {
         let direction = |(messages, written)| {
             Mutex::new(Direction {
                 messages,
@@ -143,8 +146,8 @@ impl PayloadCipher {
             })
         };
         Self {
-            outgoing: direction(ours),
-            incoming: direction(theirs),
+            outgoing: direction(outgoing_keys),
+            incoming: direction(incoming_keys),
         }
     }
 
@@ -284,14 +287,14 @@ mod tests {
     fn write_is_decrypted_after_its_tag_arrives() {
         let (sender, receiver) = cipher_pair();
         let mut memory = *b"....a secret....";
-        let mut sealing = sender.seal();
-        let written = sealing.seal_write(&mut memory[4..12], 7, 1004);
+        let mut seal_guard = sender.seal();
+        let written = seal_guard.seal_write(&mut memory[4..12], 7, 1004);
         let messages = [
-            sealing.seal_message(Some(&written), &MessageBody::Message(b"and".to_vec())),
-            sealing.seal_message(None, &MessageBody::Message(Vec::new())),
-            sealing.seal_message(Some(&written), &MessageBody::Immediate(9)),
+            seal_guard.seal_message(Some(&written), &MessageBody::Message(b"and".to_vec())),
+            seal_guard.seal_message(None, &MessageBody::Message(Vec::new())),
+            seal_guard.seal_message(Some(&written), &MessageBody::Immediate(9)),
         ];
-        drop(sealing);
+        drop(seal_guard);
         assert!(
             !memory
                 .windows(3)
@@ -346,8 +349,8 @@ mod tests {
     #[test]
     fn message_overhead_is_bounded() {
         let sender = cipher_pair().0;
-        let mut sealing = sender.seal();
-        let written = sealing.seal_write(&mut [1; 10], 1, 1);
+        let mut seal_guard = sender.seal();
+        let written = seal_guard.seal_write(&mut [1; 10], 1, 1);
         for body in [
             MessageBody::Message(vec![7; 100]),
             MessageBody::Immediate(1),
@@ -359,7 +362,7 @@ mod tests {
                 0
             };
             assert!(
-                sealing.seal_message(Some(&written), &body).len() <= body_bytes + OVERHEAD_BYTES
+                seal_guard.seal_message(Some(&written), &body).len() <= body_bytes + OVERHEAD_BYTES
             );
         }
     }

@@ -90,11 +90,14 @@ impl Tls {
             .write_all(confirmation(is_initiator)?.as_bytes())?;
         send_pending(&mut connection, stream).await?;
         receive_record(&mut connection, stream).await?;
-        let mut theirs = [0; 32];
-        let is_complete = connection.reader().read_exact(&mut theirs).is_ok();
+        let mut peer_confirmation = [0; 32];
+        let is_complete = connection
+            .reader()
+            .read_exact(&mut peer_confirmation)
+            .is_ok();
         // `Hash` compares in constant time.
-        let is_confirmed =
-            is_complete && confirmation(!is_initiator)? == blake3::Hash::from_bytes(theirs);
+        let is_confirmed = is_complete
+            && confirmation(!is_initiator)? == blake3::Hash::from_bytes(peer_confirmation);
         Ok(is_confirmed.then_some(Self { connection, secret }))
     }
 
@@ -356,12 +359,12 @@ mod tests {
     use tokio::io::duplex;
 
     fn establish(initiator_key: u8, acceptor_key: u8) -> (Option<Tls>, Option<Tls>) {
-        let (mut near, mut far) = duplex(1 << 16);
+        let (mut initiator, mut acceptor) = duplex(1 << 16);
         let keys = ([initiator_key; 32], [acceptor_key; 32]);
         let both = async {
             tokio::try_join!(
-                Tls::establish(&mut near, &keys.0, true),
-                Tls::establish(&mut far, &keys.1, false)
+                Tls::establish(&mut initiator, &keys.0, true),
+                Tls::establish(&mut acceptor, &keys.1, false)
             )
         };
         tokio::runtime::Builder::new_current_thread()
@@ -378,30 +381,36 @@ mod tests {
 
     /// Decrypts `records`, which arrive in reads of at most `chunk` bytes.
     fn open(opener: &mut Opener, mut records: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
-        let mut all = Vec::new();
+        let mut expected_plaintext = Vec::new();
         loop {
             let receive = |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
             if opener.read_with(receive, |plaintext| {
-                Write::write(&mut all, plaintext).unwrap()
+                Write::write(&mut expected_plaintext, plaintext).unwrap()
             })? == 0
             {
-                return Ok(all);
+                return Ok(expected_plaintext);
             }
         }
     }
 
     #[test]
     fn negotiates_tls_1_3_with_post_quantum_key_exchange() {
-        let (Some(near), Some(far)) = establish(1, 1) else {
+        let (Some(initiator), Some(acceptor)) = establish(1, 1) else {
             panic!("not confirmed")
         };
         assert_eq!(
-            near.connection.protocol_version(),
+            initiator.connection.protocol_version(),
             Some(ProtocolVersion::TLSv1_3)
         );
-        let group = near.connection.negotiated_key_exchange_group().unwrap();
+        let group = initiator
+            .connection
+            .negotiated_key_exchange_group()
+            .unwrap();
         assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
-        assert_eq!(near.secret.bytes("binding"), far.secret.bytes("binding"));
+        assert_eq!(
+            initiator.secret.bytes("binding"),
+            acceptor.secret.bytes("binding")
+        );
     }
 
     #[test]
@@ -412,7 +421,8 @@ mod tests {
     /// The relay completes a TLS handshake with each end, and forwards the plaintext.
     #[tokio::test]
     async fn confirmations_cannot_be_relayed_between_two_sessions() {
-        let ((mut near, relay_near), (relay_far, mut far)) = (duplex(1 << 16), duplex(1 << 16));
+        let ((mut initiator, relay_near), (relay_far, mut acceptor)) =
+            (duplex(1 << 16), duplex(1 << 16));
         let relay = async {
             let mut sides = [
                 (server().unwrap(), relay_near, [0; 32]),
@@ -431,8 +441,8 @@ mod tests {
             }
         };
         let ends = tokio::join!(
-            Tls::establish(&mut near, &[1; 32], true),
-            Tls::establish(&mut far, &[1; 32], false),
+            Tls::establish(&mut initiator, &[1; 32], true),
+            Tls::establish(&mut acceptor, &[1; 32], false),
             relay
         );
         assert!(matches!(ends, (Ok(None), Ok(None), ())));

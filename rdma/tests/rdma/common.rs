@@ -40,7 +40,7 @@ macro_rules! on_every_provider {
 }
 
 pub const POOL_BYTES: usize = 16 << 20;
-pub const LONG: Duration = Duration::from_secs(600);
+pub const LONG_TTL: Duration = Duration::from_secs(600);
 /// Timeout for any test step, before scaling by `slowness`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -138,7 +138,7 @@ impl Fabric {
 
     /// Returns the client's end and the server's end of a new connection.
     pub async fn connect(&mut self) -> (Connection, Connection) {
-        let at = self.listener.local_endpoint();
+        let server_endpoint = self.listener.local_endpoint();
         let accepted = async {
             let incoming = self.listener.accept().await.unwrap();
             incoming.accept(b"from the server".to_vec()).await.unwrap()
@@ -147,7 +147,8 @@ impl Fabric {
             private_data: b"from the client".to_vec(),
             ..Default::default()
         };
-        let (client, server) = tokio::join!(self.client.connect(&at, options), accepted);
+        let (client, server) =
+            tokio::join!(self.client.connect(&server_endpoint, options), accepted);
         (client.unwrap(), server)
     }
 }

@@ -3,7 +3,7 @@
 //! Providers are listed in `on_every_provider!`. Rejected operations are tested in
 //! `conformance_rejections.rs`.
 
-use crate::common::{self, Fabric, LONG, frozen, pattern, rounds, slowness, soon};
+use crate::common::{self, Fabric, LONG_TTL, frozen, pattern, rounds, slowness, soon};
 use bytes::Bytes;
 use tenfour_rdma::{
     Connection, Grant, GrantError, Open, OperationError, Provider, Received, Remote,
@@ -38,7 +38,7 @@ async fn new_grant(
 ) -> Grant<Open> {
     let mut buffer = domain.pool().lease(bytes).await.unwrap();
     buffer.fill(0);
-    connection.grant_write(buffer, 0..bytes, LONG).unwrap()
+    connection.grant_write(buffer, 0..bytes, LONG_TTL).unwrap()
 }
 
 async fn connecting_exchanges_private_data(provider: Provider) {
@@ -56,7 +56,7 @@ async fn write_lands_exactly_in_granted_range(provider: Provider) {
     let (client, server) = fabric.connect().await;
     let mut buffer = fabric.server.pool().lease(8192).await.unwrap();
     buffer.fill(0xee);
-    let grant = server.grant_write(buffer, 1000..3000, LONG).unwrap();
+    let grant = server.grant_write(buffer, 1000..3000, LONG_TTL).unwrap();
     assert_eq!(grant.remote().bytes, 2000);
     let data = pattern(1, 2000);
     client
@@ -86,16 +86,16 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     let (client, server) = fabric.connect().await;
     let data = pattern(2, 10_000);
     let grant = server
-        .grant_read(frozen(&fabric.server, &data), 100..9000, LONG)
+        .grant_read(frozen(&fabric.server, &data), 100..9000, LONG_TTL)
         .unwrap();
     let mut into = fabric.client.pool().lease(9000).await.unwrap();
     into.fill(0xee);
-    let got = client.read(into, grant.remote()).await.unwrap();
-    assert_eq!(&got[..8900], &data[100..9000]);
-    assert_eq!(&got[8900..], &[0xee; 100]);
+    let received = client.read(into, grant.remote()).await.unwrap();
+    assert_eq!(&received[..8900], &data[100..9000]);
+    assert_eq!(&received[8900..], &[0xee; 100]);
     let part = grant.remote().sub(17, 3).unwrap();
-    let got = client.read(got, part).await.unwrap();
-    assert_eq!(&got[..3], &data[117..120]);
+    let received = client.read(received, part).await.unwrap();
+    assert_eq!(&received[..3], &data[117..120]);
     // The memory returns to the pool once the grant is revoked and no READ can access it.
     grant.revoke();
     let pool = fabric.server.pool().clone();
@@ -197,7 +197,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
                     .unwrap(),
             );
             let readable = to
-                .grant_read(frozen(&remote, &pattern(i + 100, 3000)), 0..3000, LONG)
+                .grant_read(frozen(&remote, &pattern(i + 100, 3000)), 0..3000, LONG_TTL)
                 .unwrap();
             let into = local.pool().lease(3000).await.unwrap();
             reads.push(from.post_read(into, readable.remote()).await.unwrap());
@@ -272,10 +272,10 @@ async fn a_mebibyte_travels_both_ways(provider: Provider) {
             .unwrap();
         let written = grant.seal().await.into_buffer().freeze();
         assert!(written[..] == data[..]);
-        let readable = server.grant_read(written, 0..1 << 20, LONG).unwrap();
+        let readable = server.grant_read(written, 0..1 << 20, LONG_TTL).unwrap();
         let into = fabric.client.pool().lease(1 << 20).await.unwrap();
-        let got = client.read(into, readable.remote()).await.unwrap();
-        assert!(got[..] == data[..]);
+        let received = client.read(into, readable.remote()).await.unwrap();
+        assert!(received[..] == data[..]);
     }
 }
 
@@ -398,7 +398,7 @@ async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
         assert!(grant.seal().await[..] == data[..]);
 
         let readable = server
-            .grant_read(frozen(&fabric.server, &data), 0..1 << 20, LONG)
+            .grant_read(frozen(&fabric.server, &data), 0..1 << 20, LONG_TTL)
             .unwrap();
         let into = fabric.client.pool().lease(1 << 20).await.unwrap();
         drop(client.post_read(into, readable.remote()).await.unwrap());
@@ -451,7 +451,7 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
         let mut buffer = grant.seal().await.into_buffer();
         assert_eq!(&buffer[..], &[round; 4096]);
         buffer[0] = 0xff;
-        grant = server.grant_write(buffer, 0..4096, LONG).unwrap();
+        grant = server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
         assert_ne!(stale.key, grant.remote().key, "keys must not be reused");
     }
     let stale = grant.remote();
@@ -497,10 +497,10 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         fabric.server.pool().free_bytes(),
     );
     let mut buffer = pool.adopt_bytes(vec![0xee; ODD_BYTES].into_boxed_slice());
-    let at = buffer.as_ptr();
+    let address = buffer.as_ptr();
     for round in 0..3 {
         let grant = server
-            .grant_write(buffer, 1000..ODD_BYTES - 1000, LONG)
+            .grant_write(buffer, 1000..ODD_BYTES - 1000, LONG_TTL)
             .unwrap();
         let data = pattern(round, ODD_BYTES - 2000);
         client
@@ -508,7 +508,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
             .await
             .unwrap();
         buffer = grant.seal().await.into_buffer();
-        assert!(buffer.as_ptr() == at && buffer[1000..ODD_BYTES - 1000] == data[..]);
+        assert!(buffer.as_ptr() == address && buffer[1000..ODD_BYTES - 1000] == data[..]);
         assert!(
             buffer[..1000]
                 .iter()
@@ -520,7 +520,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
     let data = pattern(2, ODD_BYTES - 2000);
     let source = buffer.freeze();
     assert_eq!(server.can_send(&source), provider != Provider::Shm);
-    match server.grant_read(source.clone(), 1000..ODD_BYTES - 1000, LONG) {
+    match server.grant_read(source.clone(), 1000..ODD_BYTES - 1000, LONG_TTL) {
         Ok(grant) => {
             let into = fabric.client.pool().lease(data.len()).await.unwrap();
             assert_eq!(
@@ -565,12 +565,14 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
         );
     }
     let grant = server
-        .grant_read(frozen(&fabric.server, &data), 0..ODD_BYTES, LONG)
+        .grant_read(frozen(&fabric.server, &data), 0..ODD_BYTES, LONG_TTL)
         .unwrap();
     let into = pool.adopt_bytes(vec![0; ODD_BYTES + 5].into_boxed_slice());
-    let at = into.as_ptr();
+    let address = into.as_ptr();
     let into = client.read(into, grant.remote()).await.unwrap();
-    assert!(into.as_ptr() == at && into[..ODD_BYTES] == data[..] && into[ODD_BYTES..] == [0; 5]);
+    assert!(
+        into.as_ptr() == address && into[..ODD_BYTES] == data[..] && into[ODD_BYTES..] == [0; 5]
+    );
     drop((source, into));
     common::eventually("the memory is let go", || {
         pool.host_counters().held_bytes == 0
@@ -585,7 +587,7 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     for round in 0..rounds(40) {
         let (client, server) = fabric.connect().await;
         let buffer = pool.adopt_bytes(vec![0; ODD_BYTES].into_boxed_slice());
-        let grant = server.grant_write(buffer, 0..ODD_BYTES, LONG).unwrap();
+        let grant = server.grant_write(buffer, 0..ODD_BYTES, LONG_TTL).unwrap();
         assert!(held(ODD_BYTES));
         let source = frozen(&fabric.client, &pattern(7, ODD_BYTES));
         let posted = client
@@ -604,7 +606,7 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     // A rejected grant returns its buffer immediately.
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
-    let rejected = server.grant_write(buffer, 5..11, LONG).unwrap_err();
+    let rejected = server.grant_write(buffer, 5..11, LONG_TTL).unwrap_err();
     assert_eq!(
         (rejected.error, &rejected.buffer[..]),
         (GrantError::OutOfRange, &[4; 10][..])

@@ -2,7 +2,7 @@
 //! both ends.
 
 use crate::common::{
-    Fabric, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, tunables,
+    Fabric, LONG_TTL, endpoint, eventually, frozen, open, pattern, rounds, scaled, tunables,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -65,7 +65,7 @@ impl ConnectedPair {
         }
         let rejected =
             self.server
-                .grant_write(fabric.server.pool().try_lease(1).unwrap(), 0..1, LONG);
+                .grant_write(fabric.server.pool().try_lease(1).unwrap(), 0..1, LONG_TTL);
         assert_eq!(
             rejected.err().map(|rejected| rejected.error),
             Some(GrantError::Disconnected)
@@ -77,35 +77,35 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     type Mutation = (&'static str, fn(Remote) -> Remote);
     let mutations: [Mutation; 8] = [
-        ("another key", |it| Remote {
-            key: it.key ^ 1,
-            ..it
+        ("another key", |remote| Remote {
+            key: remote.key ^ 1,
+            ..remote
         }),
-        ("no key", |it| Remote { key: 0, ..it }),
-        ("one byte before", |it| Remote {
-            address: it.address - 1,
+        ("no key", |remote| Remote { key: 0, ..remote }),
+        ("one byte before", |remote| Remote {
+            address: remote.address - 1,
             bytes: 1,
-            ..it
+            ..remote
         }),
-        ("across the beginning", |it| Remote {
-            address: it.address - 1,
-            ..it
+        ("across the beginning", |remote| Remote {
+            address: remote.address - 1,
+            ..remote
         }),
-        ("one byte after", |it| Remote {
-            address: it.address + u64::from(it.bytes),
+        ("one byte after", |remote| Remote {
+            address: remote.address + u64::from(remote.bytes),
             bytes: 1,
-            ..it
+            ..remote
         }),
-        ("across the end", |it| Remote {
-            address: it.address + 1,
-            ..it
+        ("across the end", |remote| Remote {
+            address: remote.address + 1,
+            ..remote
         }),
-        ("far away", |it| Remote {
+        ("far away", |remote| Remote {
             address: u64::MAX,
             bytes: 2,
-            ..it
+            ..remote
         }),
-        ("the wrong right", |it| it),
+        ("the wrong right", |remote| remote),
     ];
     for (label, mutate) in mutations {
         // WRITE
@@ -115,11 +115,14 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         let frozen_victim = buffer.freeze();
         let readable = victim
             .server
-            .grant_read(frozen_victim.clone(), GRANTED, LONG)
+            .grant_read(frozen_victim.clone(), GRANTED, LONG_TTL)
             .unwrap();
         let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
-        let writable = victim.server.grant_write(buffer, GRANTED, LONG).unwrap();
+        let writable = victim
+            .server
+            .grant_write(buffer, GRANTED, LONG_TTL)
+            .unwrap();
         let to = if label == "the wrong right" {
             readable.remote()
         } else {
@@ -151,9 +154,12 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         let victim = ConnectedPair::new(&mut fabric).await;
         let readable = victim
             .server
-            .grant_read(frozen_victim.clone(), GRANTED, LONG)
+            .grant_read(frozen_victim.clone(), GRANTED, LONG_TTL)
             .unwrap();
-        let writable = victim.server.grant_write(untouched, GRANTED, LONG).unwrap();
+        let writable = victim
+            .server
+            .grant_write(untouched, GRANTED, LONG_TTL)
+            .unwrap();
         let from = if label == "the wrong right" {
             writable.remote()
         } else {
@@ -181,30 +187,33 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
     let pool = fabric.server.pool().clone();
     type Mutation = (&'static str, fn(Remote) -> Remote);
     let mutations: [Mutation; 4] = [
-        ("another key", |it| Remote {
-            key: it.key ^ 1,
-            ..it
+        ("another key", |remote| Remote {
+            key: remote.key ^ 1,
+            ..remote
         }),
-        ("one byte before", |it| Remote {
-            address: it.address - 1,
+        ("one byte before", |remote| Remote {
+            address: remote.address - 1,
             bytes: 1,
-            ..it
+            ..remote
         }),
-        ("one byte after", |it| Remote {
-            address: it.address + u64::from(it.bytes),
+        ("one byte after", |remote| Remote {
+            address: remote.address + u64::from(remote.bytes),
             bytes: 1,
-            ..it
+            ..remote
         }),
-        ("the pool's address", |it| Remote {
+        ("the pool's address", |remote| Remote {
             address: 1 << 32,
             bytes: 1,
-            ..it
+            ..remote
         }),
     ];
     for (label, mutate) in mutations {
         let victim = ConnectedPair::new(&mut fabric).await;
         let buffer = pool.adopt_bytes(vec![0xee; 3 * 4096].into_boxed_slice());
-        let grant = victim.server.grant_write(buffer, GRANTED, LONG).unwrap();
+        let grant = victim
+            .server
+            .grant_write(buffer, GRANTED, LONG_TTL)
+            .unwrap();
         let to = mutate(grant.remote());
         let source = frozen(&fabric.client, &vec![1; to.bytes as usize]);
         let rejected = victim.client.write(source, to, None).await;
@@ -227,7 +236,10 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
     // A READ of a write grant, and a WRITE after the grant has ended.
     let victim = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
-    let grant = victim.server.grant_write(buffer, 0..4096, LONG).unwrap();
+    let grant = victim
+        .server
+        .grant_write(buffer, 0..4096, LONG_TTL)
+        .unwrap();
     let into = fabric.client.pool().lease(4096).await.unwrap();
     let rejected = victim.client.read(into, grant.remote()).await;
     assert_eq!(
@@ -238,7 +250,10 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
     victim.assert_failed(&fabric).await;
     let buffer = grant.seal().await.into_buffer();
     let victim = ConnectedPair::new(&mut fabric).await;
-    let grant = victim.server.grant_write(buffer, 0..4096, LONG).unwrap();
+    let grant = victim
+        .server
+        .grant_write(buffer, 0..4096, LONG_TTL)
+        .unwrap();
     let to = grant.remote();
     let buffer = grant.seal().await.into_buffer();
     let rejected = victim
@@ -261,7 +276,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         let expires = if end == "expired" {
             Duration::from_millis(1)
         } else {
-            LONG
+            LONG_TTL
         };
         let buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         let grant = victim.server.grant_write(buffer, GRANTED, expires).unwrap();
@@ -319,7 +334,7 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
         ConnectedPair::new(&mut fabric).await,
     );
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
-    let grant = owner.server.grant_write(buffer, 0..4096, LONG).unwrap();
+    let grant = owner.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
     let rejected = other
         .client
         .write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None)
@@ -348,7 +363,7 @@ async fn random_keys_are_rejected(provider: Provider) {
     for _ in 0..tries {
         let (client, server) = fabric.connect().await;
         let local = fabric.server.pool().lease(4096).await.unwrap();
-        let local = server.grant_write(local, 0..4096, LONG).unwrap();
+        let local = server.grant_write(local, 0..4096, LONG_TTL).unwrap();
         let to = Remote {
             address: local.remote().address,
             bytes: 64,
@@ -365,7 +380,10 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let victim = ConnectedPair::new(&mut fabric).await;
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
-    let grant = victim.server.grant_write(buffer, 0..4096, LONG).unwrap();
+    let grant = victim
+        .server
+        .grant_write(buffer, 0..4096, LONG_TTL)
+        .unwrap();
     let source = frozen(&fabric.client, &[3; 4096]);
     let mut posted = Vec::new();
     for i in 0..40u32 {
@@ -420,13 +438,13 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
     for round in 0..u64::from(rounds(60)) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(256 << 10).await.unwrap();
-        let grant = server.grant_write(buffer, 0..256 << 10, LONG).unwrap();
+        let grant = server.grant_write(buffer, 0..256 << 10, LONG_TTL).unwrap();
         let to = grant.remote();
         let mut posted = Vec::new();
         for _ in 0..8 {
             posted.push(client.post_write(source.clone(), to, None).await);
         }
-        let storm = tokio::spawn(async move {
+        let write_burst = tokio::spawn(async move {
             for completion in posted.into_iter().flatten() {
                 // Writes are rejected or flushed once the grant is dropped.
                 let _ = completion.await;
@@ -441,10 +459,10 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
             tokio::time::sleep(Duration::from_micros(200)).await;
             assert!(sealed[..] == before[..], "sealed bytes changed");
         }
-        let mut mine = fabric.server.pool().lease(15 << 20).await.unwrap();
-        mine.copy_from_slice(&expected);
-        storm.await.unwrap();
-        assert!(mine[..] == expected[..], "round {round}");
+        let mut reused_buffer = fabric.server.pool().lease(15 << 20).await.unwrap();
+        reused_buffer.copy_from_slice(&expected);
+        write_burst.await.unwrap();
+        assert!(reused_buffer[..] == expected[..], "round {round}");
     }
 }
 
@@ -457,7 +475,11 @@ async fn local_errors_post_nothing(provider: Provider) {
         Err(OperationError::MessageTooLong)
     );
     let grant = server
-        .grant_write(fabric.server.pool().try_lease(100).unwrap(), 0..100, LONG)
+        .grant_write(
+            fabric.server.pool().try_lease(100).unwrap(),
+            0..100,
+            LONG_TTL,
+        )
         .unwrap();
     let longer = frozen(&fabric.client, &[0; 101]);
     assert_eq!(
@@ -476,16 +498,16 @@ async fn local_errors_post_nothing(provider: Provider) {
     );
     let foreign_buffer = fabric.client.pool().try_lease(10).unwrap();
     let rejected = server
-        .grant_write(foreign_buffer, 0..10, LONG)
+        .grant_write(foreign_buffer, 0..10, LONG_TTL)
         .err()
         .unwrap();
     assert_eq!(rejected.error, GrantError::OtherDomain);
     assert!(
-        client.grant_write(rejected.buffer, 0..10, LONG).is_ok(),
+        client.grant_write(rejected.buffer, 0..10, LONG_TTL).is_ok(),
         "the rejected buffer should be usable again"
     );
     assert_eq!(
-        client.grant_read(foreign, 0..10, LONG).err(),
+        client.grant_read(foreign, 0..10, LONG_TTL).err(),
         Some(GrantError::OtherDomain)
     );
     client.send(Bytes::from_static(b"alive")).await.unwrap();
@@ -499,7 +521,11 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
     for behind_a_write in [true, false] {
         let (client, server) = fabric.connect().await;
         let grant = server
-            .grant_write(fabric.server.pool().lease(100).await.unwrap(), 0..100, LONG)
+            .grant_write(
+                fabric.server.pool().lease(100).await.unwrap(),
+                0..100,
+                LONG_TTL,
+            )
             .unwrap();
         let send = async |message: Bytes| match behind_a_write {
             true => {
@@ -596,10 +622,10 @@ async fn dropping_the_last_clone_closes(provider: Provider) {
 async fn other_cluster_is_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
-    let at = fabric.listener.local_endpoint();
+    let server_endpoint = fabric.listener.local_endpoint();
     for _ in 0..3 {
         let rejected = other_cluster
-            .connect(&at, ConnectOptions::default())
+            .connect(&server_endpoint, ConnectOptions::default())
             .await
             .unwrap_err();
         assert!(
@@ -615,7 +641,7 @@ async fn other_cluster_is_rejected(provider: Provider) {
 
 async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let at = fabric.listener.local_endpoint();
+    let server_endpoint = fabric.listener.local_endpoint();
     let options = ConnectOptions {
         private_data: vec![1; 56],
         ..Default::default()
@@ -625,14 +651,14 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         assert_eq!(incoming.private_data(), [1; 56]);
         incoming.reject().await;
     };
-    let (rejected, ()) = tokio::join!(fabric.client.connect(&at, options), rejecting);
+    let (rejected, ()) = tokio::join!(fabric.client.connect(&server_endpoint, options), rejecting);
     assert!(matches!(rejected, Err(ConnectError::Rejected)));
 
     let options = ConnectOptions {
         private_data: vec![1; 57],
         ..Default::default()
     };
-    let rejected = fabric.client.connect(&at, options).await;
+    let rejected = fabric.client.connect(&server_endpoint, options).await;
     assert!(matches!(rejected, Err(ConnectError::PrivateDataTooLong)));
 
     // The listener does not accept the connection.
@@ -640,7 +666,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         deadline: Duration::from_millis(50),
         ..Default::default()
     };
-    let rejected = fabric.client.connect(&at, options).await;
+    let rejected = fabric.client.connect(&server_endpoint, options).await;
     assert!(matches!(rejected, Err(ConnectError::Timeout)));
     // The timed-out request may still be in the accept queue; discard it.
     if let Ok(late) =
@@ -665,7 +691,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     ));
 
     // An endpoint is in use while its listener exists, and free after it is dropped.
-    let second = fabric.server.listen(&at).await;
+    let second = fabric.server.listen(&server_endpoint).await;
     assert!(
         matches!(second, Err(ListenError::InUse { .. })),
         "{second:?}"
@@ -678,33 +704,37 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         ..
     } = fabric;
     drop(listener);
-    let mut again = None;
+    let mut new_listener = None;
     for _ in 0..500 {
-        match server.listen(&at).await {
+        match server.listen(&server_endpoint).await {
             Ok(listener) => {
-                again = Some(listener);
+                new_listener = Some(listener);
                 break;
             }
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
-    drop(again.expect("the endpoint should be free again"));
-    let mut rejected = client.connect(&at, ConnectOptions::default()).await;
+    drop(new_listener.expect("the endpoint should be free again"));
+    let mut rejected = client
+        .connect(&server_endpoint, ConnectOptions::default())
+        .await;
     for _ in 0..100 {
         if matches!(rejected, Err(ConnectError::Io(_))) {
             break;
         }
-        rejected = client.connect(&at, ConnectOptions::default()).await;
+        rejected = client
+            .connect(&server_endpoint, ConnectOptions::default())
+            .await;
     }
     assert!(matches!(rejected, Err(ConnectError::Io(_))), "{rejected:?}");
 }
 
 async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let at = fabric.listener.local_endpoint();
+    let server_endpoint = fabric.listener.local_endpoint();
     let mut silent: Vec<Box<dyn std::any::Any>> = Vec::new();
     for _ in 0..20 {
-        match &at {
+        match &server_endpoint {
             tenfour_rdma::Endpoint::Shm(path) => {
                 silent.push(Box::new(
                     std::os::unix::net::UnixStream::connect(path).unwrap(),
@@ -717,9 +747,12 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
             // instead.
             _ => {
                 let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
-                let at = at.clone();
-                let connecting =
-                    async move { other_cluster.connect(&at, ConnectOptions::default()).await };
+                let server_endpoint = server_endpoint.clone();
+                let connecting = async move {
+                    other_cluster
+                        .connect(&server_endpoint, ConnectOptions::default())
+                        .await
+                };
                 silent.push(Box::new(tokio::spawn(connecting)));
             }
         }
@@ -741,7 +774,7 @@ async fn connections_leak_nothing(provider: Provider) {
     for i in 0..rounds(200) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(10_000).await.unwrap();
-        let grant = server.grant_write(buffer, 0..10_000, LONG).unwrap();
+        let grant = server.grant_write(buffer, 0..10_000, LONG_TTL).unwrap();
         let posted = client
             .post_write(frozen(&fabric.client, &data), grant.remote(), None)
             .await

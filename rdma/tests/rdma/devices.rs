@@ -2,7 +2,7 @@
 //! removal under a listener.
 
 mod verbs {
-    use crate::common::{Fabric, LONG, frozen, open, pattern, soon, tunables};
+    use crate::common::{Fabric, LONG_TTL, frozen, open, pattern, soon, tunables};
     use std::process::Command;
     use std::time::Duration;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenEndpoint, Provider};
@@ -85,7 +85,9 @@ mod verbs {
             })
             .await;
             let buffer = remote.pool().lease(source.len()).await.unwrap();
-            let grant = remote.grant_write(buffer, 0..source.len(), LONG).unwrap();
+            let grant = remote
+                .grant_write(buffer, 0..source.len(), LONG_TTL)
+                .unwrap();
             soon(local.unwrap().write(source.clone(), grant.remote(), None))
                 .await
                 .unwrap();

@@ -1,7 +1,7 @@
 //! Tests of fabric encryption: what a man in the middle can read on TCP, and how a connection
 //! reacts to tampering.
 
-use crate::common::{self, LONG, POOL_BYTES, frozen, pattern, soon};
+use crate::common::{self, LONG_TTL, POOL_BYTES, frozen, pattern, soon};
 use crate::recorder::Recorder;
 use bytes::Bytes;
 use std::net::SocketAddr;
@@ -82,7 +82,7 @@ async fn exercise_all_operations(
     text: &[u8],
 ) {
     let buffer = domains.server.pool().lease(text.len()).await.unwrap();
-    let grant = server.grant_write(buffer, 0..text.len(), LONG).unwrap();
+    let grant = server.grant_write(buffer, 0..text.len(), LONG_TTL).unwrap();
     client
         .write(frozen(&domains.client, text), grant.remote(), Some(1))
         .await
@@ -93,7 +93,7 @@ async fn exercise_all_operations(
     ));
     assert_eq!(&grant.seal().await[..], text);
     let grant = client
-        .grant_read(frozen(&domains.client, text), 0..text.len(), LONG)
+        .grant_read(frozen(&domains.client, text), 0..text.len(), LONG_TTL)
         .unwrap();
     let into = domains.server.pool().lease(text.len()).await.unwrap();
     assert_eq!(&server.read(into, grant.remote()).await.unwrap()[..], text);
@@ -195,7 +195,7 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
             }
             server_out.write_all(&preamble[chunk]).await.unwrap();
         }
-        let mut held = Vec::new();
+        let mut delayed_record = Vec::new();
         // The first four records are ClientHello, ChangeCipherSpec, Finished and the confirmation.
         for number in -4.. {
             let mut record = vec![0; 5];
@@ -213,10 +213,10 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
                 (2, Attack::Replay) => record.repeat(2),
                 (2, Attack::Drop) => Vec::new(),
                 (2, Attack::Reorder) => {
-                    held = record;
+                    delayed_record = record;
                     Vec::new()
                 }
-                _ => [record, std::mem::take(&mut held)].concat(),
+                _ => [record, std::mem::take(&mut delayed_record)].concat(),
             };
             if server_out.write_all(&output).await.is_err() {
                 return;
@@ -241,7 +241,7 @@ async fn tampered_record_closes_connection_without_writing() {
         let (client, server) = soon(domains.connect(at)).await.unwrap();
         let mut buffer = domains.server.pool().lease(text.len()).await.unwrap();
         buffer.fill(0);
-        let grant = server.grant_write(buffer, 0..text.len(), LONG).unwrap();
+        let grant = server.grant_write(buffer, 0..text.len(), LONG_TTL).unwrap();
         let written =
             soon(client.write(frozen(&domains.client, &text), grant.remote(), Some(1))).await;
         assert_eq!(
@@ -309,7 +309,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let mut buffer = server.pool().lease(text.len() + 100).await.unwrap();
     buffer.fill(7);
     let grant = server_end
-        .grant_write(buffer, 100..text.len() + 100, LONG)
+        .grant_write(buffer, 100..text.len() + 100, LONG_TTL)
         .unwrap();
     let (first, rest) = text.split_at(1 << 20);
     let subrange = |begin: usize, bytes: &[u8]| {
@@ -336,7 +336,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     assert!(sealed.into_buffer()[..100] == [7; 100]);
 
     let slot = client_end
-        .grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG)
+        .grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG_TTL)
         .unwrap();
     server_end
         .write(frozen(&server, b"slot"), slot.remote(), Some(5))
@@ -357,7 +357,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         !client_end.can_send(&shared.clone()) && client_end.can_send(&frozen(&client, b"alone"))
     );
     assert!(matches!(
-        client_end.grant_read(shared, 0..6, LONG),
+        client_end.grant_read(shared, 0..6, LONG_TTL),
         Err(GrantError::NotShared)
     ));
 }

@@ -49,12 +49,10 @@ fn missing_device_is_reported() {
 /// Connects two queue pairs, and returns both ends.
 async fn connect(
     (ours, our_access): (&ForeignDomain, Admits),
-    (theirs, their_access): (&ForeignDomain, Admits),
+    (peer, their_access): (&ForeignDomain, Admits),
 ) -> (ForeignPair, ForeignPair) {
     let a = ours.queue_pair(our_access, None).unwrap();
-    let b = theirs
-        .queue_pair(their_access, Some(&a.local().gid))
-        .unwrap();
+    let b = peer.queue_pair(their_access, Some(&a.local().gid)).unwrap();
     let (to_b, to_a) = tokio::join!(a.connect(b.local()), b.connect(a.local()));
     to_b.unwrap();
     to_a.unwrap();
@@ -133,17 +131,16 @@ mod verbs {
     async fn reads_writes_and_immediates_work() {
         soon(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, theirs) =
-                connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
+            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             for size in [1, 4096, 300_000] {
                 let bytes = pattern(size as u64, size);
-                let exposed = theirs.expose_to_read(frozen(&client, &bytes)).unwrap();
+                let exposed = peer.expose_to_read(frozen(&client, &bytes)).unwrap();
                 assert!(
                     read(&ours, &server, size, exposed.place()).await.unwrap() == bytes,
                     "{size}"
                 );
                 drop(exposed);
-                let exposed = theirs
+                let exposed = peer
                     .expose_to_write(client.pool().try_lease(size).unwrap())
                     .unwrap();
                 write(&ours, frozen(&server, &bytes), exposed.place(), None)
@@ -152,7 +149,7 @@ mod verbs {
                 assert!(exposed.end().unwrap()[..] == bytes, "{size}");
             }
             // The peer writes, and signals completion with immediate data.
-            let (write_only, theirs) =
+            let (write_only, peer) =
                 connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
             let exposed = write_only
                 .expose_to_write(server.pool().try_lease(5000).unwrap())
@@ -160,7 +157,7 @@ mod verbs {
             write_only.post_receive().unwrap();
             let bytes = pattern(7, 5000);
             write(
-                &theirs,
+                &peer,
                 frozen(&client, &bytes),
                 exposed.place(),
                 Some(0xdead_beef),
@@ -169,13 +166,13 @@ mod verbs {
             .unwrap();
             let arrival = write_only.arrival().await.unwrap();
             assert_eq!((arrival.value, arrival.bytes), (0xdead_beef, 5000));
-            let place = exposed.place();
+            let remote_address = exposed.place();
             assert!(exposed.end().unwrap()[..] == bytes);
             // The memory is no longer accessible, although the connection is still up.
             assert!(!write_only.is_broken());
-            let late = write(&theirs, frozen(&client, &bytes), place, None).await;
+            let late = write(&peer, frozen(&client, &bytes), remote_address, None).await;
             assert_eq!(late, Err(OperationError::RemoteAccess));
-            drop((ours, write_only, theirs));
+            drop((ours, write_only, peer));
             assert_no_memory_held([&server, &client]).await;
         })
         .await;
@@ -187,8 +184,8 @@ mod verbs {
         soon(async {
             let (server, client) = (open("server"), open("client"));
             let bytes = pattern(3, 4096);
-            for wrong in 0..50 {
-                let (write_only, theirs) =
+            for case in 0..50 {
+                let (write_only, peer) =
                     connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
                 let (other, _others) =
                     connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
@@ -199,7 +196,7 @@ mod verbs {
                     .expose_to_write(server.pool().try_lease(4096).unwrap())
                     .unwrap();
                 let RemoteAddress { address, key } = exposed.place();
-                let to = match wrong {
+                let to = match case {
                     0 => RemoteAddress {
                         address: address + 1,
                         key,
@@ -217,25 +214,25 @@ mod verbs {
                 if to == exposed.place() {
                     continue;
                 }
-                let rejected = write(&theirs, frozen(&client, &bytes), to, None).await;
+                let rejected = write(&peer, frozen(&client, &bytes), to, None).await;
                 assert_eq!(
                     rejected,
                     Err(OperationError::RemoteAccess),
-                    "{wrong}: {to:?}"
+                    "{case}: {to:?}"
                 );
                 assert!(
-                    exposed.end().unwrap().iter().all(|byte| *byte == 0) || wrong > 2,
-                    "{wrong}"
+                    exposed.end().unwrap().iter().all(|byte| *byte == 0) || case > 2,
+                    "{case}"
                 );
                 assert!(other_exposed.end().is_some());
             }
             // Write access does not imply read access, and `Admits::None` allows neither.
-            let (write_only, theirs) =
+            let (write_only, peer) =
                 connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
             let exposed = write_only
                 .expose_to_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
-            let rejected = read(&theirs, &client, 4096, exposed.place()).await;
+            let rejected = read(&peer, &client, 4096, exposed.place()).await;
             // The queue pair rejects the READ before checking the key.
             let is_rejected = matches!(
                 rejected,
@@ -243,13 +240,12 @@ mod verbs {
             );
             assert!(is_rejected, "{rejected:?}");
             drop(exposed);
-            let (ours, theirs) =
-                connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
+            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             let exposed = ours
                 .expose_to_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
             assert!(
-                write(&theirs, frozen(&client, &bytes), exposed.place(), None)
+                write(&peer, frozen(&client, &bytes), exposed.place(), None)
                     .await
                     .is_err()
             );
@@ -264,9 +260,8 @@ mod verbs {
     async fn memory_is_held_until_completion_or_failure() {
         soon(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, theirs) =
-                connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
-            let exposed = theirs
+            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
+            let exposed = peer
                 .expose_to_read(frozen(&client, &pattern(1, 1 << 20)))
                 .unwrap();
             // Drop the completion without waiting for it.
@@ -282,10 +277,10 @@ mod verbs {
             .await;
             assert!(!ours.is_broken());
             // The peer closes its queue pair without notice.
-            let place = exposed.place();
+            let remote_address = exposed.place();
             drop(exposed);
-            theirs.close();
-            let lost = read(&ours, &server, 4096, place).await;
+            peer.close();
+            let lost = read(&ours, &server, 4096, remote_address).await;
             assert!(
                 matches!(
                     lost,
@@ -295,15 +290,14 @@ mod verbs {
             );
             assert!(ours.is_broken());
             assert_eq!(
-                read(&ours, &server, 1, place).await,
+                read(&ours, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
             assert!(ours.arrival().await.is_err() && ours.post_receive().is_err());
             // Operations that are rejected before they are posted.
-            let (ours, theirs) =
-                connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
+            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             assert!(matches!(
-                ours.connect(theirs.local()).await,
+                ours.connect(peer.local()).await,
                 Err(ForeignError::State)
             ));
             let foreign = client.pool().try_lease(10).unwrap();
@@ -312,14 +306,14 @@ mod verbs {
                 Err(ForeignError::OtherDomain)
             ));
             let short = server.pool().try_lease(10).unwrap();
-            let rejected = ours.post_read(short, 11, place).await.map(drop);
+            let rejected = ours.post_read(short, 11, remote_address).await.map(drop);
             assert_eq!(rejected, Err(OperationError::LocalProtection));
-            let fresh = server.queue_pair(Admits::None, None).unwrap();
+            let unconnected = server.queue_pair(Admits::None, None).unwrap();
             assert_eq!(
-                read(&fresh, &server, 1, place).await,
+                read(&unconnected, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
-            drop((ours, theirs, fresh));
+            drop((ours, peer, unconnected));
             assert_no_memory_held([&server, &client]).await;
         })
         .await;
@@ -331,9 +325,8 @@ mod verbs {
     async fn write_cancelled_while_posting_never_lands() {
         soon(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, theirs) =
-                connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
-            let exposed = theirs
+            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
+            let exposed = peer
                 .expose_to_write(client.pool().try_lease(1 << 20).unwrap())
                 .unwrap();
             let bytes = frozen(&server, &pattern(1, 1 << 20));
@@ -343,7 +336,7 @@ mod verbs {
             assert!(is_started && !ours.is_broken());
             drop(posting);
             assert!(ours.is_broken());
-            drop((exposed, ours, theirs));
+            drop((exposed, ours, peer));
             assert_no_memory_held([&server, &client]).await;
         })
         .await;

@@ -3,7 +3,7 @@
 //! The peer is this test binary, started again with `TENFOUR_FABRIC_PEER` set.
 
 use crate::common::{
-    self, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, soon,
+    self, LONG_TTL, endpoint, eventually, frozen, open, pattern, rounds, scaled, soon,
 };
 use bytes::Bytes;
 use std::process::{Child, Command, Stdio};
@@ -59,7 +59,7 @@ impl Parent {
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
-    async fn all_memory_returns(&self) {
+    async fn wait_for_memory_release(&self) {
         let pool = self.domain.pool();
         eventually("all memory returns", || {
             pool.free_bytes() == pool.capacity_bytes()
@@ -125,9 +125,11 @@ fn decode(bytes: &[u8]) -> Remote {
 /// Grants 1 MiB for writing and a page for reading, sends both grants, and waits to be killed.
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let writable = domain.pool().lease(1 << 20).await.unwrap();
-    let writable = connection.grant_write(writable, 0..1 << 20, LONG).unwrap();
+    let writable = connection
+        .grant_write(writable, 0..1 << 20, LONG_TTL)
+        .unwrap();
     let readable = connection
-        .grant_read(frozen(domain, &pattern(8, 4096)), 0..4096, LONG)
+        .grant_read(frozen(domain, &pattern(8, 4096)), 0..4096, LONG_TTL)
         .unwrap();
     connection.send(encode(writable.remote())).await.unwrap();
     connection.send(encode(readable.remote())).await.unwrap();
@@ -167,7 +169,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     );
 
     // Kill the peer in the middle of a burst of writes.
-    let storm = tokio::spawn({
+    let write_burst = tokio::spawn({
         let connection = connection.clone();
         async move {
             let mut last = Ok(());
@@ -189,7 +191,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     tokio::time::sleep(scaled(Duration::from_millis(30))).await;
     parent.signal(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
-    let last = soon(storm).await.unwrap();
+    let last = soon(write_burst).await.unwrap();
     // The kernel may release the killed process's memory before its queue pair, which then rejects
     // incoming writes.
     let rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
@@ -215,7 +217,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     );
     assert_eq!(connection.recv().await, Err(reason));
     parent.child.wait().unwrap();
-    parent.all_memory_returns().await;
+    parent.wait_for_memory_release().await;
     assert!(
         parent
             .listener
@@ -228,7 +230,9 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
 async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
     let (parent, connection) = Parent::new(provider, "writes", common::tunables()).await;
     let buffer = parent.domain.pool().lease(1 << 20).await.unwrap();
-    let grant = connection.grant_write(buffer, 0..1 << 20, LONG).unwrap();
+    let grant = connection
+        .grant_write(buffer, 0..1 << 20, LONG_TTL)
+        .unwrap();
     connection.send(encode(grant.remote())).await.unwrap();
     for _ in 0..5 {
         soon(connection.recv()).await.unwrap();
@@ -245,7 +249,7 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
     let sealed = soon(grant.seal()).await;
     assert!(sealed.iter().all(|byte| *byte == 0xbb));
     drop(sealed);
-    parent.all_memory_returns().await;
+    parent.wait_for_memory_release().await;
 }
 
 fn short_timeouts() -> Tunables {
@@ -283,7 +287,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
         );
     }
     parent.signal(rustix::process::Signal::CONT);
-    parent.all_memory_returns().await;
+    parent.wait_for_memory_release().await;
 }
 
 /// A device executes one-sided operations even while its process is paused. Only operations that
@@ -302,7 +306,7 @@ async fn a_paused_peer_is_served_by_its_device() {
     };
     assert_eq!(error, OperationError::ReceiverNotReady);
     parent.signal(rustix::process::Signal::CONT);
-    parent.all_memory_returns().await;
+    parent.wait_for_memory_release().await;
 }
 
 /// File descriptors and mappings are released with their connections.

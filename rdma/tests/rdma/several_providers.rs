@@ -1,13 +1,13 @@
 //! Tests of a domain with several providers, whose connections share one pool.
 
-use crate::common::{self, LONG, POOL_BYTES, endpoint, frozen, pattern, soon, tunables};
+use crate::common::{self, LONG_TTL, POOL_BYTES, endpoint, frozen, pattern, soon, tunables};
 use tenfour_rdma::{
-    Advertised, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig,
+    AdvertisedEndpoint, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig,
     Endpoint, ListenEndpoint, ListenError, Listener, OpenError, Provider,
 };
 use tenfour_types::TimeScale;
 
-const BOTH: [Provider; 2] = [Provider::Shm, Provider::Tcp];
+const SHM_AND_TCP: [Provider; 2] = [Provider::Shm, Provider::Tcp];
 
 fn open_domain(providers: &[Provider], key: &ClusterKey) -> Domain {
     let mut config =
@@ -32,7 +32,7 @@ async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Conne
 
 #[tokio::test]
 async fn one_pool_serves_connections_of_every_provider() {
-    one_pool_serves(&BOTH).await;
+    one_pool_serves(&SHM_AND_TCP).await;
 }
 
 #[cfg(feature = "verbs")]
@@ -64,7 +64,7 @@ async fn one_pool_serves(providers: &[Provider]) {
             let grant = server_end.grant_write(
                 server.pool().lease(data.len()).await.unwrap(),
                 0..data.len(),
-                LONG,
+                LONG_TTL,
             );
             let grant = grant.unwrap();
             client_end
@@ -80,7 +80,7 @@ async fn one_pool_serves(providers: &[Provider]) {
             panic!("two connections")
         };
         let grant = shm
-            .grant_write(server.pool().lease(4096).await.unwrap(), 0..4096, LONG)
+            .grant_write(server.pool().lease(4096).await.unwrap(), 0..4096, LONG_TTL)
             .unwrap();
         assert!(
             tcp.write(frozen(&client, &[1; 8]), grant.remote(), None)
@@ -102,16 +102,16 @@ async fn one_pool_serves(providers: &[Provider]) {
 async fn disabled_provider_is_rejected() {
     soon(async {
         let key = ClusterKey::generate();
-        let (several, tcp_only) = (
-            open_domain(&BOTH, &key),
+        let (multi_provider, tcp_only) = (
+            open_domain(&SHM_AND_TCP, &key),
             open_domain(&[Provider::Tcp], &key),
         );
-        assert!(several.supports(Provider::Shm) && !tcp_only.supports(Provider::Shm));
-        assert_eq!(several.providers(), BOTH);
-        connect(&tcp_only, &several, Provider::Tcp).await;
+        assert!(multi_provider.supports(Provider::Shm) && !tcp_only.supports(Provider::Shm));
+        assert_eq!(multi_provider.providers(), SHM_AND_TCP);
+        connect(&tcp_only, &multi_provider, Provider::Tcp).await;
         let dir = tempfile::tempdir().unwrap();
         let at = endpoint(Provider::Shm, &dir);
-        let _listener = several.listen(&at).await.unwrap();
+        let _listener = multi_provider.listen(&at).await.unwrap();
         let rejected = tcp_only.connect(&at, ConnectOptions::default()).await;
         assert!(matches!(
             rejected,
@@ -138,7 +138,10 @@ async fn disabled_provider_is_rejected() {
 async fn peers_rotate_over_endpoints_of_one_provider() {
     soon(async {
         let key = ClusterKey::generate();
-        let (client, server) = (open_domain(&BOTH, &key), open_domain(&BOTH, &key));
+        let (client, server) = (
+            open_domain(&SHM_AND_TCP, &key),
+            open_domain(&SHM_AND_TCP, &key),
+        );
         let dir = tempfile::tempdir().unwrap();
         let socket = |name: &str| Endpoint::Shm(dir.path().join(name));
         let tcp = |address: &str| format!("tcp:{address}:0").parse::<Endpoint>().unwrap();
@@ -148,7 +151,7 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
         let at: Vec<Endpoint> = listeners.iter().map(Listener::local_endpoint).collect();
         let advertised: Vec<String> = at
             .iter()
-            .map(|at| Advertised::local(at.clone()).to_string())
+            .map(|at| AdvertisedEndpoint::local(at.clone()).to_string())
             .collect();
         let [a, b, c, d] = [0, 1, 2, 3].map(|index| at[index].clone());
         assert_eq!(
@@ -197,7 +200,10 @@ async fn idle_unauthenticated_peers_cannot_lock_out_others() {
     TimeScale::try_from(1000.0).unwrap().set_for_process();
     soon(async {
         let key = ClusterKey::generate();
-        let (client, server) = (open_domain(&BOTH, &key), open_domain(&BOTH, &key));
+        let (client, server) = (
+            open_domain(&SHM_AND_TCP, &key),
+            open_domain(&SHM_AND_TCP, &key),
+        );
         let mut listener = server
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await

@@ -38,7 +38,7 @@ pub use crate::sigv4::SigningKey;
 pub const GREETING_BYTES: usize = 36;
 const MAGIC: [u8; 3] = *b"S3R";
 const CONTEXT: &str = "tenfour S3 over RDMA login v1";
-const TOKEN: &str = "?token=";
+const TOKEN_SEPARATOR: &str = "?token=";
 /// Ends the nonce of a sender that supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
 
@@ -140,7 +140,7 @@ impl Wire for LoginResponse {
 /// Formats the access key of a login, appending the session token if there is one.
 pub fn with_token(access_key: &str, token: Option<&str>) -> String {
     match token {
-        Some(token) => format!("{access_key}{TOKEN}{token}"),
+        Some(token) => format!("{access_key}{TOKEN_SEPARATOR}{token}"),
         None => access_key.to_owned(),
     }
 }
@@ -148,7 +148,7 @@ pub fn with_token(access_key: &str, token: Option<&str>) -> String {
 impl Login {
     /// Splits the access key field into the access key and the session token.
     pub fn credentials(&self) -> (&str, Option<&str>) {
-        match self.access_key.split_once(TOKEN) {
+        match self.access_key.split_once(TOKEN_SEPARATOR) {
             Some((access_key, token)) => (access_key, Some(token)),
             None => (&self.access_key, None),
         }
@@ -156,11 +156,11 @@ impl Login {
 
     /// Whether all fields have valid lengths and formats.
     pub fn is_well_formed(&self) -> bool {
-        let name = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len());
+        let has_valid_length = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len());
         let (access_key, token) = self.credentials();
-        name(access_key)
+        has_valid_length(access_key)
             && token.is_none_or(|token| (1..=TOKEN_BYTES_MAX).contains(&token.len()))
-            && name(&self.region)
+            && has_valid_length(&self.region)
             && self.date.len() == 8
             && day_number(&self.date).is_some()
     }
@@ -268,7 +268,7 @@ impl Secrets {
         client: &Greeting,
         gateway: &Greeting,
         transport: impl Into<TransportBinding>,
-        names: (&str, &str, &str),
+        credential_scope: (&str, &str, &str),
     ) -> Self {
         let transport = transport.into();
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
@@ -276,7 +276,7 @@ impl Secrets {
             .update(&client.encode())
             .update(&gateway.encode())
             .update(&[transport.code]);
-        for name in [names.0, names.1, names.2] {
+        for name in [credential_scope.0, credential_scope.1, credential_scope.2] {
             let length = u16::try_from(name.len()).unwrap_or(u16::MAX);
             hasher.update(&length.to_le_bytes()).update(name.as_bytes());
         }

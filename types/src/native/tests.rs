@@ -177,12 +177,12 @@ fn operations() -> impl Strategy<Value = Operation> {
 }
 
 fn to_gateway() -> impl Strategy<Value = ToGateway> {
-    let names = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
+    let credential_scope = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
     let customer_key = proptest::option::of(any::<u8>());
     prop_oneof![
         (
             any::<u32>(),
-            names.boxed(),
+            credential_scope.boxed(),
             operations().boxed(),
             customer_key
         )
@@ -426,23 +426,23 @@ fn signing_key_matches_aws_example() {
 
 #[test]
 fn proofs_match_only_for_identical_inputs() {
-    let names = ("alice", "20261128", "us-east-1");
+    let credential_scope = ("alice", "20261128", "us-east-1");
     let (client, gateway) = (Greeting::new([1; 32]), Greeting::new([2; 32]));
     let derive = |secret: &str,
                   client: &Greeting,
                   gateway: &Greeting,
                   transport: u8,
-                  names: (&str, &str, &str)| {
+                  credential_scope: (&str, &str, &str)| {
         Secrets::new(
-            SigningKey::derive(secret, names.1, names.2),
+            SigningKey::derive(secret, credential_scope.1, credential_scope.2),
             client,
             gateway,
             transport,
-            names,
+            credential_scope,
         )
     };
-    let client_side = derive("secret", &client, &gateway, 1, names);
-    let gateway_side = derive("secret", &client, &gateway, 1, names);
+    let client_side = derive("secret", &client, &gateway, 1, credential_scope);
+    let gateway_side = derive("secret", &client, &gateway, 1, credential_scope);
     assert!(
         gateway_side.verify_client_proof(client_side.client_proof())
             && client_side.verify_gateway_proof(gateway_side.gateway_proof())
@@ -460,9 +460,9 @@ fn proofs_match_only_for_identical_inputs() {
         "a reflection"
     );
     for other in [
-        derive("Secret", &client, &gateway, 1, names),
-        derive("secret", &gateway, &client, 1, names),
-        derive("secret", &client, &gateway, 2, names),
+        derive("Secret", &client, &gateway, 1, credential_scope),
+        derive("secret", &gateway, &client, 1, credential_scope),
+        derive("secret", &client, &gateway, 2, credential_scope),
         derive(
             "secret",
             &client,
@@ -477,7 +477,13 @@ fn proofs_match_only_for_identical_inputs() {
             1,
             ("alice", "20261129", "us-east-1"),
         ),
-        derive("secret", &client, &Greeting::new([3; 32]), 1, names),
+        derive(
+            "secret",
+            &client,
+            &Greeting::new([3; 32]),
+            1,
+            credential_scope,
+        ),
     ] {
         assert!(!gateway_side.verify_client_proof(other.client_proof()));
     }
@@ -493,7 +499,7 @@ fn login_is_bound_to_its_encrypted_connection() {
     let greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
     assert!(greeting(true).can_encrypt() && !greeting(false).can_encrypt());
     let proof = |can_encrypt, binding| {
-        let (key, names) = (
+        let (key, credential_scope) = (
             SigningKey::derive("secret", "20261224", "here"),
             ("user", "20261224", "here"),
         );
@@ -504,18 +510,18 @@ fn login_is_bound_to_its_encrypted_connection() {
             &greeting(can_encrypt),
             &Greeting::new([2; 32]),
             transport,
-            names,
+            credential_scope,
         )
         .client_proof()
     };
-    let all = [
+    let proofs = [
         proof(true, None),
         proof(false, None),
         proof(true, Some([1; 32])),
         proof(true, Some([2; 32])),
     ];
     assert!(
-        (1..4).all(|at| !all[..at].contains(&all[at])),
+        (1..4).all(|at| !proofs[..at].contains(&proofs[at])),
         "the proofs must all differ"
     );
     let is_accepted = |requested, can_encrypt| {

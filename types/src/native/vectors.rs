@@ -8,7 +8,7 @@ use super::*;
 use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 
 const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
-const NAMES: (&str, &str, &str) = ("alice", "20261128", "us-east-1");
+const CREDENTIAL_SCOPE: (&str, &str, &str) = ("alice", "20261128", "us-east-1");
 const TCP: u8 = 2;
 const OBJECT: &[u8] = b"tenfour";
 const MD5: [u8; 16] = 0x7167_6e07_0789_efdd_519f_8e30_b534_b34b_u128.to_be_bytes();
@@ -16,11 +16,11 @@ const CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
 
 fn secrets() -> (Greeting, Greeting, Secrets) {
     let (client, gateway) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
-    let key = SigningKey::derive(SECRET, NAMES.1, NAMES.2);
+    let key = SigningKey::derive(SECRET, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     (
         client,
         gateway,
-        Secrets::new(key, &client, &gateway, TCP, NAMES),
+        Secrets::new(key, &client, &gateway, TCP, CREDENTIAL_SCOPE),
     )
 }
 
@@ -135,7 +135,7 @@ fn frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
 #[test]
 fn login_matches_documented_vectors() {
     let (client, gateway, secrets) = secrets();
-    let (access_key, date, region) = NAMES;
+    let (access_key, date, region) = CREDENTIAL_SCOPE;
     let (access_key, date, region) = (access_key.to_owned(), date.to_owned(), region.to_owned());
     let login = Login {
         access_key,
@@ -149,7 +149,7 @@ fn login_matches_documented_vectors() {
         ("gateway's greeting", &gateway.encode()),
         (
             "signing key",
-            &SigningKey::derive(SECRET, NAMES.1, NAMES.2).expose(),
+            &SigningKey::derive(SECRET, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2).expose(),
         ),
         ("login transcript", &secrets.transcript()),
         ("client proof", &secrets.client_proof()),
@@ -172,8 +172,8 @@ fn encrypted_login_matches_documented_vectors() {
     let binding =
         std::array::from_fn(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap());
     let carrier = TransportBinding::new("tcp", Some(binding), true, &gateway).unwrap();
-    let key = SigningKey::derive(SECRET, NAMES.1, NAMES.2);
-    let secrets = Secrets::new(key, &client, &gateway, carrier, NAMES);
+    let key = SigningKey::derive(SECRET, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
+    let secrets = Secrets::new(key, &client, &gateway, carrier, CREDENTIAL_SCOPE);
     assert_documented(&[
         ("encrypted greeting", &client.encode()),
         ("encrypted proof", &secrets.client_proof()),

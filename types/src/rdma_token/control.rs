@@ -58,7 +58,7 @@ pub trait HeaderLookup {
 impl HeaderLookup for [(&str, String)] {
     fn header(&self, name: &str) -> Option<&str> {
         self.iter()
-            .find(|(known, _)| *known == name)
+            .find(|(header_name, _)| *header_name == name)
             .map(|(_, value)| value.as_str())
     }
 }

@@ -249,11 +249,11 @@ impl QueuePairToken {
             &[self.port],
             &self.lid.to_le_bytes(),
         ];
-        let all = parts.into_iter().flatten();
+        let field_bytes = parts.into_iter().flatten();
         bytes
             .iter_mut()
-            .zip(all)
-            .for_each(|(byte, given)| *byte = *given);
+            .zip(field_bytes)
+            .for_each(|(byte, source_byte)| *byte = *source_byte);
         bytes
     }
 

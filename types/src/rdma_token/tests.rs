@@ -179,9 +179,12 @@ fn dc_descriptor_yields_request_buffer() {
         };
         descriptor.buffer()
     };
-    let all = Some((0x7f12_a400_0000, 1 << 20));
-    assert_eq!(buffer(""), all);
-    assert_eq!(buffer(":00007f12a4000000:0000000000100000"), all);
+    let full_registration = Some((0x7f12_a400_0000, 1 << 20));
+    assert_eq!(buffer(""), full_registration);
+    assert_eq!(
+        buffer(":00007f12a4000000:0000000000100000"),
+        full_registration
+    );
     assert_eq!(
         buffer(":00007f12a4001000:0000000000002000"),
         Some((0x7f12_a400_1000, 0x2000))
@@ -191,9 +194,12 @@ fn dc_descriptor_yields_request_buffer() {
         ":0000000000001000:0000000000002000",
         ":00007f12a4001000:0000000000100000",
     ] {
-        assert_eq!(buffer(out_of_range), all, "{out_of_range}");
+        assert_eq!(buffer(out_of_range), full_registration, "{out_of_range}");
     }
-    assert_eq!(buffer(":00007f12a4001000:0000000000000000"), all);
+    assert_eq!(
+        buffer(":00007f12a4001000:0000000000000000"),
+        full_registration
+    );
     // An empty buffer, and one that ends beyond the address space.
     for invalid in [
         DC.replace(":00100000:", ":00000000:"),
@@ -264,19 +270,25 @@ fn invalid_control_requests_report_the_error() {
         bytes: 5,
         offset: 0,
     };
-    let with = |name: &'static str, value: Option<&str>| {
+    let parse_with_header = |name: &'static str, value: Option<&str>| {
         let mut headers: HeaderList = prepare.to_headers();
-        headers.retain(|(known, _)| *known != name);
+        headers.retain(|(header_name, _)| *header_name != name);
         headers.extend(value.map(|value| (name, value.to_owned())));
         Prepare::from_headers(&headers[..])
     };
     assert_eq!(
-        with(PROTOCOL, Some("hipobj-rc-v1")),
+        parse_with_header(PROTOCOL, Some("hipobj-rc-v1")),
         Err(ControlError::Protocol)
     );
-    assert_eq!(with(PROTOCOL, None), Err(ControlError::Protocol));
-    assert_eq!(with(COOKIE, None), Err(ControlError::Missing(COOKIE)));
-    assert!(with(OFFSET, None).is_ok());
+    assert_eq!(
+        parse_with_header(PROTOCOL, None),
+        Err(ControlError::Protocol)
+    );
+    assert_eq!(
+        parse_with_header(COOKIE, None),
+        Err(ControlError::Missing(COOKIE))
+    );
+    assert!(parse_with_header(OFFSET, None).is_ok());
     for (name, value) in [
         (OP, "DELETE"),
         (TARGET, "bucket/key"),
@@ -288,21 +300,36 @@ fn invalid_control_requests_report_the_error() {
         (COOKIE, "deadbee"),
     ] {
         assert!(
-            matches!(with(name, Some(value)), Err(ControlError::Malformed(..))),
+            matches!(
+                parse_with_header(name, Some(value)),
+                Err(ControlError::Malformed(..))
+            ),
             "{name} {value}"
         );
     }
     for psn in ["0", "1000000", "", "xyz"] {
         assert!(
-            matches!(with(PSN, Some(psn)), Err(ControlError::Token(_))),
+            matches!(
+                parse_with_header(PSN, Some(psn)),
+                Err(ControlError::Token(_))
+            ),
             "{psn}"
         );
     }
-    assert_eq!(with(TOKEN, Some(DC)), Err(ControlError::NotReliable));
+    assert_eq!(
+        parse_with_header(TOKEN, Some(DC)),
+        Err(ControlError::NotReliable)
+    );
     let dc_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
-    assert_eq!(with(TOKEN, Some(&dc_pair)), Err(ControlError::NotReliable));
+    assert_eq!(
+        parse_with_header(TOKEN, Some(&dc_pair)),
+        Err(ControlError::NotReliable)
+    );
     // All zeros means the gateway's own device.
-    assert!(with(TOKEN, Some(&"0".repeat(88))).is_ok_and(|prepare| prepare.queue_pair.is_blank()));
+    assert!(
+        parse_with_header(TOKEN, Some(&"0".repeat(88)))
+            .is_ok_and(|prepare| prepare.queue_pair.is_blank())
+    );
     let reply = [(REPLY, "501".to_owned())];
     assert!(matches!(
         Connected::from_headers(&reply[..]),

@@ -2,7 +2,7 @@
 
 use super::super::call::Parameters;
 use super::super::response::ApiError;
-use super::{invalid, limit};
+use super::{invalid_request, parse_limit};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +24,9 @@ const OVERVIEW_TTL: Duration = Duration::from_secs(1);
 /// expensive in large clusters. An error is returned only to the requests that were waiting for it.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
-const BUCKETS_DEFAULT: usize = 1000;
+const DEFAULT_PAGE_SIZE: usize = 1000;
 /// Maximum number of buckets per page.
-const BUCKETS_MAX: usize = 10_000;
+const MAX_PAGE_SIZE: usize = 10_000;
 
 type OverviewResult = Result<Arc<Value>, ApiError>;
 
@@ -71,16 +71,16 @@ impl OverviewCache {
             Ok(overview_json) => overview_json.map_err(ApiError::from),
             Err(error) => Err(ApiError::new("InternalError", 500, error.to_string())),
         };
-        let at = Instant::now();
-        let until = if overview_json.is_ok() {
-            at + OVERVIEW_TTL.max((at - started) * OVERVIEW_TTL_FACTOR)
+        let fetched_at = Instant::now();
+        let expires_at = if overview_json.is_ok() {
+            fetched_at + OVERVIEW_TTL.max((fetched_at - started) * OVERVIEW_TTL_FACTOR)
         } else {
-            at
+            fetched_at
         };
         *cached = Some(CachedOverview {
             result: overview_json.clone(),
-            fetched_at: at,
-            expires_at: until,
+            fetched_at,
+            expires_at,
         });
         overview_json
     }
@@ -103,15 +103,16 @@ pub async fn usage(
     config: &Config,
     parameters: &Parameters,
 ) -> Result<Value, ApiError> {
-    let max_buckets = limit(parameters, BUCKETS_DEFAULT, BUCKETS_MAX)?;
+    let max_buckets = parse_limit(parameters, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE)?;
     let after = parameters.get("after").map(BucketName::new).transpose();
-    let after = after.map_err(|error| invalid(format!("Invalid value for 'after': {error}")))?;
+    let after =
+        after.map_err(|error| invalid_request(format!("Invalid value for 'after': {error}")))?;
     let usage_page = usage::page(metadata, config, after.as_ref(), max_buckets).await?.ok_or_else(|| {
-        let text = "Bucket usage is still being counted, which happens once after an upgrade. Try again \
+        let message = "Bucket usage is still being counted, which happens once after an upgrade. Try again \
              in a few minutes.";
-        ApiError::new("ServiceUnavailable", 503, text)
+        ApiError::new("ServiceUnavailable", 503, message)
     })?;
-    let next = usage_page
+    let next_marker = usage_page
         .last()
         .filter(|_| usage_page.len() == max_buckets)
         .map(|last| last.bucket.name.to_string());
@@ -125,5 +126,5 @@ pub async fn usage(
             "quota_objects": quota.objects, "quota_bytes": quota.bytes,
         })
     };
-    Ok(json!({ "buckets": usage_page.iter().map(bucket).collect::<Vec<_>>(), "next": next }))
+    Ok(json!({ "buckets": usage_page.iter().map(bucket).collect::<Vec<_>>(), "next": next_marker }))
 }

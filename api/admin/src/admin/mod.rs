@@ -46,18 +46,18 @@ const GET_AUDIT_LOG: &str = "tenfour:GetAuditLog";
 
 /// State of the admin API that is shared between requests.
 pub struct Admin {
-    overviews: OverviewCache,
+    overview_cache: OverviewCache,
     audit: AuditLog,
-    started: Instant,
+    started_at: Instant,
 }
 
 impl Admin {
     /// Creates the state at gateway startup; uptime counts from this call.
     pub fn new(audit: &AuditLog) -> Self {
         Self {
-            overviews: OverviewCache::default(),
+            overview_cache: OverviewCache::default(),
             audit: audit.clone(),
-            started: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 }
@@ -88,7 +88,9 @@ pub async fn handle(
     let result = async {
         let form = form::read_json(parts, body, &api.memory).await?;
         let body_bytes = form.bytes.clone();
-        let call = api.call(parts, form, SERVICE, request_context).await?;
+        let call = api
+            .authenticate_call(parts, form, SERVICE, request_context)
+            .await?;
         call.signer()?;
         let route = Route::from_request(&parts.method, parts.uri.path())?;
         dispatch(api, &call, route, &body_bytes).await
@@ -128,18 +130,18 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
     let (requester, _) = call.signer()?;
     let identity = requester
         .identity(&config)
-        .map_err(|_| signature::unknown_key())?;
-    if let Some(action) = route.action() {
+        .map_err(|_| signature::unknown_key_error())?;
+    if let Some(action) = route.required_action() {
         let context = caller::context(call, &directory(&config), &identity.principal);
         caller::authorize(call, &identity, action, CLUSTER_ARN, &context)?;
     }
-    let handles = || api.backend.admin_handles().ok_or_else(no_cluster);
+    let handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
     Ok(match route {
         Route::WhoAmI => who_am_i(call, &identity, &config),
         Route::Cluster => Value::clone(
             &*api
                 .admin
-                .overviews
+                .overview_cache
                 .get_or_collect(handles()?.metadata, &config)
                 .await?,
         ),
@@ -148,17 +150,17 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
             let outcome =
                 node_actions::run(handles()?.metadata, node, node_action, &parse_body(body)?)
                     .await?;
-            api.admin.overviews.invalidate().await;
+            api.admin.overview_cache.invalidate().await;
             json!({ "told": outcome })
         }
         Route::Traffic => process::traffic(api, &handles()?),
-        Route::Audit => process::recent(&api.admin.audit, &call.parameters)?,
+        Route::Audit => process::recent_requests(&api.admin.audit, &call.parameters)?,
         Route::Explain => explain_access(&config, parse_body(body)?)?,
     })
 }
 
 /// The error for a mock backend, which has no cluster.
-fn no_cluster() -> ApiError {
+fn no_cluster_error() -> ApiError {
     ApiError::new(
         "ServiceUnavailable",
         503,
@@ -169,15 +171,16 @@ fn no_cluster() -> ApiError {
 /// Parses a JSON body. An empty body is treated as `{}`.
 fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     let body = if body.is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body).map_err(|error| invalid(format!("Invalid request body: {error}.")))
+    serde_json::from_slice(body)
+        .map_err(|error| invalid_request(format!("Invalid request body: {error}.")))
 }
 
-fn invalid(text: impl Into<String>) -> ApiError {
+fn invalid_request(text: impl Into<String>) -> ApiError {
     ApiError::new("InvalidRequest", 400, text.into())
 }
 
-/// Parses the `limit` query parameter, which must be in `1..=max`.
-fn limit(
+/// Parses the `parse_limit` query parameter, which must be in `1..=max`.
+fn parse_limit(
     parameters: &super::call::Parameters,
     default: usize,
     max: usize,
@@ -190,7 +193,7 @@ fn limit(
         .ok()
         .filter(|number| (1..=max).contains(number));
     number.ok_or_else(|| {
-        invalid(format!(
+        invalid_request(format!(
             "Invalid limit={text}: must be a number from 1 to {max}."
         ))
     })
@@ -203,9 +206,9 @@ fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let allowed_actions = actions.into_iter().filter(|action| {
         caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed
     });
-    let last = principal.arn.rsplit(':').next().unwrap_or_default();
+    let arn_resource = principal.arn.rsplit(':').next().unwrap_or_default();
     json!({
-        "user": principal.name.as_deref().unwrap_or(last),
+        "user": principal.name.as_deref().unwrap_or(arn_resource),
         "arn": principal.arn,
         "root": principal.kind == PrincipalKind::Root,
         "temporary": call.session.is_some(),
@@ -237,7 +240,7 @@ fn explain_access(config: &Config, request: ExplainRequest) -> Result<Value, Api
         resource,
         context: context.into_iter().collect(),
     };
-    let verdict = explain(config, &query).map_err(|error| invalid(error.to_string()))?;
+    let verdict = explain(config, &query).map_err(|error| invalid_request(error.to_string()))?;
     let Verdict {
         principal,
         action,

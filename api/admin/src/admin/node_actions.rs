@@ -2,7 +2,7 @@
 
 use super::super::response::ApiError;
 use super::AdminError;
-use super::invalid;
+use super::invalid_request;
 use super::route::NodeAction;
 use serde::Deserialize;
 use tenfour_metadata_client::Metadata;
@@ -54,13 +54,13 @@ async fn execute(
         NodeAction::Add => node_actions::add(metadata, vec![node]).await,
         NodeAction::Drain => node_actions::drain(metadata, node, options.force).await,
         NodeAction::Replace => {
-            let by = options.by.ok_or_else(|| {
-                invalid(
+            let replacement_id = options.by.ok_or_else(|| {
+                invalid_request(
                     "Specify the replacement node, for example {\"by\": 15}. It must have \
                      registered and be waiting to join.",
                 )
             })?;
-            node_actions::replace(metadata, node, NodeId(by)).await
+            node_actions::replace(metadata, node, NodeId(replacement_id)).await
         }
         NodeAction::Remove if options.force => {
             let outcome = node_actions::declare_lost(metadata, node, options.accept_loss).await;
@@ -85,10 +85,9 @@ impl From<NodeActionError> for AdminError {
                 error: conflict("Costly", reason),
                 override_field: Some(override_flag.field()),
             },
-            NodeActionError::NotYet {
-                reason,
-                retry_hint: when,
-            } => conflict("NotYet", format!("{reason}: {when}")).into(),
+            NodeActionError::NotYet { reason, retry_hint } => {
+                conflict("NotYet", format!("{reason}: {retry_hint}")).into()
+            }
             NodeActionError::Impossible(reason) => conflict("Impossible", reason).into(),
             NodeActionError::Rejected(rejection) => {
                 conflict("Refused", rejection.to_string()).into()

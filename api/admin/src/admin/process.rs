@@ -3,7 +3,7 @@
 use super::super::Api;
 use super::super::call::Parameters;
 use super::super::response::ApiError;
-use super::limit;
+use super::parse_limit;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_ops::AdminHandles;
@@ -11,13 +11,13 @@ use tenfour_ops::audit::{AuditLog, RECENT_REQUESTS_MAX};
 use tenfour_ops::counters::RequestLatency;
 
 /// Default number of requests returned.
-const REQUESTS_DEFAULT: usize = 200;
+const DEFAULT_REQUEST_LIMIT: usize = 200;
 
 /// Returns the gateway's counters and latencies since startup.
 pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
     let counters = handles
         .counters
-        .all()
+        .snapshot()
         .into_iter()
         .chain(api.backend.keys().master_key_metrics());
     let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit.counters()).collect();
@@ -25,7 +25,7 @@ pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
     let received: u64 = metrics.flows.iter().map(|flow| flow.received).sum();
     let sent: u64 = metrics.flows.iter().map(|flow| flow.sent).sum();
     json!({
-        "gateway": handles.gateway, "uptime_seconds": api.admin.started.elapsed().as_secs_f64(), "counters": counters,
+        "gateway": handles.gateway, "uptime_seconds": api.admin.started_at.elapsed().as_secs_f64(), "counters": counters,
         "requests": metrics.requests.iter().map(latency_json).collect::<Vec<_>>(), "bytes_in": received, "bytes_out": sent,
     })
 }
@@ -47,9 +47,9 @@ fn latency_json(
 }
 
 /// Returns the most recent requests, newest first.
-pub fn recent(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
-    let max_requests = limit(parameters, REQUESTS_DEFAULT, RECENT_REQUESTS_MAX)?;
-    let lines = audit.recent(max_requests).ok_or_else(|| {
+pub fn recent_requests(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
+    let max_requests = parse_limit(parameters, DEFAULT_REQUEST_LIMIT, RECENT_REQUESTS_MAX)?;
+    let lines = audit.recent_requests(max_requests).ok_or_else(|| {
         let text = "This gateway does not keep recent requests. Enable its console (`console` in \
              gateway.toml) to keep them.";
         ApiError::new("NotRemembered", 404, text)

@@ -53,27 +53,27 @@ impl NodeAction {
 
 impl Route {
     pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
-        let (expected, route) = Self::for_path(path).ok_or_else(|| {
+        let (expected_method, route) = Self::for_path(path).ok_or_else(|| {
             let text = format!(
                 "No such endpoint: {path}. See docs/operations/console.md for the endpoints of \
                  this API."
             );
             ApiError::new("NotFound", 404, text)
         })?;
-        if *method == expected {
+        if *method == expected_method {
             return Ok(route);
         }
         Err(ApiError::new(
             "MethodNotAllowed",
             405,
-            format!("{path} requires {expected}, not {method}."),
+            format!("{path} requires {expected_method}, not {method}."),
         ))
     }
 
     fn for_path(path: &str) -> Option<(Method, Self)> {
         let rest = path.strip_prefix(PREFIX)?.strip_prefix("v1/")?;
-        let parts: Vec<&str> = rest.split('/').collect();
-        Some(match parts[..] {
+        let segments: Vec<&str> = rest.split('/').collect();
+        Some(match segments[..] {
             ["whoami"] => (Method::GET, Self::WhoAmI),
             ["cluster"] => (Method::GET, Self::Cluster),
             ["traffic"] => (Method::GET, Self::Traffic),
@@ -89,7 +89,7 @@ impl Route {
     }
 
     /// Returns the IAM action that the route requires. `whoami` requires none.
-    pub fn action(self) -> Option<&'static str> {
+    pub fn required_action(self) -> Option<&'static str> {
         match self {
             Self::WhoAmI => None,
             Self::Cluster | Self::Traffic | Self::Usage | Self::Explain => Some(GET_CLUSTER),
@@ -107,15 +107,18 @@ mod tests {
     fn each_route_requires_its_permission() {
         let route =
             |method, path: &str| Route::from_request(&method, &format!("/-/admin/v1/{path}"));
-        assert_eq!(route(Method::GET, "whoami").unwrap().action(), None);
         assert_eq!(
-            route(Method::GET, "audit").unwrap().action(),
+            route(Method::GET, "whoami").unwrap().required_action(),
+            None
+        );
+        assert_eq!(
+            route(Method::GET, "audit").unwrap().required_action(),
             Some("tenfour:GetAuditLog")
         );
         for action in ["add", "drain", "replace", "remove", "return"] {
-            let found = route(Method::POST, &format!("nodes/3/{action}")).unwrap();
-            assert!(matches!(found, Route::NodeAction(NodeId(3), _)));
-            assert_eq!(found.action(), Some("tenfour:UpdateCluster"));
+            let node_route = route(Method::POST, &format!("nodes/3/{action}")).unwrap();
+            assert!(matches!(node_route, Route::NodeAction(NodeId(3), _)));
+            assert_eq!(node_route.required_action(), Some("tenfour:UpdateCluster"));
         }
         for (method, path, code) in [
             (Method::GET, "nodes/3/drain", "MethodNotAllowed"),

@@ -7,7 +7,7 @@
 
 mod sign_in;
 
-pub use crate::sts::oidc::code_flow::Client;
+pub use crate::sts::oidc::code_flow::OAuthClient;
 pub use sign_in::SignInConfig;
 
 use crate::sts::oidc::Issuers;
@@ -28,15 +28,15 @@ use tenfour_s3::query::Query;
 const PAGES_PREFIX: &str = "/-/console/";
 /// Content security policy of the pages: only resources from this gateway, and no inline scripts or
 /// styles.
-const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
+const PAGE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
      media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
      form-action 'none'";
 /// Content security policy of a stored object opened as a document: it can only be viewed, and
 /// start downloads.
-const FILE_POLICY: &str = "sandbox allow-downloads";
+const OBJECT_CSP: &str = "sandbox allow-downloads";
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 /// Header in which browsers state how a resource will be used. Pages cannot forge it.
-const DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
+const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// Destinations that execute in the requesting page's origin.
 const SCRIPT_DESTINATIONS: [&str; 6] = [
     "script",
@@ -78,7 +78,7 @@ impl Console {
 
     /// Serves a console request, or returns `None` for S3 and API requests. `is_tls` says whether
     /// the browser used TLS.
-    pub async fn page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
+    pub async fn serve_page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
         if is_browser_at_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
             return Some(redirect(PAGES_PREFIX));
@@ -86,10 +86,11 @@ impl Console {
         let Some(rest) = path.strip_prefix(PAGES_PREFIX) else {
             let text = "Scripts stored in buckets are not served on the console port. Load them from the \
                  S3 port.\n";
-            return is_script_request(&parts.headers).then(|| plain(StatusCode::FORBIDDEN, text));
+            return is_script_request(&parts.headers)
+                .then(|| text_response(StatusCode::FORBIDDEN, text));
         };
         if !matches!(parts.method, Method::GET | Method::HEAD) {
-            let mut response = plain(
+            let mut response = text_response(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "Console pages must be requested with GET.\n",
             );
@@ -110,17 +111,14 @@ impl Console {
             "sign-in/done" => self.sign_in.callback(parts, is_tls).await,
             _ => match tenfour_console::asset(rest) {
                 Some(asset) => asset_response(asset, &parts.headers),
-                None => plain(
+                None => text_response(
                     StatusCode::NOT_FOUND,
                     "Page not found. The console is at /-/console/\n",
                 ),
             },
         };
         let headers = response.headers_mut();
-        headers.insert(
-            CONTENT_SECURITY_POLICY,
-            HeaderValue::from_static(PAGE_POLICY),
-        );
+        headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_CSP));
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
@@ -135,14 +133,14 @@ impl Console {
 /// Whether a user opened the server's root URL in a browser. ListBuckets requests are signed, and
 /// do not accept HTML.
 fn is_browser_at_root(parts: &Parts) -> bool {
-    let accepts = |value: &HeaderValue| {
+    let accepts_html = |value: &HeaderValue| {
         value
             .to_str()
-            .is_ok_and(|kinds| kinds.contains("text/html"))
+            .is_ok_and(|media_types| media_types.contains("text/html"))
     };
     parts.uri.path() == "/"
         && parts.method == Method::GET
-        && parts.headers.get(ACCEPT).is_some_and(accepts)
+        && parts.headers.get(ACCEPT).is_some_and(accepts_html)
         && !parts.headers.contains_key(AUTHORIZATION)
         && Query::parse(parts.uri.query()).is_some_and(|query| query.count() == 0)
 }
@@ -150,9 +148,11 @@ fn is_browser_at_root(parts: &Parts) -> bool {
 /// Whether the browser would execute the response. The pages' policy cannot tell stored objects
 /// from the console's own scripts.
 fn is_script_request(headers: &HeaderMap) -> bool {
-    headers
-        .get(DESTINATION)
-        .is_some_and(|kind| SCRIPT_DESTINATIONS.iter().any(|code| kind == code))
+    headers.get(SEC_FETCH_DEST).is_some_and(|destination| {
+        SCRIPT_DESTINATIONS
+            .iter()
+            .any(|script_destination| destination == script_destination)
+    })
 }
 
 /// Serves an asset. HTML is never cached, and other assets are revalidated by ETag.
@@ -178,7 +178,7 @@ fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
     response
 }
 
-fn plain(status: StatusCode, text: &'static str) -> HttpResponse {
+fn text_response(status: StatusCode, text: &'static str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::from(text.to_owned()));
     *response.status_mut() = status;
     response.headers_mut().insert(
@@ -189,11 +189,12 @@ fn plain(status: StatusCode, text: &'static str) -> HttpResponse {
 }
 
 /// Redirects to `to`, or to the console if that is not a valid header value.
-fn redirect(to: &str) -> HttpResponse {
+fn redirect(location: &str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::empty());
     *response.status_mut() = StatusCode::SEE_OTHER;
-    let to = HeaderValue::from_str(to).unwrap_or(HeaderValue::from_static(PAGES_PREFIX));
-    response.headers_mut().insert(LOCATION, to);
+    let location =
+        HeaderValue::from_str(location).unwrap_or(HeaderValue::from_static(PAGES_PREFIX));
+    response.headers_mut().insert(LOCATION, location);
     response
 }
 
@@ -202,7 +203,7 @@ fn redirect(to: &str) -> HttpResponse {
 pub(crate) fn add_sandbox_headers(headers: &mut HeaderMap) {
     headers.insert(
         CONTENT_SECURITY_POLICY,
-        HeaderValue::from_static(FILE_POLICY),
+        HeaderValue::from_static(OBJECT_CSP),
     );
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }

@@ -5,7 +5,7 @@
 //! from a secret in a cookie. Any gateway with the same configuration can therefore finish a
 //! sign-in that another one started.
 
-use super::{Client, PAGES_PREFIX, redirect};
+use super::{OAuthClient, PAGES_PREFIX, redirect};
 use crate::sts::oidc::Issuers;
 use crate::sts::oidc::code_flow::{SignInAttempt, SignInError};
 use hyper::header::{COOKIE, HOST, HeaderValue, SET_COOKIE};
@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 const COOKIE_NAME: &str = "tenfour-sign-in";
 const COOKIE_PATH: &str = "/-/console/sign-in";
 /// Maximum duration of a sign-in attempt.
-const ATTEMPT_SECONDS: u64 = 600;
+const ATTEMPT_TIMEOUT_SECONDS: u64 = 600;
 /// Maximum number of concurrent requests to providers, which unauthenticated clients can trigger.
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 
@@ -30,7 +30,7 @@ pub struct SignInConfig {
     /// Issuer URL, as registered in IAM.
     pub url: String,
     /// This cluster's client credentials at the provider.
-    pub client: Client,
+    pub client: OAuthClient,
     /// The role that signed-in users assume.
     pub role_arn: String,
 }
@@ -53,17 +53,17 @@ impl SignIn {
 
     /// Redirects the browser to the provider named in the query.
     pub async fn start(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
-        let started = async {
+        let start_attempt = async {
             let query = query(parts);
             let name = query.get("provider").unwrap_or_default();
             let provider = self.providers.iter().find(|provider| provider.name == name);
-            let provider = provider.ok_or_else(|| SignInError::unknown(name))?;
+            let provider = provider.ok_or_else(|| SignInError::unknown_provider(name))?;
             let _permit = self
                 .permits
                 .try_acquire()
                 .map_err(|_| SignInError::busy())?;
             let attempt = SignInAttempt::new();
-            let to = provider
+            let location = provider
                 .client
                 .authorization_url(
                     self.issuers.get(&provider.url),
@@ -72,21 +72,26 @@ impl SignIn {
                 )
                 .await?;
             let cookie = format!("{}.{}", attempt.secret(), percent_encode(&provider.name));
-            Ok((to, cookie))
+            Ok((location, cookie))
         };
-        match started.await {
-            Ok((to, cookie)) => with_cookie(redirect(&to), &cookie, ATTEMPT_SECONDS, is_tls),
+        match start_attempt.await {
+            Ok((location, cookie)) => with_cookie(
+                redirect(&location),
+                &cookie,
+                ATTEMPT_TIMEOUT_SECONDS,
+                is_tls,
+            ),
             Err(error) => error_redirect(&error),
         }
     }
 
     /// Handles the provider's callback, and passes the ID token to the page.
     pub async fn callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
-        let done = async {
+        let finish_attempt = async {
             let query = query(parts);
             let (attempt, name) = attempt(parts).ok_or_else(SignInError::expired)?;
             let provider = self.providers.iter().find(|provider| provider.name == name);
-            let provider = provider.ok_or_else(|| SignInError::unknown(&name))?;
+            let provider = provider.ok_or_else(|| SignInError::unknown_provider(&name))?;
             if !attempt.matches_state(query.get("state").unwrap_or_default()) {
                 return Err(SignInError::expired());
             }
@@ -128,8 +133,8 @@ impl SignIn {
             let (token, name) = (percent_encode(&token), percent_encode(&provider.name));
             Ok(format!("{PAGES_PREFIX}#id_token={token}&provider={name}"))
         };
-        let response = match done.await {
-            Ok(to) => redirect(&to),
+        let response = match finish_attempt.await {
+            Ok(location) => redirect(&location),
             Err(error) => error_redirect(&error),
         };
         with_cookie(response, "", 0, is_tls)
@@ -182,12 +187,12 @@ fn attempt(parts: &Parts) -> Option<(SignInAttempt, String)> {
 fn with_cookie(
     mut response: HttpResponse,
     value: &str,
-    seconds: u64,
+    max_age_seconds: u64,
     is_tls: bool,
 ) -> HttpResponse {
     let secure = if is_tls { "; Secure" } else { "" };
     let cookie = format!(
-        "{COOKIE_NAME}={value}; Path={COOKIE_PATH}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}"
+        "{COOKIE_NAME}={value}; Path={COOKIE_PATH}; Max-Age={max_age_seconds}; HttpOnly; SameSite=Lax{secure}"
     );
     if let Ok(cookie) = HeaderValue::from_str(&cookie) {
         response.headers_mut().insert(SET_COOKIE, cookie);

@@ -4,7 +4,7 @@ use super::ChangeResult;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 
-pub(super) fn summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let directory = ctx.directory;
     let versions = directory
         .customer_policies()
@@ -46,9 +46,9 @@ pub(super) fn summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element("SummaryMap", entries))
 }
 
-pub(super) fn aliases(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_aliases(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
-        .texts("AccountAliases", ctx.directory.alias())
+        .text_members("AccountAliases", ctx.directory.alias())
         .text("IsTruncated", "false"))
 }
 
@@ -70,16 +70,16 @@ pub(super) fn delete_alias(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 /// Passwords are not supported, so there is never a password policy.
-pub(super) fn password_policy(_: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_password_policy(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     let text = "The Password Policy with domain name 000000000000 cannot be found.";
     Err(ApiError::new("NoSuchEntity", 404, text))
 }
 
-pub(super) fn saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().members("SAMLProviderList", []))
 }
 
-pub(super) fn server_certificates(_: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_server_certificates(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
         .members("ServerCertificateMetadataList", [])
         .text("IsTruncated", "false"))

@@ -74,7 +74,7 @@ fn throttling_error() -> ApiError {
 async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<bool, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         match backend
-            .cluster(ClusterCommand::ChangeIdentities {
+            .commit_cluster_command(ClusterCommand::ChangeIdentities {
                 change: change.clone(),
             })
             .await

@@ -28,9 +28,9 @@ pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiErr
         .iter()
         .find(|requested| !KINDS.iter().any(|(kind, _)| kind == *requested))
     {
-        let entity = KINDS.map(|(kind, _)| kind).join(", ");
+        let valid_kinds = KINDS.map(|(kind, _)| kind).join(", ");
         let text = format!(
-            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {entity}"
+            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {valid_kinds}"
         );
         return Err(ApiError::new("ValidationError", 400, text));
     }
@@ -45,21 +45,25 @@ pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiErr
     let roles = directory
         .roles()
         .map(|role| (2, role.arn(), Item::Role(role)));
-    let policies = directory
-        .all_managed()
-        .map(|entity| (policy_kind(entity), entity.arn(), Item::Policy(entity)));
+    let policies = directory.all_managed_policies().map(|valid_kinds| {
+        (
+            policy_kind(valid_kinds),
+            valid_kinds.arn(),
+            Item::Policy(valid_kinds),
+        )
+    });
     let items = users.chain(groups).chain(roles).chain(policies);
     let is_requested = |kind: usize| filter.is_empty() || filter.contains(&KINDS[kind].0);
     let items = items.filter(|(kind, ..)| is_requested(*kind));
     let items = items.map(|(kind, arn, item)| (format!("{kind}{arn}"), item));
-    let (page, end) = paginate(ctx, items)?;
+    let (page, pagination_xml) = paginate(ctx, items)?;
     let mut lists = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     for item in page {
         let (list, xml) = match item {
-            Item::User(entity) => (0, user(ctx, entity)),
-            Item::Group(entity) => (1, group(entity)),
-            Item::Role(entity) => (2, role(entity)),
-            Item::Policy(entity) => (3, managed(ctx, entity)),
+            Item::User(valid_kinds) => (0, user(ctx, valid_kinds)),
+            Item::Group(valid_kinds) => (1, group(valid_kinds)),
+            Item::Role(valid_kinds) => (2, role(valid_kinds)),
+            Item::Policy(valid_kinds) => (3, render_managed_policy(ctx, valid_kinds)),
         };
         lists[list].push(xml);
     }
@@ -69,22 +73,24 @@ pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiErr
         .fold(Xml::default(), |all, ((_, name), list)| {
             all.members(name, list)
         });
-    Ok(lists.append(end))
+    Ok(lists.append(pagination_xml))
 }
 
-fn render_policy_set(policy_set_xml: &PolicySet, inline: &str) -> Xml {
-    let inline_policies = policy_set_xml.inline.iter().map(|(name, text)| {
+fn render_policy_set(policy_set: &PolicySet, inline_list_name: &str) -> Xml {
+    let inline_policies = policy_set.inline.iter().map(|(name, text)| {
         Xml::default()
             .text("PolicyName", name)
             .text("PolicyDocument", render::document(text))
     });
-    Xml::default().members(inline, inline_policies).members(
-        "AttachedManagedPolicies",
-        policy_set_xml
-            .attached
-            .iter()
-            .map(|arn| render::attached(arn)),
-    )
+    Xml::default()
+        .members(inline_list_name, inline_policies)
+        .members(
+            "AttachedManagedPolicies",
+            policy_set
+                .attached
+                .iter()
+                .map(|arn| render::attached_policy(arn)),
+        )
 }
 
 fn user(ctx: &CallContext<'_>, user: &User) -> Xml {
@@ -94,7 +100,7 @@ fn user(ctx: &CallContext<'_>, user: &User) -> Xml {
         .map(|group| group.entity.name.as_str());
     render::user_details(user)
         .append(render_policy_set(&user.rights, "UserPolicyList"))
-        .texts("GroupList", groups)
+        .text_members("GroupList", groups)
 }
 
 fn group(group: &Group) -> Xml {
@@ -107,7 +113,7 @@ fn role(role: &Role) -> Xml {
         .members("InstanceProfileList", [])
 }
 
-fn managed(ctx: &CallContext<'_>, policy: &ManagedPolicy) -> Xml {
+fn render_managed_policy(ctx: &CallContext<'_>, policy: &ManagedPolicy) -> Xml {
     let versions = policy.versions.iter().rev().map(|(number, version)| {
         Xml::default()
             .text("Document", render::document(&version.text))

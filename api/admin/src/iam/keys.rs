@@ -44,7 +44,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let user = users::user(ctx)?;
     render_keys(
         Some(&user.entity.name),
-        ctx.directory.keys_of(user).collect(),
+        ctx.directory.user_keys(user).collect(),
     )
 }
 
@@ -62,13 +62,13 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
     };
     let changes =
         ctx.directory
-            .enable_key(key_owner(ctx)?, ctx.required("AccessKeyId")?, is_enabled)?;
+            .set_key_enabled(key_owner(ctx)?, ctx.required("AccessKeyId")?, is_enabled)?;
     Ok((changes, Xml::default()))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     let key = ctx.required("AccessKeyId")?;
-    let owns_buckets = !ctx.config.buckets_of(key).is_empty();
+    let owns_buckets = !ctx.config.buckets_owned_by(key).is_empty();
     Ok((
         ctx.directory
             .remove_key(key_owner(ctx)?, key, owns_buckets)?,
@@ -88,18 +88,18 @@ fn key_owner<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
 }
 
 /// Returns the key's owner. [`with_last_use`] adds the rest of the response.
-pub(super) fn last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let key = ctx.required("AccessKeyId")?;
     let user = ctx
         .directory
-        .holder_of(key)
-        .filter(|user| !user.has_retired(key))
+        .user_for_key(key)
+        .filter(|user| !user.is_retired_key(key))
         .map(|user| user.entity.name.as_str());
     if user.is_none()
         && !ctx
             .directory
             .root_keys()
-            .any(|known| known.access_key == key)
+            .any(|root_key| root_key.access_key == key)
     {
         let text = format!("The Access Key with id {key} cannot be found.");
         return Err(ApiError::new("NoSuchEntity", 404, text));
@@ -113,12 +113,12 @@ pub(super) async fn with_last_use(
     call: &Call,
     response: Xml,
 ) -> Result<Xml, ApiError> {
-    let used = key_usage::last_use(backend, call.parameters.required("AccessKeyId")?).await?;
-    let last_use = match used {
-        Some(used) => Xml::default()
-            .text("LastUsedDate", render::date(used.at_ms / 1000))
-            .text("ServiceName", used.service)
-            .text("Region", used.region),
+    let key_use = key_usage::last_use(backend, call.parameters.required("AccessKeyId")?).await?;
+    let last_use = match key_use {
+        Some(key_use) => Xml::default()
+            .text("LastUsedDate", render::date(key_use.used_at_ms / 1000))
+            .text("ServiceName", key_use.service)
+            .text("Region", key_use.region),
         // Matches the AWS response for a key that was never used.
         None => Xml::default()
             .text("ServiceName", "N/A")

@@ -22,7 +22,7 @@ mod view;
 
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
-use crate::signature::unknown_key;
+use crate::signature::unknown_key_error;
 use crate::{Api, caller};
 use tenfour_access::session::SessionSubject;
 use view::{CallContext, GeneratedValues, Target};
@@ -48,12 +48,12 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
         call.session.as_ref().map(|session| &session.of),
         Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })
     ) {
-        return Err(unknown_key());
+        return Err(unknown_key_error());
     }
-    let found = table::OPERATIONS
+    let entry = table::OPERATIONS
         .iter()
         .find(|(name, ..)| *name == call.action);
-    let Some((_, target, handler)) = found else {
+    let Some((_, target, handler)) = entry else {
         let text = format!(
             "Could not find operation {} for version 2010-05-08",
             call.action
@@ -62,14 +62,14 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     };
     let generated = GeneratedValues::new();
     let operation = |ctx: &CallContext<'_>| {
-        authorize(ctx, *target, &ctx.resource(*target))?;
-        if let Some(renamed) = ctx.renamed_arn() {
-            authorize(ctx, *target, &renamed)?;
+        authorize(ctx, *target, &ctx.resource_arn(*target))?;
+        if let Some(new_arn) = ctx.renamed_arn() {
+            authorize(ctx, *target, &new_arn)?;
         }
         match handler {
             Handler::Read(read) => Ok((None, read(ctx)?)),
-            Handler::Change(decide) => {
-                decide(ctx).map(|(changes, response)| (Some(changes), response))
+            Handler::Change(compute_changes) => {
+                compute_changes(ctx).map(|(changes, response)| (Some(changes), response))
             }
         }
     };
@@ -90,6 +90,6 @@ fn authorize(ctx: &CallContext<'_>, target: Target, resource: &str) -> Result<()
         ctx.identity,
         &action,
         resource,
-        &ctx.context(target),
+        &ctx.condition_context(target),
     )
 }

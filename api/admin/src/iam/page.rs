@@ -4,22 +4,22 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 
 /// Default page size.
-const ITEMS_DEFAULT: usize = 100;
+const DEFAULT_PAGE_SIZE: usize = 100;
 /// Maximum page size.
-const ITEMS_MAX: usize = 1000;
+const MAX_PAGE_SIZE: usize = 1000;
 
 /// Renders one page of a list. Items are sorted by name, and the marker is the last name on the
 /// page.
 pub fn page<T>(
     ctx: &CallContext<'_>,
-    list: &str,
+    list_name: &str,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
     render: impl Fn(T) -> Xml,
 ) -> Result<Xml, ApiError> {
-    let (items, end) = paginate(ctx, items)?;
+    let (items, pagination_xml) = paginate(ctx, items)?;
     Ok(Xml::default()
-        .members(list, items.into_iter().map(render))
-        .append(end))
+        .members(list_name, items.into_iter().map(render))
+        .append(pagination_xml))
 }
 
 /// Returns the items of one page, and its `IsTruncated` and `Marker` elements.
@@ -28,31 +28,34 @@ pub fn paginate<T>(
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
 ) -> Result<(Vec<T>, Xml), ApiError> {
     let max_items = match ctx.get("MaxItems").map(str::parse) {
-        None => ITEMS_DEFAULT,
-        Some(Ok(items)) if (1..=ITEMS_MAX).contains(&items) => items,
+        None => DEFAULT_PAGE_SIZE,
+        Some(Ok(items)) if (1..=MAX_PAGE_SIZE).contains(&items) => items,
         Some(_) => {
             let text = format!(
-                "The specified value for maxItems is invalid: it must be between 1 and {ITEMS_MAX}."
+                "The specified value for maxItems is invalid: it must be between 1 and {MAX_PAGE_SIZE}."
             );
             return Err(ApiError::new("ValidationError", 400, text));
         }
     };
-    let after = ctx.get("Marker").map(str::to_ascii_lowercase);
+    let marker = ctx.get("Marker").map(str::to_ascii_lowercase);
     let items = items
         .into_iter()
         .map(|(name, item)| (name.as_ref().to_ascii_lowercase(), item));
-    let mut rest: Vec<(String, T)> = items
-        .filter(|(name, _)| after.as_ref().is_none_or(|after| name > after))
+    let mut remaining_items: Vec<(String, T)> = items
+        .filter(|(name, _)| marker.as_ref().is_none_or(|marker| name > marker))
         .collect();
-    rest.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let is_truncated = rest.len() > max_items;
-    rest.truncate(max_items);
-    let last = rest
+    remaining_items.sort_by(|(left, _), (right, _)| left.cmp(right));
+    let is_truncated = remaining_items.len() > max_items;
+    remaining_items.truncate(max_items);
+    let next_marker = remaining_items
         .last()
         .map(|(name, _)| name.clone())
         .filter(|_| is_truncated);
-    let end = Xml::default()
+    let pagination_xml = Xml::default()
         .text("IsTruncated", is_truncated.to_string())
-        .optional_text("Marker", last);
-    Ok((rest.into_iter().map(|(_, item)| item).collect(), end))
+        .optional_text("Marker", next_marker);
+    Ok((
+        remaining_items.into_iter().map(|(_, item)| item).collect(),
+        pagination_xml,
+    ))
 }

@@ -10,10 +10,10 @@ use tenfour_access::directory::PolicyHolder;
 /// Returns the targeted user, group or role. The kind follows from the operation name, such as
 /// `PutGroupPolicy`.
 fn holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
-    let targets = |kind: &str| ctx.call.action.contains(kind);
-    Ok(if targets("User") {
+    let action_mentions = |kind: &str| ctx.call.action.contains(kind);
+    Ok(if action_mentions("User") {
         PolicyHolder::User(ctx.required("UserName")?)
-    } else if targets("Group") {
+    } else if action_mentions("Group") {
         PolicyHolder::Group(ctx.required("GroupName")?)
     } else {
         PolicyHolder::Role(ctx.required("RoleName")?)
@@ -23,7 +23,7 @@ fn holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
 pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
     let (name, text) = (ctx.required("PolicyName")?, ctx.required("PolicyDocument")?);
     Ok((
-        ctx.directory.put_inline(holder(ctx)?, name, text)?,
+        ctx.directory.put_inline_policy(holder(ctx)?, name, text)?,
         Xml::default(),
     ))
 }
@@ -31,13 +31,13 @@ pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (holder, name) = (holder(ctx)?, ctx.required("PolicyName")?);
     let text = ctx.directory.inline_policy(holder, name)?;
-    let (kind, holder_name) = match holder {
+    let (element_name, holder_name) = match holder {
         PolicyHolder::User(name) => ("UserName", name),
         PolicyHolder::Group(name) => ("GroupName", name),
         PolicyHolder::Role(name) => ("RoleName", name),
     };
     let response = Xml::default()
-        .text(kind, holder_name)
+        .text(element_name, holder_name)
         .text("PolicyName", name);
     Ok(response.text("PolicyDocument", render::document(text)))
 }
@@ -45,7 +45,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     let name = ctx.required("PolicyName")?;
     Ok((
-        ctx.directory.delete_inline(holder(ctx)?, name)?,
+        ctx.directory.delete_inline_policy(holder(ctx)?, name)?,
         Xml::default(),
     ))
 }
@@ -56,14 +56,14 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         ctx,
         "PolicyNames",
         names.map(|name| (name.as_str(), name)),
-        |name| Xml::plain(name),
+        |name| Xml::text_node(name),
     )
 }
 
 pub(super) fn attach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .attach(holder(ctx)?, ctx.required("PolicyArn")?)?,
+            .attach_policy(holder(ctx)?, ctx.required("PolicyArn")?)?,
         Xml::default(),
     ))
 }
@@ -71,17 +71,17 @@ pub(super) fn attach(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn detach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .detach(holder(ctx)?, ctx.required("PolicyArn")?)?,
+            .detach_policy(holder(ctx)?, ctx.required("PolicyArn")?)?,
         Xml::default(),
     ))
 }
 
-pub(super) fn attached(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_attached(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let arns = ctx.directory.permissions(holder(ctx)?)?.attached.iter();
     page(
         ctx,
         "AttachedPolicies",
         arns.map(|arn| (arn.as_str(), arn)),
-        |arn| render::attached(arn),
+        |arn| render::attached_policy(arn),
     )
 }

@@ -8,7 +8,7 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version};
 
 fn policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
-    Ok(ctx.directory.managed(ctx.required("PolicyArn")?)?)
+    Ok(ctx.directory.managed_policy(ctx.required("PolicyArn")?)?)
 }
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
@@ -33,8 +33,8 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let prefix = ctx.get("PathPrefix").unwrap_or("/");
     let scope = ctx.get("Scope").unwrap_or("All");
-    let is_attached = ctx.get("OnlyAttached") == Some("true");
-    let policies = ctx.directory.all_managed().filter(|policy| {
+    let only_attached = ctx.get("OnlyAttached") == Some("true");
+    let policies = ctx.directory.all_managed_policies().filter(|policy| {
         let is_in_scope = match scope {
             "AWS" => policy.is_builtin,
             "Local" => !policy.is_builtin,
@@ -42,7 +42,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         };
         is_in_scope
             && policy.path().starts_with(prefix)
-            && (!is_attached || ctx.directory.usage_counts(&policy.arn()).0 > 0)
+            && (!only_attached || ctx.directory.usage_counts(&policy.arn()).0 > 0)
     });
     // Paginate by ARN, because a customer policy may have the same name as an AWS managed one.
     let policies = policies.map(|policy| (policy.arn(), policy));
@@ -85,14 +85,14 @@ pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (policy, number) = (policy(ctx)?, version_number(ctx)?);
-    let found = policy
+    let version = policy
         .versions
         .get(&number)
         .ok_or_else(|| no_such_version(&policy.arn(), number))?;
-    let xml = Xml::default().text("Document", render::document(&found.text));
+    let xml = Xml::default().text("Document", render::document(&version.text));
     Ok(Xml::default().element(
         "PolicyVersion",
-        xml.append(render::policy_version(policy, number, found)),
+        xml.append(render::policy_version(policy, number, version)),
     ))
 }
 
@@ -154,18 +154,18 @@ pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 /// `ListEntitiesForPolicy`: lists the users, groups and roles that use a policy.
-pub(super) fn entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (ctx.directory, policy(ctx)?.arn());
-    let by_boundary = ctx.get("PolicyUsageFilter") == Some("PermissionsBoundary");
+    let filter_by_boundary = ctx.get("PolicyUsageFilter") == Some("PermissionsBoundary");
     let is_requested = |kind: &str| ctx.get("EntityFilter").is_none_or(|filter| filter == kind);
     let uses_policy = |attached: &std::collections::BTreeSet<String>, boundary: Option<&String>| {
-        if by_boundary {
+        if filter_by_boundary {
             boundary == Some(&arn)
         } else {
             attached.contains(&arn)
         }
     };
-    let show = |kind: &str, entity: &Entity| {
+    let render_entity = |kind: &str, entity: &Entity| {
         Xml::default()
             .text(&format!("{kind}Name"), &entity.name)
             .text(&format!("{kind}Id"), &entity.id)
@@ -182,9 +182,15 @@ pub(super) fn entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
         .members(
             "PolicyGroups",
-            groups.map(|group| show("Group", &group.entity)),
+            groups.map(|group| render_entity("Group", &group.entity)),
         )
-        .members("PolicyUsers", users.map(|user| show("User", &user.entity)))
-        .members("PolicyRoles", roles.map(|role| show("Role", &role.entity)))
+        .members(
+            "PolicyUsers",
+            users.map(|user| render_entity("User", &user.entity)),
+        )
+        .members(
+            "PolicyRoles",
+            roles.map(|role| render_entity("Role", &role.entity)),
+        )
         .text("IsTruncated", "false"))
 }

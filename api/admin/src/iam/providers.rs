@@ -8,14 +8,14 @@ use crate::response::{ApiError, Xml};
 use std::collections::BTreeSet;
 use tenfour_access::directory::{Document as _, OidcProvider};
 
-fn arn<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
+fn provider_arn<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
     ctx.required("OpenIDConnectProviderArn")
 }
 
-fn list_as_set(ctx: &CallContext<'_>, list: &str) -> BTreeSet<String> {
+fn list_as_set(ctx: &CallContext<'_>, parameter: &str) -> BTreeSet<String> {
     ctx.call
         .parameters
-        .list(list)
+        .list(parameter)
         .into_iter()
         .map(str::to_owned)
         .collect()
@@ -24,7 +24,7 @@ fn list_as_set(ctx: &CallContext<'_>, list: &str) -> BTreeSet<String> {
 fn requested_thumbprints(ctx: &CallContext<'_>) -> BTreeSet<String> {
     list_as_set(ctx, "ThumbprintList")
         .into_iter()
-        .map(|digest| digest.to_ascii_lowercase())
+        .map(|thumbprint| thumbprint.to_ascii_lowercase())
         .collect()
 }
 
@@ -49,11 +49,11 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let provider = ctx.directory.provider(arn(ctx)?)?;
+    let provider = ctx.directory.provider(provider_arn(ctx)?)?;
     Ok(Xml::default()
         .text("Url", &provider.name)
-        .texts("ClientIDList", &provider.client_ids)
-        .texts("ThumbprintList", &provider.thumbprints)
+        .text_members("ClientIDList", &provider.client_ids)
+        .text_members("ThumbprintList", &provider.thumbprints)
         .text("CreateDate", render::date(provider.created_s))
         .members("Tags", render::tags(&provider.tags)))
 }
@@ -67,12 +67,15 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
-    Ok((ctx.directory.delete_provider(arn(ctx)?)?, Xml::default()))
+    Ok((
+        ctx.directory.delete_provider(provider_arn(ctx)?)?,
+        Xml::default(),
+    ))
 }
 
-fn update(ctx: &CallContext<'_>, change: impl FnOnce(&mut OidcProvider)) -> ChangeResult {
+fn update(ctx: &CallContext<'_>, modify: impl FnOnce(&mut OidcProvider)) -> ChangeResult {
     Ok((
-        ctx.directory.update_provider(arn(ctx)?, change)?,
+        ctx.directory.update_provider(provider_arn(ctx)?, modify)?,
         Xml::default(),
     ))
 }
@@ -83,17 +86,19 @@ pub(super) fn update_thumbprints(ctx: &CallContext<'_>) -> ChangeResult {
     })
 }
 
-pub(super) fn add_client(ctx: &CallContext<'_>) -> ChangeResult {
-    let client = ctx.required("ClientID")?;
+pub(super) fn add_client_id(ctx: &CallContext<'_>) -> ChangeResult {
+    let client_id = ctx.required("ClientID")?;
     update(ctx, |provider| {
-        provider.client_ids.extend([client.to_owned()]);
+        provider.client_ids.extend([client_id.to_owned()]);
     })
 }
 
-pub(super) fn remove_client(ctx: &CallContext<'_>) -> ChangeResult {
-    let client = ctx.required("ClientID")?;
+pub(super) fn remove_client_id(ctx: &CallContext<'_>) -> ChangeResult {
+    let client_id = ctx.required("ClientID")?;
     update(ctx, |provider| {
-        provider.client_ids.retain(|known| known != client);
+        provider
+            .client_ids
+            .retain(|existing_id| existing_id != client_id);
     })
 }
 

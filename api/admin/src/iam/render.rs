@@ -59,10 +59,10 @@ pub fn user(user: &User) -> Xml {
 }
 
 /// Renders a user with its permissions boundary and tags.
-pub fn user_details(stored: &User) -> Xml {
+pub fn user_details(stored_user: &User) -> Xml {
     with_tags(
-        with_boundary(user(stored), stored.boundary.as_ref()),
-        &stored.entity,
+        with_boundary(user(stored_user), stored_user.boundary.as_ref()),
+        &stored_user.entity,
     )
 }
 
@@ -89,46 +89,50 @@ pub fn role(role: &Role) -> Xml {
 }
 
 /// Renders a role with its permissions boundary and tags.
-pub fn role_details(stored: &Role) -> Xml {
+pub fn role_details(stored_role: &Role) -> Xml {
     with_tags(
-        with_boundary(role(stored), stored.boundary.as_ref()),
-        &stored.entity,
+        with_boundary(role(stored_role), stored_role.boundary.as_ref()),
+        &stored_role.entity,
     )
 }
 
 /// Renders a managed policy as in list responses.
 pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
     let arn = policy.arn();
-    let (attached, boundary_uses) = directory.usage_counts(&arn);
+    let (attachment_count, boundary_usage_count) = directory.usage_counts(&arn);
     Xml::default()
         .text("PolicyName", &policy.entity.name)
         .text("PolicyId", &policy.entity.id)
         .text("Arn", arn)
         .text("Path", policy.path())
         .text("DefaultVersionId", version(policy.default))
-        .text("AttachmentCount", attached.to_string())
-        .text("PermissionsBoundaryUsageCount", boundary_uses.to_string())
+        .text("AttachmentCount", attachment_count.to_string())
+        .text(
+            "PermissionsBoundaryUsageCount",
+            boundary_usage_count.to_string(),
+        )
         .text("IsAttachable", "true")
         .text("CreateDate", date(policy.entity.created_s))
         .text("UpdateDate", date(policy.updated_s))
 }
 
 /// Renders a managed policy with its description and tags.
-pub fn policy_details(directory: &Directory, stored: &ManagedPolicy) -> Xml {
-    let xml = policy(directory, stored).optional_text("Description", stored.description.as_ref());
-    with_tags(xml, &stored.entity)
+pub fn policy_details(directory: &Directory, stored_policy: &ManagedPolicy) -> Xml {
+    let xml = policy(directory, stored_policy)
+        .optional_text("Description", stored_policy.description.as_ref());
+    with_tags(xml, &stored_policy.entity)
 }
 
 /// Renders a policy version, without its document.
-pub fn policy_version(policy: &ManagedPolicy, number: u32, stored: &PolicyVersion) -> Xml {
+pub fn policy_version(policy: &ManagedPolicy, number: u32, stored_version: &PolicyVersion) -> Xml {
     Xml::default()
         .text("VersionId", version(number))
         .text("IsDefaultVersion", (policy.default == number).to_string())
-        .text("CreateDate", date(stored.created_s))
+        .text("CreateDate", date(stored_version.created_s))
 }
 
 /// Renders an attached managed policy.
-pub fn attached(arn: &str) -> Xml {
+pub fn attached_policy(arn: &str) -> Xml {
     Xml::default()
         .text("PolicyName", arn.rsplit('/').next().unwrap_or_default())
         .text("PolicyArn", arn)

@@ -166,7 +166,7 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 /// Always empty, since there are no compute instances that could assume a role.
-pub(super) fn instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     if ctx.get("RoleName").is_some() {
         role(ctx)?;
     }

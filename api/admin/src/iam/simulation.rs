@@ -21,10 +21,10 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
         resources.push("*");
     }
     if actions.is_empty() || actions.len() * resources.len() > EVALUATIONS_MAX {
-        let text = format!(
+        let message = format!(
             "ActionNames and ResourceArns must form between 1 and {EVALUATIONS_MAX} combinations."
         );
-        return Err(ApiError::new("InvalidInput", 400, text));
+        return Err(ApiError::new("InvalidInput", 400, message));
     }
     let mut context = Context::default();
     for index in 1_usize.. {
@@ -61,29 +61,31 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     let Identity {
         policies, boundary, ..
     } = identity;
-    let rules = ApplicablePolicies {
+    let applicable_policies = ApplicablePolicies {
         identity: policies,
         boundary: boundary.as_deref(),
         ..ApplicablePolicies::default()
     };
-    let is_allowed = decide(&rules, request).is_allowed;
-    let all = policies.iter().chain(boundary).map(|policy| &**policy);
-    let (allowing, denying): (Vec<_>, Vec<_>) = matching_statements(all, request)
-        .into_iter()
-        .partition(|matched| matched.allows);
+    let is_allowed = decide(&applicable_policies, request).is_allowed;
+    let all_policies = policies.iter().chain(boundary).map(|policy| &**policy);
+    let (allow_statements, deny_statements): (Vec<_>, Vec<_>) =
+        matching_statements(all_policies, request)
+            .into_iter()
+            .partition(|matched| matched.allows);
     // After an explicit deny, only the denying statements are reported.
-    let (decision, matched) = match (is_allowed, denying.is_empty()) {
-        (true, _) => ("allowed", allowing),
-        (false, true) => ("implicitDeny", allowing),
-        (false, false) => ("explicitDeny", denying),
+    let (decision, matched) = match (is_allowed, deny_statements.is_empty()) {
+        (true, _) => ("allowed", allow_statements),
+        (false, true) => ("implicitDeny", allow_statements),
+        (false, false) => ("explicitDeny", deny_statements),
     };
-    Xml::default()
-        .text("EvalDecision", decision)
-        .members("MatchedStatements", matched.iter().map(source))
+    Xml::default().text("EvalDecision", decision).members(
+        "MatchedStatements",
+        matched.iter().map(render_source_policy),
+    )
 }
 
 /// Renders a statement's source policy, parsed from the policy name that decisions use.
-fn source(matched: &MatchedStatement<'_>) -> Xml {
+fn render_source_policy(matched: &MatchedStatement<'_>) -> Xml {
     let name = matched
         .policy
         .strip_prefix("policy ")

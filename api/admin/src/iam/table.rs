@@ -1,9 +1,7 @@
 //! The dispatch table of IAM operations.
 
 use super::Handler::{self, Change, Read};
-use super::view::Target::{
-    self, All, Group, KeyHolder, Policy, PolicySource, Provider, Role, User,
-};
+use super::view::Target::{self, All, Group, KeyOwner, Policy, PolicySource, Provider, Role, User};
 use super::{
     accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
 };
@@ -28,30 +26,34 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
         User,
         Change(users::delete_boundary),
     ),
-    ("GetLoginProfile", User, Read(users::login_profile)),
+    ("GetLoginProfile", User, Read(users::get_login_profile)),
     (
         "DeleteLoginProfile",
         User,
         Change(users::delete_login_profile),
     ),
-    ("ListMFADevices", User, Read(users::mfa_devices)),
+    ("ListMFADevices", User, Read(users::list_mfa_devices)),
     (
         "ListVirtualMFADevices",
         All,
-        Read(users::virtual_mfa_devices),
+        Read(users::list_virtual_mfa_devices),
     ),
-    ("ListSigningCertificates", User, Read(users::certificates)),
-    ("ListSSHPublicKeys", User, Read(users::ssh_keys)),
+    (
+        "ListSigningCertificates",
+        User,
+        Read(users::list_signing_certificates),
+    ),
+    ("ListSSHPublicKeys", User, Read(users::list_ssh_keys)),
     (
         "ListServiceSpecificCredentials",
         User,
-        Read(users::service_credentials),
+        Read(users::list_service_credentials),
     ),
     ("CreateAccessKey", User, Change(keys::create)),
     ("ListAccessKeys", User, Read(keys::list)),
     ("UpdateAccessKey", User, Change(keys::update)),
     ("DeleteAccessKey", User, Change(keys::delete)),
-    ("GetAccessKeyLastUsed", KeyHolder, Read(keys::last_used)),
+    ("GetAccessKeyLastUsed", KeyOwner, Read(keys::get_last_used)),
     ("CreateGroup", Group, Change(groups::create)),
     ("GetGroup", Group, Read(groups::get)),
     ("ListGroups", All, Read(groups::list)),
@@ -69,7 +71,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     (
         "ListAttachedUserPolicies",
         User,
-        Read(permissions::attached),
+        Read(permissions::list_attached),
     ),
     ("PutGroupPolicy", Group, Change(permissions::put)),
     ("GetGroupPolicy", Group, Read(permissions::get)),
@@ -80,7 +82,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     (
         "ListAttachedGroupPolicies",
         Group,
-        Read(permissions::attached),
+        Read(permissions::list_attached),
     ),
     ("PutRolePolicy", Role, Change(permissions::put)),
     ("GetRolePolicy", Role, Read(permissions::get)),
@@ -91,7 +93,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     (
         "ListAttachedRolePolicies",
         Role,
-        Read(permissions::attached),
+        Read(permissions::list_attached),
     ),
     ("CreateRole", Role, Change(roles::create)),
     ("GetRole", Role, Read(roles::get)),
@@ -121,11 +123,15 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
         Role,
         Change(roles::delete_boundary),
     ),
-    ("ListInstanceProfiles", All, Read(roles::instance_profiles)),
+    (
+        "ListInstanceProfiles",
+        All,
+        Read(roles::list_instance_profiles),
+    ),
     (
         "ListInstanceProfilesForRole",
         Role,
-        Read(roles::instance_profiles),
+        Read(roles::list_instance_profiles),
     ),
     ("CreatePolicy", Policy, Change(policies::create)),
     ("GetPolicy", Policy, Read(policies::get)),
@@ -151,7 +157,11 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     ("TagPolicy", Policy, Change(policies::tag)),
     ("UntagPolicy", Policy, Change(policies::untag)),
     ("ListPolicyTags", Policy, Read(policies::tags)),
-    ("ListEntitiesForPolicy", Policy, Read(policies::entities)),
+    (
+        "ListEntitiesForPolicy",
+        Policy,
+        Read(policies::list_entities),
+    ),
     (
         "SimulatePrincipalPolicy",
         PolicySource,
@@ -177,12 +187,12 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     (
         "AddClientIDToOpenIDConnectProvider",
         Provider,
-        Change(providers::add_client),
+        Change(providers::add_client_id),
     ),
     (
         "RemoveClientIDFromOpenIDConnectProvider",
         Provider,
-        Change(providers::remove_client),
+        Change(providers::remove_client_id),
     ),
     ("TagOpenIDConnectProvider", Provider, Change(providers::tag)),
     (
@@ -195,19 +205,23 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
         All,
         Read(details::authorization_details),
     ),
-    ("GetAccountSummary", All, Read(accounts::summary)),
-    ("ListAccountAliases", All, Read(accounts::aliases)),
+    ("GetAccountSummary", All, Read(accounts::get_summary)),
+    ("ListAccountAliases", All, Read(accounts::list_aliases)),
     ("CreateAccountAlias", All, Change(accounts::create_alias)),
     ("DeleteAccountAlias", All, Change(accounts::delete_alias)),
     (
         "GetAccountPasswordPolicy",
         All,
-        Read(accounts::password_policy),
+        Read(accounts::get_password_policy),
     ),
-    ("ListSAMLProviders", All, Read(accounts::saml_providers)),
+    (
+        "ListSAMLProviders",
+        All,
+        Read(accounts::list_saml_providers),
+    ),
     (
         "ListServerCertificates",
         All,
-        Read(accounts::server_certificates),
+        Read(accounts::list_server_certificates),
     ),
 ];

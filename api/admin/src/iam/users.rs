@@ -6,7 +6,7 @@ use super::render;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, User};
-use tenfour_ops::policy_check::unbound_deny;
+use tenfour_ops::policy_check::find_unbound_deny;
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let boundary = ctx.get("PermissionsBoundary");
@@ -59,14 +59,14 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
         .directory
         .update_user(name, ctx.get("NewUserName"), ctx.get("NewPath"))?;
     let arn = ctx.directory.user(name)?.arn();
-    if ctx.renamed_arn().is_some_and(|new| new != arn)
-        && let Some(policy) = unbound_deny(ctx.config, &arn)
+    if ctx.renamed_arn().is_some_and(|new_arn| new_arn != arn)
+        && let Some(policy) = find_unbound_deny(ctx.config, &arn)
     {
-        let text = format!(
+        let message = format!(
             "Renaming {arn} would end a Deny in the {policy}, which matches it by name. Store \
              that policy again, with the cluster at level 4 or later, and retry."
         );
-        return Err(ApiError::new("InvalidInput", 400, text));
+        return Err(ApiError::new("InvalidInput", 400, message));
     }
     Ok((changes, Xml::default()))
 }
@@ -81,9 +81,9 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
             .values()
             .any(|bucket| bucket.owner == *owner)
     {
-        let text = "Cannot delete entity, must delete its buckets first. `tenfour admin user remove` \
+        let message = "Cannot delete entity, must delete its buckets first. `tenfour admin user remove` \
              transfers them to root.";
-        return Err(ApiError::new("DeleteConflict", 409, text));
+        return Err(ApiError::new("DeleteConflict", 409, message));
     }
     Ok((changes, Xml::default()))
 }
@@ -134,48 +134,48 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 /// Returns an empty list for an unsupported user feature. Tools query these before deleting a user.
-fn empty_user_list(ctx: &CallContext<'_>, list: &str) -> Result<Xml, ApiError> {
+fn empty_user_list(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
         user(ctx)?;
     }
-    Ok(empty_list(list))
+    Ok(empty_list(element_name))
 }
 
-fn empty_list(list: &str) -> Xml {
+fn empty_list(element_name: &str) -> Xml {
     Xml::default()
-        .members(list, [])
+        .members(element_name, [])
         .text("IsTruncated", "false")
 }
 
-pub(super) fn mfa_devices(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_mfa_devices(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     empty_user_list(ctx, "MFADevices")
 }
 
-pub(super) fn certificates(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_signing_certificates(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     empty_user_list(ctx, "Certificates")
 }
 
-pub(super) fn ssh_keys(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_ssh_keys(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     empty_user_list(ctx, "SSHPublicKeys")
 }
 
-pub(super) fn service_credentials(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_service_credentials(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     empty_user_list(ctx, "ServiceSpecificCredentials")
 }
 
-pub(super) fn virtual_mfa_devices(_: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_virtual_mfa_devices(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(empty_list("VirtualMFADevices"))
 }
 
-pub(super) fn login_profile(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    Err(no_login_profile(ctx)?)
+pub(super) fn get_login_profile(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    Err(no_login_profile_error(ctx)?)
 }
 
 pub(super) fn delete_login_profile(ctx: &CallContext<'_>) -> ChangeResult {
-    Err(no_login_profile(ctx)?)
+    Err(no_login_profile_error(ctx)?)
 }
 
-fn no_login_profile(ctx: &CallContext<'_>) -> Result<ApiError, ApiError> {
+fn no_login_profile_error(ctx: &CallContext<'_>) -> Result<ApiError, ApiError> {
     let text = format!(
         "Login Profile for User {} cannot be found.",
         user(ctx)?.entity.name

@@ -30,20 +30,20 @@ impl GeneratedValues {
     pub fn new() -> Self {
         let creation = CreationInfo {
             now_s: now_ms() / 1000,
-            id: random(ID_ALPHABET, 17),
+            id: random_string(ID_ALPHABET, 17),
         };
         Self {
             creation,
-            access_key: format!("AKIA{}", random(ID_ALPHABET, 16)),
-            secret_key: random(SECRET_ALPHABET, 40),
+            access_key: format!("AKIA{}", random_string(ID_ALPHABET, 16)),
+            secret_key: random_string(SECRET_ALPHABET, 40),
         }
     }
 }
 
-fn random(alphabet: &[u8], length: usize) -> String {
-    let mut random = rand::rng();
-    let letters = (0..length).filter_map(|_| alphabet.get(random.random_range(0..alphabet.len())));
-    letters.map(|letter| char::from(*letter)).collect()
+fn random_string(alphabet: &[u8], length: usize) -> String {
+    let mut rng = rand::rng();
+    let chars = (0..length).filter_map(|_| alphabet.get(rng.random_range(0..alphabet.len())));
+    chars.map(|byte| char::from(*byte)).collect()
 }
 
 /// The resource that an operation acts on, for policy evaluation.
@@ -62,7 +62,7 @@ pub enum Target {
     /// `OpenIDConnectProviderArn`, or the provider being created.
     Provider,
     /// The user who owns `AccessKeyId`.
-    KeyHolder,
+    KeyOwner,
     /// The user or role in `PolicySourceArn`.
     PolicySource,
 }
@@ -114,9 +114,9 @@ impl<'a> CallContext<'a> {
     }
 
     /// Returns the name, path and tags of the entity to create.
-    pub fn entity_spec(&self, name: &'static str) -> Result<EntitySpec<'a>, ApiError> {
+    pub fn entity_spec(&self, name_parameter: &'static str) -> Result<EntitySpec<'a>, ApiError> {
         Ok(EntitySpec {
-            name: self.required(name)?,
+            name: self.required(name_parameter)?,
             path: self.get("Path"),
             tags: self.tags()?,
         })
@@ -143,7 +143,7 @@ impl<'a> CallContext<'a> {
     }
 
     /// Returns the ARN of the resource that the call acts on.
-    pub fn resource(&self, target: Target) -> String {
+    pub fn resource_arn(&self, target: Target) -> String {
         let directory = self.directory;
         let arn_for = |kind: &str, name: Option<&str>| {
             let path = self.get("Path").unwrap_or("/");
@@ -157,8 +157,8 @@ impl<'a> CallContext<'a> {
                 let existing = name.and_then(|name| directory.user(name).ok());
                 existing.map_or_else(|| arn_for("user", name), Document::arn)
             }
-            Target::KeyHolder | Target::PolicySource => self
-                .entity(target)
+            Target::KeyOwner | Target::PolicySource => self
+                .resource_arn_and_tags(target)
                 .map_or_else(|| "*".to_owned(), |(arn, _)| arn),
             Target::Group => {
                 let name = self.get("GroupName");
@@ -171,11 +171,11 @@ impl<'a> CallContext<'a> {
                 existing.map_or_else(|| arn_for("role", name), Document::arn)
             }
             Target::Policy => {
-                let arn = self.known_arn("PolicyArn");
+                let arn = self.existing_resource_arn("PolicyArn");
                 arn.unwrap_or_else(|| arn_for("policy", self.get("PolicyName")))
             }
             Target::Provider => {
-                let arn = self.known_arn("OpenIDConnectProviderArn");
+                let arn = self.existing_resource_arn("OpenIDConnectProviderArn");
                 let name = self
                     .get("Url")
                     .and_then(|url| url.split_once("://"))
@@ -186,7 +186,10 @@ impl<'a> CallContext<'a> {
     }
 
     /// Returns the ARN and tags of the call's resource, if it exists and supports tags.
-    fn entity(&self, target: Target) -> Option<(String, &'a BTreeMap<String, String>)> {
+    fn resource_arn_and_tags(
+        &self,
+        target: Target,
+    ) -> Option<(String, &'a BTreeMap<String, String>)> {
         let directory = self.directory;
         let user = |user: &'a User| (user.arn(), &user.entity.tags);
         let role = |role: &'a Role| (role.arn(), &role.entity.tags);
@@ -194,7 +197,7 @@ impl<'a> CallContext<'a> {
             Target::All | Target::Group => None,
             Target::User => directory.user(self.user_name().ok()?).ok().map(user),
             Target::Role => directory.role(self.get("RoleName")?).ok().map(role),
-            Target::KeyHolder => directory.holder_of(self.get("AccessKeyId")?).map(user),
+            Target::KeyOwner => directory.user_for_key(self.get("AccessKeyId")?).map(user),
             Target::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
                 PolicyHolder::User(name) => directory.user(name).ok().map(user),
                 PolicyHolder::Role(name) | PolicyHolder::Group(name) => {
@@ -202,12 +205,14 @@ impl<'a> CallContext<'a> {
                 }
             },
             Target::Policy => {
-                let policy = directory.managed(&self.known_arn("PolicyArn")?).ok()?;
+                let policy = directory
+                    .managed_policy(&self.existing_resource_arn("PolicyArn")?)
+                    .ok()?;
                 Some((policy.arn(), &policy.entity.tags))
             }
             Target::Provider => {
                 let provider = directory
-                    .provider(&self.known_arn("OpenIDConnectProviderArn")?)
+                    .provider(&self.existing_resource_arn("OpenIDConnectProviderArn")?)
                     .ok()?;
                 Some((provider.arn(), &provider.tags))
             }
@@ -215,18 +220,20 @@ impl<'a> CallContext<'a> {
     }
 
     /// Returns the ARN in a parameter. Ignored for create calls, whose resource has no ARN yet.
-    fn known_arn(&self, parameter: &str) -> Option<String> {
-        let is_new = matches!(
+    fn existing_resource_arn(&self, parameter: &str) -> Option<String> {
+        let is_create = matches!(
             &*self.call.action,
             "CreatePolicy" | "CreateOpenIDConnectProvider"
         );
-        self.get(parameter).filter(|_| !is_new).map(str::to_owned)
+        self.get(parameter)
+            .filter(|_| !is_create)
+            .map(str::to_owned)
     }
 
     /// Returns the new ARN of a user or group whose name or path is being changed. The caller needs
     /// permission for both ARNs.
     pub fn renamed_arn(&self) -> Option<String> {
-        let (kind, path, name, new_name) = match &*self.call.action {
+        let (kind, path, name, new_name_parameter) = match &*self.call.action {
             "UpdateUser" => {
                 let user = self.directory.user(self.get("UserName")?).ok()?;
                 ("user", user.path(), user.name(), "NewUserName")
@@ -239,7 +246,7 @@ impl<'a> CallContext<'a> {
         };
         let (path, name) = (
             self.get("NewPath").unwrap_or(path),
-            self.get(new_name).unwrap_or(name),
+            self.get(new_name_parameter).unwrap_or(name),
         );
         Some(format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{name}"))
     }
@@ -282,12 +289,12 @@ impl<'a> CallContext<'a> {
 
     /// Builds the condition context. Parameters that the operation does not use are ignored,
     /// because a caller can add any.
-    pub fn context(&self, target: Target) -> Context {
+    pub fn condition_context(&self, target: Target) -> Context {
         let mut context = caller::context(self.call, self.directory, &self.identity.principal);
         // IAM is a global service, with its endpoint in this region.
         context.remove("aws:RequestedRegion");
         context.add("aws:RequestedRegion", "us-east-1");
-        if let Some((_, tags)) = self.entity(target) {
+        if let Some((_, tags)) = self.resource_arn_and_tags(target) {
             caller::add_resource_tags(&mut context, tags);
         }
         let action = &*self.call.action;

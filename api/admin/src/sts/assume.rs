@@ -35,17 +35,17 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         let text = "Cannot call AssumeRole with the credentials of a federated user";
         return Err(ApiError::new("AccessDenied", 403, text));
     }
-    let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
+    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
     let is_chained = matches!(
         call.session.as_ref().map(|session| &session.of),
         Some(SessionSubject::Role { .. })
     );
     if let Some(session) = &call.session {
-        request.inherited = inherited(&session.context);
+        request.inherited_context = inherited(&session.context);
     }
     let mut context = caller::context(call, &directory(&config), &identity.principal);
-    if let Some(id) = call.parameters.get("ExternalId") {
-        context.add("sts:ExternalId", id);
+    if let Some(external_id) = call.parameters.get("ExternalId") {
+        context.add("sts:ExternalId", external_id);
     }
     let role_caller = RoleCaller {
         call,
@@ -54,32 +54,32 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         action: "sts:AssumeRole",
         is_chained,
     };
-    let assumed = role_caller.assume(&config, &keys, &request)?;
-    Ok(assumed.to_xml())
+    let assumed_role = role_caller.assume(&config, &keys, &request)?;
+    Ok(assumed_role.to_xml())
 }
 
 /// The parameters of a requested role session.
 pub struct SessionRequest<'a> {
     parameters: &'a Parameters,
-    role: &'a str,
-    session: &'a str,
+    role_arn: &'a str,
+    session_name: &'a str,
     pub tags: SessionTags,
     pub source_identity: Option<String>,
     /// Condition keys inherited from the caller's session.
-    pub inherited: Vec<(String, String)>,
+    pub inherited_context: Vec<(String, String)>,
 }
 
 impl<'a> SessionRequest<'a> {
     pub fn from_parameters(parameters: &'a Parameters) -> Result<Self, ApiError> {
-        let role = parameters.required("RoleArn")?;
-        if !role.starts_with("arn:") || !(20..=2048).contains(&role.len()) {
+        let role_arn = parameters.required("RoleArn")?;
+        if !role_arn.starts_with("arn:") || !(20..=2048).contains(&role_arn.len()) {
             return Err(ApiError::new(
                 "ValidationError",
                 400,
-                format!("{role} is invalid"),
+                format!("{role_arn} is invalid"),
             ));
         }
-        let session = params::name(parameters, "RoleSessionName", 2..=64)?;
+        let session_name = params::name(parameters, "RoleSessionName", 2..=64)?;
         let source_identity = match parameters.get("SourceIdentity") {
             Some(_) => Some(params::name(parameters, "SourceIdentity", 2..=64)?.to_owned()),
             None => None,
@@ -87,11 +87,11 @@ impl<'a> SessionRequest<'a> {
         let tags = SessionTags::from_parameters(parameters)?;
         Ok(Self {
             parameters,
-            role,
-            session,
+            role_arn,
+            session_name,
             tags,
             source_identity,
-            inherited: Vec::new(),
+            inherited_context: Vec::new(),
         })
     }
 }
@@ -127,10 +127,11 @@ impl RoleCaller<'_> {
         keys: &SessionKeyring,
         request: &SessionRequest<'_>,
     ) -> Result<AssumedRole, ApiError> {
-        self.context.add("sts:RoleSessionName", request.session);
+        self.context
+            .add("sts:RoleSessionName", request.session_name);
         request.tags.add_to_context(&mut self.context);
         let inherited_source = request
-            .inherited
+            .inherited_context
             .iter()
             .find(|(name, _)| name == SOURCE_IDENTITY)
             .map(|(_, source)| source.clone());
@@ -146,16 +147,18 @@ impl RoleCaller<'_> {
         }
         let directory = directory(config);
         // A missing role gets the same error as one that the caller may not assume.
-        let role_name = request.role.rsplit('/').next().unwrap_or_default();
+        let role_name = request.role_arn.rsplit('/').next().unwrap_or_default();
         let role = directory
             .role(role_name)
             .ok()
-            .filter(|role| role.arn() == request.role);
-        let Some((role, trust)) = role.and_then(|role| Some((role, directory.trust(role)?))) else {
+            .filter(|role| role.arn() == request.role_arn);
+        let Some((role, trust)) =
+            role.and_then(|role| Some((role, directory.named_trust_policy(role)?)))
+        else {
             let reason = "the role does not exist, or its trust policy cannot be parsed".to_owned();
             return Err(self.access_denied(
                 self.action,
-                request.role,
+                request.role_arn,
                 Decision {
                     is_allowed: false,
                     reason,
@@ -163,32 +166,32 @@ impl RoleCaller<'_> {
             ));
         };
         caller::add_resource_tags(&mut self.context, &role.entity.tags);
-        self.check_allowed(self.action, request.role, &trust)?;
-        if !request.tags.all.is_empty() {
-            self.check_allowed("sts:TagSession", request.role, &trust)?;
+        self.check_allowed(self.action, request.role_arn, &trust)?;
+        if !request.tags.pairs.is_empty() {
+            self.check_allowed("sts:TagSession", request.role_arn, &trust)?;
         }
         if request.source_identity.is_some() {
-            self.check_allowed("sts:SetSourceIdentity", request.role, &trust)?;
+            self.check_allowed("sts:SetSourceIdentity", request.role_arn, &trust)?;
         }
         let max_seconds = u64::from(role.session_s_max);
-        let mut context = request.tags.session_tags(&request.inherited)?;
+        let mut context = request.tags.condition_keys(&request.inherited_context)?;
         if let (None, Some(requested)) = (&inherited_source, &request.source_identity) {
             context.push((SOURCE_IDENTITY.to_owned(), requested.clone()));
         }
         let (role, id, name) = (
             role.entity.name.clone(),
             role.entity.id.clone(),
-            request.session.to_owned(),
+            request.session_name.to_owned(),
         );
         let arn = format!("arn:aws:sts::{ACCOUNT}:assumed-role/{role}/{name}");
         let session_id = format!("{id}:{name}");
         let requested = CredentialsRequest {
             subject: SessionSubject::Role { role, id, name },
-            seconds: self.session_duration_seconds(request.parameters, max_seconds)?,
+            lifetime_seconds: self.session_duration_seconds(request.parameters, max_seconds)?,
             policies: session_policies(config, request.parameters)?,
             context,
         };
-        let issued = issue::issue(config, keys, requested)?;
+        let issued = issue::issue_credentials(config, keys, requested)?;
         let source_identity = inherited_source.or_else(|| request.source_identity.clone());
         Ok(AssumedRole {
             issued,
@@ -220,42 +223,47 @@ impl RoleCaller<'_> {
     }
 
     /// Evaluates the role's trust policy together with the caller's policies.
-    fn check_allowed(&self, action: &str, role: &str, trust: &NamedPolicy) -> Result<(), ApiError> {
+    fn check_allowed(
+        &self,
+        action: &str,
+        role_arn: &str,
+        trust_policy: &NamedPolicy,
+    ) -> Result<(), ApiError> {
         let Identity {
             principal,
-            policies: session_policies,
+            policies: identity_policies,
             boundary,
-            session,
+            session_policies: session,
             ..
         } = self.identity;
-        let (identity, boundary) = (session_policies.as_slice(), boundary.as_deref());
-        let rules = ApplicablePolicies {
+        let (identity, boundary) = (identity_policies.as_slice(), boundary.as_deref());
+        let applicable_policies = ApplicablePolicies {
             identity,
             boundary,
             session,
-            resource: Some(trust),
+            resource: Some(trust_policy),
             ..ApplicablePolicies::default()
         };
         let request = Request {
             principal,
             action,
-            resource: role,
+            resource: role_arn,
             context: &self.context,
         };
-        let decision = decide(&rules, &request);
+        let decision = decide(&applicable_policies, &request);
         if !decision.is_allowed {
-            return Err(self.access_denied(action, role, decision));
+            return Err(self.access_denied(action, role_arn, decision));
         }
-        self.audit(action, role, decision);
+        self.audit(action, role_arn, decision);
         Ok(())
     }
 
-    fn access_denied(&self, action: &str, role: &str, decision: Decision) -> ApiError {
-        self.audit(action, role, decision);
+    fn access_denied(&self, action: &str, role_arn: &str, decision: Decision) -> ApiError {
+        self.audit(action, role_arn, decision);
         let Identity { principal, .. } = self.identity;
         let text = if principal.is_in_account() {
             format!(
-                "User: {} is not authorized to perform: {action} on resource: {role}",
+                "User: {} is not authorized to perform: {action} on resource: {role_arn}",
                 principal.arn
             )
         } else {
@@ -279,23 +287,24 @@ impl RoleCaller<'_> {
 /// Returns the session policies: the inline one, and the current text of the managed ones.
 pub fn session_policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
     let directory = directory(config);
-    let managed = |arn: &str| {
+    let managed_policy_text = |arn: &str| {
         let stored = directory
-            .managed(arn)
+            .managed_policy(arn)
             .map(|policy| policy.text().to_owned())
             .ok();
         stored.or_else(|| {
             arn.starts_with("arn:")
                 .then(|| builtin::find(arn))
                 .flatten()
-                .map(|known| known.text.to_owned())
+                .map(|builtin_policy| builtin_policy.text.to_owned())
         })
     };
     let mut policies: Vec<String> = params::policy(parameters)?.into_iter().collect();
     for arn in params::policy_arns(parameters)? {
-        let text = || format!("Policy {arn} does not exist or is not attachable.");
+        let error_message = || format!("Policy {arn} does not exist or is not attachable.");
         policies.push(
-            managed(arn).ok_or_else(|| ApiError::new("MalformedPolicyDocument", 400, text()))?,
+            managed_policy_text(arn)
+                .ok_or_else(|| ApiError::new("MalformedPolicyDocument", 400, error_message()))?,
         );
     }
     Ok(policies)

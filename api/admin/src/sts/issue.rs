@@ -21,7 +21,7 @@ const KEY_RANDOM_LENGTH: usize = 16;
 pub struct CredentialsRequest {
     pub subject: SessionSubject,
     /// Lifetime of the credentials.
-    pub seconds: u64,
+    pub lifetime_seconds: u64,
     /// Session policies.
     pub policies: Vec<String>,
     /// Condition keys that the session carries.
@@ -37,7 +37,7 @@ pub struct IssuedCredentials {
 }
 
 /// Returns the latest configuration and the session keyring, creating the keyring if there is none.
-pub async fn latest_config_and_keys(
+pub async fn latest_config_and_keyring(
     backend: &dyn Backend,
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
     for _ in 0..ATTEMPTS_MAX {
@@ -56,7 +56,7 @@ pub async fn latest_config_and_keys(
             ..IdentityChange::default()
         };
         match backend
-            .cluster(ClusterCommand::ChangeIdentities { change })
+            .commit_cluster_command(ClusterCommand::ChangeIdentities { change })
             .await
         {
             Ok(_) | Err(OpError::Cluster(ClusterRejection::IdentitiesChanged)) => {}
@@ -71,15 +71,15 @@ pub async fn latest_config_and_keys(
 }
 
 /// Issues temporary credentials, based on the identities in `config`.
-pub fn issue(
+pub fn issue_credentials(
     config: &Config,
     keys: &SessionKeyring,
     request: CredentialsRequest,
 ) -> Result<IssuedCredentials, ApiError> {
     let issued_s = now_ms() / 1000;
-    let expires_s = issued_s + request.seconds;
+    let expires_s = issued_s + request.lifetime_seconds;
     let mut context = request.context;
-    context.push(("aws:TokenIssueTime".to_owned(), date(issued_s)));
+    context.push(("aws:TokenIssueTime".to_owned(), format_date(issued_s)));
     context.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
     let access_key = access_key(rand::random());
     let CredentialsRequest {
@@ -93,7 +93,7 @@ pub fn issue(
         issued_s,
         expires_s,
     };
-    let token = keys.token(&session, config, rand::random()).ok_or_else(|| {
+    let token = keys.issue_token(&session, config, rand::random()).ok_or_else(|| {
         let text = "Packed size of session tags and session policies exceeds the limit: a session token \
              would be too long.";
         ApiError::new("PackedPolicyTooLarge", 400, text)
@@ -102,7 +102,7 @@ pub fn issue(
         .text("AccessKeyId", &session.access_key)
         .text("SecretAccessKey", keys.secret_key(&session.access_key))
         .text("SessionToken", &token)
-        .text("Expiration", date(expires_s));
+        .text("Expiration", format_date(expires_s));
     Ok(IssuedCredentials {
         credentials,
         packed_percent: (token.len() * 100).div_ceil(TOKEN_BYTES_MAX) as u64,
@@ -110,12 +110,12 @@ pub fn issue(
 }
 
 /// Formats a time with second precision, as AWS STS does.
-fn date(seconds: u64) -> String {
+fn format_date(seconds: u64) -> String {
     iso_date(seconds * 1000).replace(".000Z", "Z")
 }
 
-fn access_key(random: [u8; KEY_RANDOM_LENGTH]) -> String {
-    let letters = random
+fn access_key(random_bytes: [u8; KEY_RANDOM_LENGTH]) -> String {
+    let letters = random_bytes
         .iter()
         .map(|byte| char::from(KEY_ALPHABET[usize::from(byte % 32)]));
     ACCESS_KEY_PREFIX.chars().chain(letters).collect()
@@ -129,6 +129,6 @@ mod tests {
     fn keys_and_dates_match_aws_format() {
         assert_eq!(access_key([0; 16]), "ASIAAAAAAAAAAAAAAAAA");
         assert_eq!(access_key([255; 16]), "ASIA7777777777777777");
-        assert_eq!(date(1_000_000_000), "2001-09-09T01:46:40Z");
+        assert_eq!(format_date(1_000_000_000), "2001-09-09T01:46:40Z");
     }
 }

@@ -14,12 +14,12 @@ const POLICY_CHARACTERS_MAX: usize = 2048;
 const POLICY_ARNS_MAX: usize = 10;
 const TAGS_MAX: usize = 50;
 /// Prefix of the condition keys for session tags.
-pub const PRINCIPAL_TAG: &str = "aws:PrincipalTag/";
+pub const PRINCIPAL_TAG_PREFIX: &str = "aws:PrincipalTag/";
 /// Condition key for the source identity, which chained sessions always inherit.
 pub const SOURCE_IDENTITY: &str = "aws:SourceIdentity";
 
 /// Builds a `ValidationError` in AWS's format.
-pub fn invalid(name: &str, value: &str, constraint: &str) -> ApiError {
+pub fn validation_error(name: &str, value: &str, constraint: &str) -> ApiError {
     let text = format!(
         "1 validation error detected: Value '{value}' at '{name}' failed to satisfy constraint: \
          {constraint}"
@@ -42,11 +42,11 @@ pub fn name<'a>(
             length.start(),
             length.end()
         );
-        return Err(invalid(parameter, value, &constraint));
+        return Err(validation_error(parameter, value, &constraint));
     }
     match value.chars().all(is_allowed) {
         true => Ok(value),
-        false => Err(invalid(
+        false => Err(validation_error(
             parameter,
             value,
             "Member must satisfy regular expression pattern: [\\w+=,.@-]*",
@@ -74,7 +74,7 @@ pub fn seconds(
         .parse()
         .ok()
         .filter(|seconds| bounds.contains(seconds));
-    seconds.ok_or_else(|| invalid("durationSeconds", value, &constraint()))
+    seconds.ok_or_else(|| validation_error("durationSeconds", value, &constraint()))
 }
 
 /// Validates the inline session policy, and returns its original text.
@@ -85,7 +85,7 @@ pub fn policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
     if text.chars().count() > POLICY_CHARACTERS_MAX {
         let constraint =
             format!("Member must have length less than or equal to {POLICY_CHARACTERS_MAX}");
-        return Err(invalid("policy", "…", &constraint));
+        return Err(validation_error("policy", "…", &constraint));
     }
     Policy::parse_identity(text)
         .map_err(|error| ApiError::new("MalformedPolicyDocument", 400, error.to_string()))?;
@@ -97,7 +97,7 @@ pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
     let arns = parameters.structures("PolicyArns", ["arn"]);
     if arns.len() > POLICY_ARNS_MAX {
         let constraint = format!("Member must have length less than or equal to {POLICY_ARNS_MAX}");
-        return Err(invalid("policyArns", "…", &constraint));
+        return Err(validation_error("policyArns", "…", &constraint));
     }
     Ok(arns.into_iter().filter_map(|[arn]| arn).collect())
 }
@@ -105,15 +105,15 @@ pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct SessionTags {
     /// Keys and values.
-    pub all: Vec<(String, String)>,
+    pub pairs: Vec<(String, String)>,
     /// Keys of the tags that chained sessions inherit.
-    pub transitive: Vec<String>,
+    pub transitive_keys: Vec<String>,
 }
 
 impl SessionTags {
     pub fn from_parameters(parameters: &Parameters) -> Result<Self, ApiError> {
-        let given = parameters.structures("Tags", ["Key", "Value"]);
-        let all: Vec<(String, String)> = given
+        let tag_params = parameters.structures("Tags", ["Key", "Value"]);
+        let pairs: Vec<(String, String)> = tag_params
             .into_iter()
             .map(|[key, value]| {
                 (
@@ -122,25 +122,29 @@ impl SessionTags {
                 )
             })
             .collect();
-        let transitive = parameters
+        let transitive_keys = parameters
             .list("TransitiveTagKeys")
             .into_iter()
             .map(str::to_owned)
             .collect();
-        Self { all, transitive }.validated()
+        Self {
+            pairs,
+            transitive_keys,
+        }
+        .validated()
     }
 
     /// Checks the tags against AWS's limits.
     pub fn validated(self) -> Result<Self, ApiError> {
         let reject = |text: &str| Err(ApiError::new("ValidationError", 400, text.to_owned()));
-        if self.all.len() > TAGS_MAX || self.transitive.len() > TAGS_MAX {
+        if self.pairs.len() > TAGS_MAX || self.transitive_keys.len() > TAGS_MAX {
             return reject("A session can have at most 50 tags.");
         }
         let is_valid_key = |key: &str| {
             (1..=128).contains(&key.chars().count()) && !key.to_lowercase().starts_with("aws:")
         };
         if self
-            .all
+            .pairs
             .iter()
             .any(|(key, value)| !is_valid_key(key) || value.chars().count() > 256)
         {
@@ -149,7 +153,11 @@ impl SessionTags {
                  value can have at most 256 characters.",
             );
         }
-        let mut keys: Vec<String> = self.all.iter().map(|(key, _)| key.to_lowercase()).collect();
+        let mut keys: Vec<String> = self
+            .pairs
+            .iter()
+            .map(|(key, _)| key.to_lowercase())
+            .collect();
         keys.sort_unstable();
         if keys.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(ApiError::new(
@@ -159,7 +167,7 @@ impl SessionTags {
             ));
         }
         if self
-            .transitive
+            .transitive_keys
             .iter()
             .any(|key| !keys.contains(&key.to_lowercase()))
         {
@@ -172,27 +180,27 @@ impl SessionTags {
 
     /// Adds the requested tags to a request's condition context.
     pub fn add_to_context(&self, context: &mut Context) {
-        for (key, value) in &self.all {
+        for (key, value) in &self.pairs {
             context.add(&format!("aws:RequestTag/{key}"), value.clone());
             context.add("aws:TagKeys", key.clone());
         }
-        for key in &self.transitive {
+        for key in &self.transitive_keys {
             context.add(TRANSITIVE_TAG_KEYS, key.clone());
         }
     }
 
     /// Returns the new session's condition keys: the requested tags plus the inherited ones, which
     /// cannot be overridden.
-    pub fn session_tags(
+    pub fn condition_keys(
         &self,
         inherited: &[(String, String)],
     ) -> Result<Vec<(String, String)>, ApiError> {
         let is_tag = |name: &str, key: &str| {
-            name.strip_prefix(PRINCIPAL_TAG)
-                .is_some_and(|known| known.eq_ignore_ascii_case(key))
+            name.strip_prefix(PRINCIPAL_TAG_PREFIX)
+                .is_some_and(|tag_key| tag_key.eq_ignore_ascii_case(key))
         };
         if self
-            .all
+            .pairs
             .iter()
             .any(|(key, _)| inherited.iter().any(|(name, _)| is_tag(name, key)))
         {
@@ -201,11 +209,11 @@ impl SessionTags {
             return Err(ApiError::new("InvalidParameterValue", 400, text));
         }
         let requested = self
-            .all
+            .pairs
             .iter()
-            .map(|(key, value)| (format!("{PRINCIPAL_TAG}{key}"), value.clone()));
+            .map(|(key, value)| (format!("{PRINCIPAL_TAG_PREFIX}{key}"), value.clone()));
         let transitive = self
-            .transitive
+            .transitive_keys
             .iter()
             .map(|key| (TRANSITIVE_TAG_KEYS.to_owned(), key.clone()));
         Ok(inherited
@@ -226,7 +234,7 @@ pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
         .map(|(_, key)| key.as_str())
         .collect();
     let is_inherited = |name: &str| {
-        let tag = name.strip_prefix(PRINCIPAL_TAG);
+        let tag = name.strip_prefix(PRINCIPAL_TAG_PREFIX);
         name == TRANSITIVE_TAG_KEYS
             || name == SOURCE_IDENTITY
             || tag.is_some_and(|tag| transitive.iter().any(|key| key.eq_ignore_ascii_case(tag)))
@@ -242,7 +250,7 @@ pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
 mod tests {
     use super::*;
 
-    fn call(pairs: &[(&str, &str)]) -> Parameters {
+    fn parameters_from(pairs: &[(&str, &str)]) -> Parameters {
         pairs
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
@@ -251,7 +259,13 @@ mod tests {
 
     #[test]
     fn limits_match_aws() {
-        let seconds = |text| seconds(&call(&[("DurationSeconds", text)]), 3600, 900..=7200);
+        let seconds = |text| {
+            seconds(
+                &parameters_from(&[("DurationSeconds", text)]),
+                3600,
+                900..=7200,
+            )
+        };
         assert_eq!(
             [seconds(""), seconds("900"), seconds("7200")],
             [Ok(3600), Ok(900), Ok(7200)]
@@ -259,7 +273,7 @@ mod tests {
         for bad in ["899", "7201", "-1", "1h", "99999999999999999999999"] {
             assert_eq!(seconds(bad).unwrap_err().code(), "ValidationError", "{bad}");
         }
-        let is_valid_name = |text| name(&call(&[("Name", text)]), "Name", 2..=8).is_ok();
+        let is_valid_name = |text| name(&parameters_from(&[("Name", text)]), "Name", 2..=8).is_ok();
         assert!(
             is_valid_name("a.b@c-_")
                 && !is_valid_name("a")
@@ -272,14 +286,14 @@ mod tests {
 
     #[test]
     fn only_transitive_tags_are_inherited() {
-        let tags = SessionTags::from_parameters(&call(&[
+        let tags = SessionTags::from_parameters(&parameters_from(&[
             ("Tags.member.1.Key", "Team"),
             ("Tags.member.1.Value", "a"),
             ("Tags.member.2.Key", "Cost"),
             ("Tags.member.2.Value", ""),
             ("TransitiveTagKeys.member.1", "team"),
         ]));
-        let mut session = tags.unwrap().session_tags(&[]).unwrap();
+        let mut session = tags.unwrap().condition_keys(&[]).unwrap();
         session.push((SOURCE_IDENTITY.to_owned(), "me".to_owned()));
         let inherited_keys = inherited(&session);
         let names: Vec<&str> = inherited_keys
@@ -295,20 +309,20 @@ mod tests {
             ]
         );
         let conflicting = SessionTags {
-            all: vec![("TEAM".into(), "b".into())],
-            transitive: Vec::new(),
+            pairs: vec![("TEAM".into(), "b".into())],
+            transitive_keys: Vec::new(),
         };
         assert_eq!(
             conflicting
-                .session_tags(&inherited_keys)
+                .condition_keys(&inherited_keys)
                 .unwrap_err()
                 .code(),
             "InvalidParameterValue"
         );
         for tags in [("aws:a", "b"), ("", "b")] {
             let tags = SessionTags {
-                all: vec![(tags.0.into(), tags.1.into())],
-                transitive: Vec::new(),
+                pairs: vec![(tags.0.into(), tags.1.into())],
+                transitive_keys: Vec::new(),
             };
             assert!(tags.validated().is_err());
         }

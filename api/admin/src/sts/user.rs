@@ -63,7 +63,7 @@ pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> 
         let text = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, text));
     }
-    let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
+    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
     let secret_digest = keys.digest(requester.secret_key());
     let subject = SessionSubject::User {
         access_key: requester.access_key.clone(),
@@ -71,13 +71,13 @@ pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> 
     };
     let credentials_request = CredentialsRequest {
         subject,
-        seconds,
+        lifetime_seconds: seconds,
         policies: Vec::new(),
         context: Vec::new(),
     };
     Ok(Xml::default().element(
         "Credentials",
-        issue::issue(&config, &keys, credentials_request)?.credentials,
+        issue::issue_credentials(&config, &keys, credentials_request)?.credentials,
     ))
 }
 
@@ -89,29 +89,29 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     let seconds = seconds(call)?;
     let name = params::name(&call.parameters, "Name", 2..=32)?;
     let tags = SessionTags::from_parameters(&call.parameters)?;
-    let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
+    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
     let (arn, id) = (
         format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"),
         format!("{ACCOUNT}:{name}"),
     );
     let identity = requester.identity(&config).map_err(OpError::from)?;
-    let mut request_context = caller::context(call, &directory(&config), &identity.principal);
-    tags.add_to_context(&mut request_context);
-    let (policies, mut context) = (
+    let mut condition_context = caller::context(call, &directory(&config), &identity.principal);
+    tags.add_to_context(&mut condition_context);
+    let (policies, mut session_context) = (
         session_policies(&config, &call.parameters)?,
-        tags.session_tags(&[])?,
+        tags.condition_keys(&[])?,
     );
-    if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &request_context) {
+    if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &condition_context) {
         // A user that can own buckets needs no policy to delegate a subset of its own permissions.
         // Since it chooses the federated user's name, that name must not grant any extra access.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }
-        context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
+        session_context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
     }
     // Session tags override the user's own, so they always need a policy.
-    if !tags.all.is_empty() {
-        caller::authorize(call, &identity, "sts:TagSession", &arn, &request_context)?;
+    if !tags.pairs.is_empty() {
+        caller::authorize(call, &identity, "sts:TagSession", &arn, &condition_context)?;
     }
     let secret_digest = keys.digest(requester.secret_key());
     let subject = SessionSubject::Federated {
@@ -119,14 +119,14 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
         secret_digest,
         name: name.to_owned(),
     };
-    let issued = issue::issue(
+    let issued = issue::issue_credentials(
         &config,
         &keys,
         CredentialsRequest {
             subject,
-            seconds,
+            lifetime_seconds: seconds,
             policies,
-            context,
+            context: session_context,
         },
     )?;
     Ok(Xml::default()

@@ -28,32 +28,32 @@ const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "az
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
-    let issuer = oidc::issuer(token).ok_or_else(|| invalid(oidc::INVALID_JWT_MESSAGE))?;
+    let issuer = oidc::issuer(token).ok_or_else(|| invalid_token(oidc::INVALID_JWT_MESSAGE))?;
     // Try the cached configuration first, so that unauthenticated calls do not each query the
     // metadata service.
     let provider = match provider(&api.backend().config(), &issuer) {
         Some(provider) => Some(provider),
-        None => provider(&*api.users.refreshed().await?, &issuer),
+        None => provider(&*api.users.refresh_config().await?, &issuer),
     };
-    let unknown = || {
-        invalid(format!(
+    let unknown_provider_error = || {
+        invalid_token(format!(
             "No OpenIDConnect provider found in your account for {issuer}"
         ))
     };
-    let trusted = provider.ok_or_else(unknown)?;
-    let claims = oidc::claims(token, &trusted, now_ms() / 1000, &api.issuers)
+    let trusted_provider = provider.ok_or_else(unknown_provider_error)?;
+    let claims = oidc::claims(token, &trusted_provider, now_ms() / 1000, &api.issuers)
         .await
         .map_err(to_api_error)?;
-    let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
-    if self::provider(&config, &issuer).as_ref() != Some(&trusted) {
+    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
+    if self::provider(&config, &issuer).as_ref() != Some(&trusted_provider) {
         // The provider was changed while the token was being verified.
-        return Err(unknown());
+        return Err(unknown_provider_error());
     }
 
     (request.tags, request.source_identity) = session_attributes(&claims)?;
-    let (name, arn) = (trusted.name.as_str(), trusted.arn());
+    let (name, arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
     let subject = claim_strings(claims.get("sub")).concat();
-    let condition_keys = conditions(name, &claims);
+    let condition_keys = claims_to_condition_keys(name, &claims);
     let mut context = call.context.clone();
     for (key, value) in &condition_keys {
         context.add(key, value.clone());
@@ -62,18 +62,18 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         principal: Principal::federated(&arn, &subject),
         policies: Vec::new(),
         boundary: None,
-        session: Vec::new(),
+        session_policies: Vec::new(),
         owner: None,
     };
     // The session keeps these claims, so that the role's policies can use them in conditions and
     // policy variables.
     let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
-    request.inherited = condition_keys
+    request.inherited_context = condition_keys
         .into_iter()
         .filter(|(key, _)| session_claim_keys.contains(key))
         .collect();
     request
-        .inherited
+        .inherited_context
         .push(("aws:FederatedProvider".to_owned(), arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";
     let role_caller = RoleCaller {
@@ -83,11 +83,11 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         action,
         is_chained: false,
     };
-    let assumed = role_caller.assume(&config, &keys, &request)?;
+    let assumed_role = role_caller.assume(&config, &keys, &request)?;
     let audience = audiences(&claims)
         .into_iter()
-        .find(|audience| trusted.client_ids.contains(*audience));
-    let response = assumed
+        .find(|audience| trusted_provider.client_ids.contains(*audience));
+    let response = assumed_role
         .to_xml()
         .text("SubjectFromWebIdentityToken", subject);
     Ok(response
@@ -102,7 +102,7 @@ fn provider(config: &Config, issuer: &str) -> Option<OidcProvider> {
         .cloned()
 }
 
-fn invalid(text: impl Into<Cow<'static, str>>) -> ApiError {
+fn invalid_token(text: impl Into<Cow<'static, str>>) -> ApiError {
     ApiError::new("InvalidIdentityToken", 400, text)
 }
 
@@ -117,19 +117,19 @@ fn to_api_error(error: TokenError) -> ApiError {
 
 /// Converts claims to condition keys such as `id.example/realm:sub`. The audience is the authorized
 /// party (`azp`) if the token has one.
-fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
+fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
     let mut add = |claim: &str, values: Vec<String>| {
         condition_keys.extend(
             values
                 .into_iter()
-                .map(|value| (format!("{name}:{claim}"), value)),
+                .map(|value| (format!("{provider_name}:{claim}"), value)),
         );
     };
-    let owned = |values: Vec<&str>| values.into_iter().map(str::to_owned).collect();
-    add("aud", owned(audiences(claims)));
+    let to_owned_strings = |values: Vec<&str>| values.into_iter().map(str::to_owned).collect();
+    add("aud", to_owned_strings(audiences(claims)));
     if claims.contains_key("azp") {
-        add("oaud", owned(claim_strings(claims.get("aud"))));
+        add("oaud", to_owned_strings(claim_strings(claims.get("aud"))));
     }
     for (claim, value) in claims
         .iter()
@@ -137,7 +137,7 @@ fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
     {
         let values = match value {
             Value::Bool(_) | Value::Number(_) => vec![value.to_string()],
-            value => owned(claim_strings(Some(value))),
+            value => to_owned_strings(claim_strings(Some(value))),
         };
         add(claim, values);
     }
@@ -147,23 +147,23 @@ fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
 /// Extracts the session tags and source identity from a token's claims.
 fn session_attributes(claims: &Claims) -> Result<(SessionTags, Option<String>), ApiError> {
     let tags = claims.get(TAGS_CLAIM);
-    let given = tags
+    let principal_tags = tags
         .and_then(|tags| tags.get("principal_tags"))
         .and_then(Value::as_object);
-    let all = given
+    let pairs = principal_tags
         .into_iter()
         .flatten()
         .map(|(key, value)| (key.clone(), claim_strings(Some(value)).concat()))
         .collect();
     let transitive = claim_strings(tags.and_then(|tags| tags.get("transitive_tag_keys")));
     let tags = SessionTags {
-        all,
-        transitive: transitive.into_iter().map(str::to_owned).collect(),
+        pairs,
+        transitive_keys: transitive.into_iter().map(str::to_owned).collect(),
     }
     .validated()?;
-    let source = claims
+    let source_identity = claims
         .get(SOURCE_IDENTITY_CLAIM)
         .and_then(Value::as_str)
-        .filter(|source| !source.is_empty());
-    Ok((tags, source.map(str::to_owned)))
+        .filter(|source_identity| !source_identity.is_empty());
+    Ok((tags, source_identity.map(str::to_owned)))
 }

@@ -30,9 +30,9 @@ struct OpenFile {
     /// Length of the complete lines in the file.
     bytes: u64,
     /// Device and inode.
-    id: (u64, u64),
+    file_id: (u64, u64),
     /// Size at which the file is next rotated.
-    rotate_at: u64,
+    rotation_threshold: u64,
 }
 
 impl LogFile {
@@ -44,30 +44,31 @@ impl LogFile {
     /// Writes all of `lines` or none of them.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         let is_current = |open: &OpenFile| {
-            std::fs::metadata(&self.target.path).is_ok_and(|metadata| id(&metadata) == open.id)
+            std::fs::metadata(&self.target.path)
+                .is_ok_and(|metadata| file_id(&metadata) == open.file_id)
         };
         let mut open = match self.open.take().filter(is_current) {
             Some(open) => open,
             None => OpenFile::open(&self.target)?,
         };
-        if open.bytes > 0 && open.bytes + lines.len() as u64 > open.rotate_at {
+        if open.bytes > 0 && open.bytes + lines.len() as u64 > open.rotation_threshold {
             open = self.target.rotate_and_reopen(open)?;
         }
-        let written = open.file.write_all(lines);
-        match written {
+        let write_result = open.file.write_all(lines);
+        match write_result {
             Ok(()) => open.bytes += lines.len() as u64,
             // Remove a partial line, which would corrupt the next one.
             Err(_) => open.file.set_len(open.bytes)?,
         }
         self.open = Some(open);
-        written
+        write_result
     }
 }
 
 impl FileTarget {
     /// Rotates a full file and opens a new one. If rotation fails, keeps the full file, and retries
     /// after another `rotate_bytes`.
-    fn rotate_and_reopen(&self, full: OpenFile) -> io::Result<OpenFile> {
+    fn rotate_and_reopen(&self, full_file: OpenFile) -> io::Result<OpenFile> {
         match rotate(&self.path, self.keep) {
             Ok(()) => OpenFile::open(self),
             Err(error) => {
@@ -78,8 +79,8 @@ impl FileTarget {
                     "failed to rotate the audit log; continuing to append to it"
                 );
                 Ok(OpenFile {
-                    rotate_at: full.bytes.saturating_add(self.rotate_bytes),
-                    ..full
+                    rotation_threshold: full_file.bytes.saturating_add(self.rotate_bytes),
+                    ..full_file
                 })
             }
         }
@@ -109,19 +110,19 @@ impl OpenFile {
         Ok(Self {
             file,
             bytes: metadata.len(),
-            id: id(&metadata),
-            rotate_at,
+            file_id: file_id(&metadata),
+            rotation_threshold: rotate_at,
         })
     }
 }
 
-fn id(metadata: &std::fs::Metadata) -> (u64, u64) {
+fn file_id(metadata: &std::fs::Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
 /// Renames the file and its predecessors to the next number, discarding the oldest.
 fn rotate(path: &Path, keep: u32) -> io::Result<()> {
-    let numbered = |number: u32| {
+    let rotated_path = |number: u32| {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".{number}"));
         PathBuf::from(name)
@@ -130,12 +131,12 @@ fn rotate(path: &Path, keep: u32) -> io::Result<()> {
         return std::fs::remove_file(path);
     }
     for number in (1..keep).rev() {
-        match std::fs::rename(numbered(number), numbered(number + 1)) {
+        match std::fs::rename(rotated_path(number), rotated_path(number + 1)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
     }
-    std::fs::rename(path, numbered(1))
+    std::fs::rename(path, rotated_path(1))
 }
 
 #[cfg(test)]
@@ -176,7 +177,7 @@ mod tests {
     #[test]
     fn failed_rotation_keeps_appending() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, real) = (dir.path().join("audit.log"), dir.path().join("real"));
+        let (path, real_path) = (dir.path().join("audit.log"), dir.path().join("real"));
         let target = FileTarget {
             path: path.clone(),
             rotate_bytes: 4,
@@ -190,13 +191,13 @@ mod tests {
         }
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\ntwo\nsix\n");
         std::fs::remove_dir(dir.path().join("audit.log.1")).unwrap();
-        std::fs::rename(&path, &real).unwrap();
-        std::os::unix::fs::symlink(&real, &path).unwrap();
+        std::fs::rename(&path, &real_path).unwrap();
+        std::os::unix::fs::symlink(&real_path, &path).unwrap();
         let mut file = LogFile::open(target).unwrap();
         file.write(b"ten\n").unwrap();
         assert!(std::fs::symlink_metadata(&path).unwrap().is_symlink());
         assert_eq!(
-            std::fs::read_to_string(&real).unwrap(),
+            std::fs::read_to_string(&real_path).unwrap(),
             "one\ntwo\nsix\nten\n"
         );
     }

@@ -92,7 +92,7 @@ pub enum AuditError {
 pub struct AuditLog {
     log: Option<Arc<Log>>,
     /// Recent requests, if they are kept for the console.
-    recent: Option<Arc<RecentRequests>>,
+    recent_requests: Option<Arc<RecentRequests>>,
     /// Lines dropped from bucket access logs, which work even without an audit target.
     bucket_lines_dropped: Arc<AtomicU64>,
 }
@@ -128,21 +128,23 @@ impl AuditLog {
     }
 
     /// Also keeps recent requests in memory.
-    pub fn with_recent(self) -> Self {
+    pub fn with_recent_requests(self) -> Self {
         Self {
-            recent: Some(Arc::default()),
+            recent_requests: Some(Arc::default()),
             ..self
         }
     }
 
     /// Returns the log lines of the `limit` most recent requests, or `None` if they are not kept.
-    pub fn recent(&self, limit: usize) -> Option<Vec<String>> {
-        self.recent.as_ref().map(|recent| recent.lines(limit))
+    pub fn recent_requests(&self, limit: usize) -> Option<Vec<String>> {
+        self.recent_requests
+            .as_ref()
+            .map(|recent| recent.lines(limit))
     }
 
     /// Whether requests are logged or kept in memory.
     pub fn is_enabled(&self) -> bool {
-        self.log.is_some() || self.recent.is_some()
+        self.log.is_some() || self.recent_requests.is_some()
     }
 
     /// Whether new requests may be served. With `OnFailure::Refuse`, they may not while their lines
@@ -162,7 +164,7 @@ impl AuditLog {
             let base = match index {
                 0 => *request,
                 _ => Record {
-                    entry: index,
+                    entry_index: index,
                     version_id: None,
                     bytes_in: None,
                     bytes_out: 0,
@@ -181,9 +183,9 @@ impl AuditLog {
     /// Logs one line.
     pub fn write(&self, record: &Record<'_>) {
         if let Some(log) = &self.log {
-            log.queue.push(&record.line(), record.is_shed);
+            log.queue.push(&record.to_json_line(), record.is_shed);
         }
-        if let Some(recent) = &self.recent {
+        if let Some(recent) = &self.recent_requests {
             recent.push(record);
         }
     }
@@ -192,12 +194,14 @@ impl AuditLog {
     pub fn counters(&self) -> Vec<(String, u64)> {
         let log_counters = self.log.iter().flat_map(|log| {
             [
-                ("audit_lines", &log.queue.written),
-                ("audit_lines_dropped", &log.queue.dropped),
+                ("audit_lines", &log.queue.lines_written),
+                ("audit_lines_dropped", &log.queue.lines_dropped),
             ]
         });
-        let all = log_counters.chain([("bucket_log_lines_dropped", &*self.bucket_lines_dropped)]);
-        all.map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
+        let all_counters =
+            log_counters.chain([("bucket_log_lines_dropped", &*self.bucket_lines_dropped)]);
+        all_counters
+            .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
             .collect()
     }
 

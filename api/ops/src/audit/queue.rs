@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
 /// Capacity of the queue; about 30,000 typical lines.
-const BYTES_MAX: usize = 16 << 20;
+const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// With `OnFailure::Refuse`, new requests are rejected above this size, which leaves space for the
 /// lines of those in flight.
-const ADMISSION_BYTES_MAX: usize = BYTES_MAX / 2;
+const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 
 #[derive(Default)]
 pub(super) struct Queue {
@@ -18,13 +18,13 @@ pub(super) struct Queue {
     /// instead. A single multi-object delete can produce 1,000 lines.
     is_lossless: bool,
     /// Wakes the writer.
-    arrived: Notify,
+    writer_wakeup: Notify,
     /// Whether the last write to the target failed.
     pub(super) is_failing: AtomicBool,
     /// Number of lines written to the target.
-    pub(super) written: AtomicU64,
+    pub(super) lines_written: AtomicU64,
     /// Number of lines dropped.
-    pub(super) dropped: AtomicU64,
+    pub(super) lines_dropped: AtomicU64,
 }
 
 #[derive(Default)]
@@ -47,18 +47,18 @@ impl Queue {
         let limit = match (is_low_priority, self.is_lossless) {
             (true, _) => ADMISSION_BYTES_MAX,
             (false, true) => usize::MAX,
-            (false, false) => BYTES_MAX,
+            (false, false) => QUEUE_BYTES_MAX,
         };
         let mut pending = self.pending.lock();
         if pending.is_closed || pending.text.len() + line.len() > limit {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.lines_dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let is_first = pending.text.is_empty();
+        let was_empty = pending.text.is_empty();
         pending.text.extend_from_slice(line.as_bytes());
         drop(pending);
-        if is_first {
-            self.arrived.notify_one();
+        if was_empty {
+            self.writer_wakeup.notify_one();
         }
     }
 
@@ -80,13 +80,13 @@ impl Queue {
                     return None;
                 }
             }
-            self.arrived.notified().await;
+            self.writer_wakeup.notified().await;
         }
     }
 
     pub(super) fn close(&self) {
         self.pending.lock().is_closed = true;
-        self.arrived.notify_one();
+        self.writer_wakeup.notify_one();
     }
 }
 
@@ -97,32 +97,35 @@ mod tests {
     #[tokio::test]
     async fn dropped_lines_are_counted() {
         let queue = Queue::default();
-        let line = "x".repeat(BYTES_MAX / 4);
+        let line = "x".repeat(QUEUE_BYTES_MAX / 4);
         assert!(queue.has_space());
         for _ in 0..6 {
             queue.push(&line, false);
         }
         assert!(!queue.has_space());
-        assert_eq!(queue.dropped.load(Ordering::Relaxed), 2);
-        assert_eq!(queue.take().await.unwrap().len(), BYTES_MAX);
+        assert_eq!(queue.lines_dropped.load(Ordering::Relaxed), 2);
+        assert_eq!(queue.take().await.unwrap().len(), QUEUE_BYTES_MAX);
         assert!(queue.has_space());
         queue.push("last\n", false);
         queue.close();
         queue.push("late\n", false);
         assert_eq!(queue.take().await.as_deref(), Some(&b"last\n"[..]));
         assert_eq!(queue.take().await, None);
-        assert_eq!(queue.dropped.load(Ordering::Relaxed), 3);
+        assert_eq!(queue.lines_dropped.load(Ordering::Relaxed), 3);
     }
 
     #[test]
     fn lossless_queue_keeps_every_line_of_admitted_requests() {
         let queue = Queue::new(true);
-        let line = "x".repeat(BYTES_MAX / 4);
+        let line = "x".repeat(QUEUE_BYTES_MAX / 4);
         for _ in 0..6 {
             queue.push(&line, false);
         }
         assert_eq!(
-            (queue.has_space(), queue.dropped.load(Ordering::Relaxed)),
+            (
+                queue.has_space(),
+                queue.lines_dropped.load(Ordering::Relaxed)
+            ),
             (false, 0)
         );
     }
@@ -130,18 +133,21 @@ mod tests {
     #[tokio::test]
     async fn rejected_requests_leave_space_for_served_ones() {
         let queue = Queue::default();
-        let line = "x".repeat(BYTES_MAX / 8);
+        let line = "x".repeat(QUEUE_BYTES_MAX / 8);
         for _ in 0..6 {
             queue.push(&line, true);
         }
         assert_eq!(
-            (queue.has_space(), queue.dropped.load(Ordering::Relaxed)),
+            (
+                queue.has_space(),
+                queue.lines_dropped.load(Ordering::Relaxed)
+            ),
             (false, 2)
         );
         for _ in 0..4 {
             queue.push(&line, false);
         }
-        assert_eq!(queue.dropped.load(Ordering::Relaxed), 2);
-        assert_eq!(queue.take().await.unwrap().len(), BYTES_MAX);
+        assert_eq!(queue.lines_dropped.load(Ordering::Relaxed), 2);
+        assert_eq!(queue.take().await.unwrap().len(), QUEUE_BYTES_MAX);
     }
 }

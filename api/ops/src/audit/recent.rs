@@ -52,16 +52,16 @@ impl RecentRequests {
             return;
         }
         let owned = OwnedRecord::new(record);
-        let mut all = self.0.lock();
-        let oldest = if all.len() >= RECENT_REQUESTS_MAX {
-            all.pop_front()
+        let mut records = self.0.lock();
+        let evicted = if records.len() >= RECENT_REQUESTS_MAX {
+            records.pop_front()
         } else {
             None
         };
-        all.push_back(owned);
-        drop(all);
+        records.push_back(owned);
+        drop(records);
         // Free the memory outside the lock.
-        drop(oldest);
+        drop(evicted);
     }
 
     /// Returns the log lines of the `limit` most recent requests, newest first.
@@ -71,7 +71,7 @@ impl RecentRequests {
             .iter()
             .rev()
             .take(limit)
-            .map(|owned| owned.record().line())
+            .map(|owned| owned.as_record().to_json_line())
             .collect()
     }
 }
@@ -90,7 +90,7 @@ impl OwnedRecord {
         Self {
             time_ms: record.time_ms,
             request_id: record.request_id.into(),
-            entry: record.entry,
+            entry: record.entry_index,
             version_id: record
                 .version_id
                 .map(|id| truncate(id, SHORT_TEXT_MAX).into()),
@@ -111,11 +111,11 @@ impl OwnedRecord {
         }
     }
 
-    fn record(&self) -> Record<'_> {
+    fn as_record(&self) -> Record<'_> {
         Record {
             time_ms: self.time_ms,
             request_id: &self.request_id,
-            entry: self.entry,
+            entry_index: self.entry,
             version_id: self.version_id.as_deref(),
             source: self.source,
             transport: &self.transport,
@@ -142,7 +142,7 @@ mod tests {
         Record {
             time_ms: 0,
             request_id: "00AB",
-            entry: 0,
+            entry_index: 0,
             version_id: None,
             source: None,
             transport: "http",
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
         assert_eq!(
             lines[0],
-            record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).line()
+            record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).to_json_line()
         );
         assert!(
             lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""),
@@ -186,7 +186,7 @@ mod tests {
         assert!(recent.lines(9).is_empty());
         recent.push(&record("/-/admin/v1/cluster", 403));
         assert_eq!(recent.lines(9).len(), 1);
-        let read = Verdict {
+        let verdict = Verdict {
             principal: "alice".to_owned(),
             action: "s3:GetObject".to_owned(),
             resource: "arn:aws:s3:::photos/-/a".to_owned(),
@@ -196,7 +196,7 @@ mod tests {
             },
         };
         recent.push(&Record {
-            verdict: Some(&read),
+            verdict: Some(&verdict),
             ..record("/-/a", 200)
         });
         assert_eq!(

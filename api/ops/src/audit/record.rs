@@ -24,7 +24,7 @@ pub struct Record<'a> {
     /// The request id returned to the client.
     pub request_id: &'a str,
     /// Position among the lines of the request; the first is 0.
-    pub entry: usize,
+    pub entry_index: usize,
     /// The client's address, if known.
     pub source: Option<IpAddr>,
     /// `http`, `http+verbs` if the body was transferred by RDMA, or `rdma`.
@@ -97,12 +97,12 @@ struct Line<'a> {
 
 impl Record<'_> {
     /// Returns the record as a newline-terminated JSON line.
-    pub(super) fn line(&self) -> String {
+    pub(super) fn to_json_line(&self) -> String {
         let verdict = self.verdict;
         let line = Line {
             time: iso_date(self.time_ms),
             request_id: self.request_id,
-            entry: NonZeroUsize::new(self.entry),
+            entry: NonZeroUsize::new(self.entry_index),
             source: self.source.map(|address| address.to_canonical()),
             transport: self.transport,
             principal: verdict.map(|verdict| verdict.principal.as_str()),
@@ -161,7 +161,7 @@ mod tests {
         let record = Record {
             time_ms: 784_111_777_123,
             request_id: "00AB",
-            entry: 0,
+            entry_index: 0,
             version_id: None,
             source: Some("::ffff:10.0.0.9".parse().unwrap()),
             transport: "http",
@@ -177,7 +177,7 @@ mod tests {
             user_agent: Some("a\"b"),
             is_shed: false,
         };
-        let line = record.line();
+        let line = record.to_json_line();
         assert!(
             line.ends_with("}\n") && line.matches('\n').count() == 1,
             "{line}"
@@ -205,7 +205,7 @@ mod tests {
             access_key: None,
             ..record
         };
-        let parsed: serde_json::Value = serde_json::from_str(&minimal.line()).unwrap();
+        let parsed: serde_json::Value = serde_json::from_str(&minimal.to_json_line()).unwrap();
         assert!(parsed["status"].is_null() && parsed.get("principal").is_none());
         assert_eq!(parsed["path"], "/photos/a%0A%22b%22");
     }
@@ -214,39 +214,39 @@ mod tests {
     fn line_always_fits_in_a_datagram() {
         const DATAGRAM_MAX: usize = 65_507;
         // Control characters have the longest JSON escapes.
-        let long = "\u{1}".repeat(DATAGRAM_MAX);
+        let long_text = "\u{1}".repeat(DATAGRAM_MAX);
         let verdict = Verdict {
             principal: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
-            resource: long.clone(),
+            resource: long_text.clone(),
             decision: Decision {
                 is_allowed: false,
-                reason: long.clone(),
+                reason: long_text.clone(),
             },
         };
         let record = Record {
             time_ms: 0,
             request_id: "00AB",
-            entry: 0,
+            entry_index: 0,
             version_id: None,
             source: None,
             transport: "http",
             access_key: None,
             verdict: Some(&verdict),
-            method: &long,
-            path: &long,
+            method: &long_text,
+            path: &long_text,
             status: None,
             error: None,
             bytes_in: None,
             bytes_out: 0,
             duration: Duration::ZERO,
-            user_agent: Some(&long),
+            user_agent: Some(&long_text),
             is_shed: false,
         };
         assert!(
-            record.line().len() < DATAGRAM_MAX - 1000,
+            record.to_json_line().len() < DATAGRAM_MAX - 1000,
             "{}",
-            record.line().len()
+            record.to_json_line().len()
         );
     }
 }

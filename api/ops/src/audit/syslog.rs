@@ -39,10 +39,10 @@ impl FromStr for SyslogAddress {
     type Err = SyslogAddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let host = |text: &str| text.parse::<HostPort>().ok();
+        let parse_host_port = |text: &str| text.parse::<HostPort>().ok();
         let address = match text.split_once("://") {
-            Some(("udp", at)) => host(at).map(Self::Udp),
-            Some(("tcp", at)) => host(at).map(Self::Tcp),
+            Some(("udp", host_port)) => parse_host_port(host_port).map(Self::Udp),
+            Some(("tcp", host_port)) => parse_host_port(host_port).map(Self::Tcp),
             None if text.starts_with('/') => Some(Self::Unix(text.into())),
             _ => None,
         };
@@ -54,8 +54,8 @@ impl fmt::Display for SyslogAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "{}", path.display()),
-            Self::Udp(at) => write!(f, "udp://{at}"),
-            Self::Tcp(at) => write!(f, "tcp://{at}"),
+            Self::Udp(host_port) => write!(f, "udp://{host_port}"),
+            Self::Tcp(host_port) => write!(f, "tcp://{host_port}"),
         }
     }
 }
@@ -87,23 +87,23 @@ impl Syslog {
     /// Sends a line. Returns false if it is too long for a datagram. After an error, the next call
     /// reconnects.
     pub(super) async fn send(&mut self, line: &str) -> io::Result<bool> {
-        let message = self.message(line);
+        let message = self.format_message(line);
         let mut connection = match self.connection.take().filter(Connection::is_open) {
             Some(connection) => connection,
             None => self.connect().await?,
         };
         let fits = match connection.send(&message).await {
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => false,
-            sent => sent.map(|()| true)?,
+            result => result.map(|()| true)?,
         };
         self.connection = Some(connection);
         Ok(fits)
     }
 
-    fn message(&self, line: &str) -> String {
-        let (time, process) = (iso_date(now_ms()), std::process::id());
+    fn format_message(&self, line: &str) -> String {
+        let (time, pid) = (iso_date(now_ms()), std::process::id());
         format!(
-            "<{PRIORITY}>1 {time} {} tenfour {process} audit - {line}",
+            "<{PRIORITY}>1 {time} {} tenfour {pid} audit - {line}",
             self.host
         )
     }
@@ -115,16 +115,18 @@ impl Syslog {
                 socket.connect(path)?;
                 Ok(Connection::Unix(socket))
             }
-            SyslogAddress::Udp(at) => {
-                let addresses: Vec<_> = tokio::net::lookup_host(at.to_string()).await?.collect();
+            SyslogAddress::Udp(host_port) => {
+                let addresses: Vec<_> = tokio::net::lookup_host(host_port.to_string())
+                    .await?
+                    .collect();
                 let is_v6 = addresses.first().is_some_and(std::net::SocketAddr::is_ipv6);
                 let socket = UdpSocket::bind(if is_v6 { "[::]:0" } else { "0.0.0.0:0" }).await?;
                 socket.connect(&addresses[..]).await?;
                 Ok(Connection::Udp(socket))
             }
-            SyslogAddress::Tcp(at) => {
-                Ok(Connection::Tcp(TcpStream::connect(at.to_string()).await?))
-            }
+            SyslogAddress::Tcp(host_port) => Ok(Connection::Tcp(
+                TcpStream::connect(host_port.to_string()).await?,
+            )),
         }
     }
 }
@@ -189,11 +191,11 @@ mod tests {
         let path = dir.path().join("log");
         let mut syslog = Syslog::new(SyslogAddress::Unix(path.clone()));
         assert!(syslog.send("{}").await.is_err(), "nobody listens");
-        let local = UnixDatagram::bind(&path).unwrap();
+        let unix_socket = UnixDatagram::bind(&path).unwrap();
         let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mut buffer = [0; 1000];
         syslog.send("{\"a\":1}").await.unwrap();
-        let bytes = local.recv(&mut buffer).await.unwrap();
+        let bytes = unix_socket.recv(&mut buffer).await.unwrap();
         assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{\"a\":1}");
         let mut syslog = Syslog::new(SyslogAddress::Udp(udp.local_addr().unwrap().into()));
         assert!(
@@ -221,8 +223,8 @@ mod tests {
             assert_eq!(length.parse(), Ok(message.len()));
             assert_message(message, line);
             drop(stream);
-            let open = || syslog.connection.as_ref().is_some_and(Connection::is_open);
-            while open() {
+            let is_open = || syslog.connection.as_ref().is_some_and(Connection::is_open);
+            while is_open() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }

@@ -67,25 +67,25 @@ fn first_lines(lines: &[u8], max_bytes: usize) -> &[u8] {
     if lines.len() <= max_bytes {
         return lines;
     }
-    let last = lines[..max_bytes].iter().rposition(|&byte| byte == b'\n');
-    let end = last.or_else(|| lines.iter().position(|&byte| byte == b'\n'));
+    let last_newline = lines[..max_bytes].iter().rposition(|&byte| byte == b'\n');
+    let end = last_newline.or_else(|| lines.iter().position(|&byte| byte == b'\n'));
     &lines[..end.map_or(lines.len(), |end| end + 1)]
 }
 
 /// Joins lines into a JSON array. Newlines occur only as line terminators.
 fn json_array(lines: &[u8]) -> Bytes {
-    let mut list = Vec::with_capacity(lines.len() + 2);
-    list.push(b'[');
-    list.extend(
+    let mut json = Vec::with_capacity(lines.len() + 2);
+    json.push(b'[');
+    json.extend(
         lines
             .iter()
             .map(|&byte| if byte == b'\n' { b',' } else { byte }),
     );
-    if list.last() == Some(&b',') {
-        list.pop();
+    if json.last() == Some(&b',') {
+        json.pop();
     }
-    list.push(b']');
-    list.into()
+    json.push(b']');
+    json.into()
 }
 
 #[cfg(test)]
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_form_a_json_array_unsplit() {
+    fn batches_are_json_arrays_of_whole_lines() {
         assert_eq!(json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
         let lines = b"{\"a\":1}\n".repeat(POST_BYTES_MAX / 4);
         let first = first_lines(&lines, POST_BYTES_MAX);

@@ -67,21 +67,21 @@ impl Sink {
         match self {
             Self::File(file) => {
                 let (file, lines) = (file.clone(), lines.clone());
-                let written = tokio::task::spawn_blocking(move || {
-                    let written = file.lock().write(&lines);
-                    written.map(|()| WriteOutcome::Written(lines.len()))
+                let write_result = tokio::task::spawn_blocking(move || {
+                    let write_result = file.lock().write(&lines);
+                    write_result.map(|()| WriteOutcome::Written(lines.len()))
                 });
-                Ok(written.await??)
+                Ok(write_result.await??)
             }
             Self::Syslog(syslog) => {
-                let end = lines
+                let line_end = lines
                     .iter()
                     .position(|&byte| byte == b'\n')
                     .unwrap_or(lines.len());
-                let line = String::from_utf8_lossy(&lines[..end]);
-                let sent = timeout(SEND_TIMEOUT.scaled(), syslog.send(&line)).await;
-                let sent = sent.map_err(|_| WriteError::SyslogTimeout)?;
-                let bytes = lines.len().min(end + 1);
+                let line = String::from_utf8_lossy(&lines[..line_end]);
+                let send_result = timeout(SEND_TIMEOUT.scaled(), syslog.send(&line)).await;
+                let send_result = send_result.map_err(|_| WriteError::SyslogTimeout)?;
+                let bytes = lines.len().min(line_end + 1);
                 let to_outcome = |fits| {
                     if fits {
                         WriteOutcome::Written(bytes)
@@ -89,11 +89,11 @@ impl Sink {
                         WriteOutcome::Rejected(bytes)
                     }
                 };
-                Ok(to_outcome(sent?))
+                Ok(to_outcome(send_result?))
             }
             Self::Webhook(webhook) => {
-                let sent = timeout(SEND_TIMEOUT.scaled(), webhook.send(lines)).await;
-                Ok(sent.map_err(|_| WriteError::WebhookTimeout)??)
+                let send_result = timeout(SEND_TIMEOUT.scaled(), webhook.send(lines)).await;
+                Ok(send_result.map_err(|_| WriteError::WebhookTimeout)??)
             }
         }
     }
@@ -104,7 +104,7 @@ pub(super) struct Writer {
     queue: Arc<Queue>,
     last_warning: Option<Instant>,
     /// Value of the dropped counter at the last warning.
-    dropped: u64,
+    dropped_at_last_warning: u64,
 }
 
 impl Writer {
@@ -113,7 +113,7 @@ impl Writer {
             sink,
             queue,
             last_warning: None,
-            dropped: 0,
+            dropped_at_last_warning: 0,
         }
     }
 
@@ -124,8 +124,8 @@ impl Writer {
                 match self.sink.write(&lines).await {
                     Ok(outcome) => {
                         let (bytes, counter) = match outcome {
-                            WriteOutcome::Written(bytes) => (bytes, &self.queue.written),
-                            WriteOutcome::Rejected(bytes) => (bytes, &self.queue.dropped),
+                            WriteOutcome::Written(bytes) => (bytes, &self.queue.lines_written),
+                            WriteOutcome::Rejected(bytes) => (bytes, &self.queue.lines_dropped),
                         };
                         let count =
                             lines[..bytes].iter().filter(|&&byte| byte == b'\n').count() as u64;
@@ -137,7 +137,7 @@ impl Writer {
                     }
                     Err(error) => {
                         self.queue.is_failing.store(true, Ordering::Relaxed);
-                        self.warn(&error.to_string());
+                        self.warn_rate_limited(&error.to_string());
                         sleep(RETRY_DELAY.scaled()).await;
                     }
                 }
@@ -147,10 +147,10 @@ impl Writer {
         }
     }
 
-    fn warn(&mut self, error: &str) {
+    fn warn_rate_limited(&mut self, error: &str) {
         if self
             .last_warning
-            .is_none_or(|at| at.elapsed() >= WARN_INTERVAL)
+            .is_none_or(|warned_at| warned_at.elapsed() >= WARN_INTERVAL)
         {
             self.last_warning = Some(Instant::now());
             tracing::warn!(
@@ -162,8 +162,8 @@ impl Writer {
     }
 
     fn log_dropped(&mut self) {
-        let dropped = self.queue.dropped.load(Ordering::Relaxed);
-        let lines = dropped - std::mem::replace(&mut self.dropped, dropped);
+        let dropped = self.queue.lines_dropped.load(Ordering::Relaxed);
+        let lines = dropped - std::mem::replace(&mut self.dropped_at_last_warning, dropped);
         if lines > 0 {
             tracing::warn!(
                 lines,

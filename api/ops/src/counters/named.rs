@@ -45,8 +45,8 @@ impl<T: Default> NamedCounters<T> {
     ) -> Option<Arc<T>> {
         {
             let counters = self.counters.load();
-            if let Some(found) = counters.get(name) {
-                return Some(found.clone());
+            if let Some(counter) = counters.get(name) {
+                return Some(counter.clone());
             }
             let is_full = counters.len() >= limit;
             if is_full
@@ -60,8 +60,8 @@ impl<T: Default> NamedCounters<T> {
         }
         let _guard = self.insert_lock.lock();
         let mut counters = CounterMap::clone(&self.counters.load());
-        if let Some(found) = counters.get(name) {
-            return Some(found.clone());
+        if let Some(counter) = counters.get(name) {
+            return Some(counter.clone());
         }
         if counters.len() >= limit {
             counters.retain(|name, _| should_keep(name));
@@ -77,7 +77,7 @@ impl<T: Default> NamedCounters<T> {
     }
 
     /// Returns the current map of counters.
-    pub fn all(&self) -> Arc<CounterMap<T>> {
+    pub fn snapshot(&self) -> Arc<CounterMap<T>> {
         self.counters.load_full()
     }
 }
@@ -89,9 +89,9 @@ mod tests {
 
     #[test]
     fn counter_count_never_exceeds_limit() {
-        let named = NamedCounters::<AtomicU64>::default();
+        let counters = NamedCounters::<AtomicU64>::default();
         let count = |name: &str, evictable: &str| {
-            let counter = named.get(name, 2, |name| name != evictable);
+            let counter = counters.get(name, 2, |name| name != evictable);
             counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed) + 1)
         };
         assert_eq!(
@@ -110,6 +110,6 @@ mod tests {
             "b was evicted"
         );
         assert_eq!(count("b", ""), None);
-        assert_eq!(named.all().len(), 2);
+        assert_eq!(counters.snapshot().len(), 2);
     }
 }

@@ -88,18 +88,18 @@ impl Operation {
         if method == "OPTIONS" {
             return Self::Preflight;
         }
-        let names = query
+        let parameter_names = query
             .unwrap_or_default()
             .split('&')
             .map(|pair| pair.split('=').next().unwrap_or_default());
         match resource {
             ResourceKind::Service => match method {
-                "GET" if names.clone().any(|name| name == "Action") => Self::Iam,
+                "GET" if parameter_names.clone().any(|name| name == "Action") => Self::Iam,
                 "GET" => Self::ListBuckets,
                 "POST" => Self::Iam,
                 _ => Self::Other,
             },
-            ResourceKind::Bucket => names
+            ResourceKind::Bucket => parameter_names
                 .filter_map(|name| bucket_subresource_operation(method, name))
                 .next()
                 .unwrap_or(match method {
@@ -110,7 +110,7 @@ impl Operation {
                     "POST" => Self::PostObject,
                     _ => Self::Other,
                 }),
-            ResourceKind::Object => names
+            ResourceKind::Object => parameter_names
                 .filter_map(|name| object_subresource_operation(method, name, is_copy))
                 .next()
                 .unwrap_or(match method {

@@ -50,17 +50,17 @@ pub struct RequestCounters {
 #[derive(Debug, Default)]
 struct TrafficCounters {
     first_byte: Histogram,
-    received: AtomicU64,
-    sent: AtomicU64,
+    bytes_received: AtomicU64,
+    bytes_sent: AtomicU64,
 }
 
 /// Request counters for one bucket.
 #[derive(Debug, Default)]
 pub struct BucketCounters {
-    times: Histogram,
+    latency: Histogram,
     errors: AtomicU64,
-    received: AtomicU64,
-    sent: AtomicU64,
+    bytes_received: AtomicU64,
+    bytes_sent: AtomicU64,
 }
 
 /// A finished request, as passed to `RequestCounters::record`.
@@ -73,13 +73,13 @@ pub struct CompletedRequest<'a> {
     /// The S3 error code.
     pub error: Option<&'a str>,
     /// Time to the first byte of the response.
-    pub first_byte: Option<Duration>,
+    pub time_to_first_byte: Option<Duration>,
     /// Time to the last byte of the response.
     pub duration: Duration,
     /// Bytes of the request body.
-    pub received: u64,
+    pub bytes_received: u64,
     /// Bytes of the response body.
-    pub sent: u64,
+    pub bytes_sent: u64,
     /// The bucket's own counters, if it has any.
     pub bucket: Option<&'a BucketCounters>,
 }
@@ -115,7 +115,11 @@ impl RequestCounters {
 
     /// Returns the counters of an existing bucket. At the limit, those of deleted buckets are
     /// evicted.
-    pub fn bucket(&self, name: &str, exists: impl Fn(&str) -> bool) -> Option<Arc<BucketCounters>> {
+    pub fn bucket_counters(
+        &self,
+        name: &str,
+        exists: impl Fn(&str) -> bool,
+    ) -> Option<Arc<BucketCounters>> {
         self.buckets
             .get(name, self.buckets_max.load(Ordering::Relaxed), exists)
     }
@@ -131,21 +135,21 @@ impl RequestCounters {
         let status_class = completed.status.map_or(0, |status| {
             usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
         });
-        if let Some(times) = self.latencies.get(
+        if let Some(histogram) = self.latencies.get(
             (operation * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len() + transport,
         ) {
-            times.record(completed.duration);
+            histogram.record(completed.duration);
         }
-        if let Some(flow) = self
+        if let Some(traffic) = self
             .traffic
             .get(operation * TRANSPORT_NAMES.len() + transport)
         {
             completed
-                .first_byte
+                .time_to_first_byte
                 .iter()
-                .for_each(|after| flow.first_byte.record(*after));
-            add(&flow.received, completed.received);
-            add(&flow.sent, completed.sent);
+                .for_each(|elapsed| traffic.first_byte.record(*elapsed));
+            add(&traffic.bytes_received, completed.bytes_received);
+            add(&traffic.bytes_sent, completed.bytes_sent);
         }
         let is_error = completed.status.is_some_and(|status| status >= 400);
         if is_error {
@@ -157,18 +161,20 @@ impl RequestCounters {
             }
         }
         if let Some(bucket) = completed.bucket {
-            bucket.times.record(completed.duration);
+            bucket.latency.record(completed.duration);
             add(&bucket.errors, u64::from(is_error));
-            add(&bucket.received, completed.received);
-            add(&bucket.sent, completed.sent);
+            add(&bucket.bytes_received, completed.bytes_received);
+            add(&bucket.bytes_sent, completed.bytes_sent);
         }
         self.slowest.record(completed.duration, || SlowRequest {
             operation: completed.operation.name(),
             status: completed.status,
-            first_byte_seconds: completed.first_byte.map(|after| after.as_secs_f64()),
+            first_byte_seconds: completed
+                .time_to_first_byte
+                .map(|elapsed| elapsed.as_secs_f64()),
             seconds: completed.duration.as_secs_f64(),
-            received: completed.received,
-            sent: completed.sent,
+            received: completed.bytes_received,
+            sent: completed.bytes_sent,
             ..describe()
         });
     }
@@ -177,29 +183,30 @@ impl RequestCounters {
     pub fn metrics(&self) -> RequestMetrics {
         let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let mut metrics = RequestMetrics::default();
-        for (index, times) in self.latencies.iter().enumerate() {
-            let times = times.snapshot();
-            let (rest, transport_index) =
+        for (index, histogram) in self.latencies.iter().enumerate() {
+            let histogram = histogram.snapshot();
+            let (operation_status_index, transport_index) =
                 (index / TRANSPORT_NAMES.len(), index % TRANSPORT_NAMES.len());
-            if times.count() > 0 {
-                let operation = Operation::ALL[rest / STATUS_CLASSES.len()].name();
+            if histogram.count() > 0 {
+                let operation =
+                    Operation::ALL[operation_status_index / STATUS_CLASSES.len()].name();
                 let (status, transport) = (
-                    STATUS_CLASSES[rest % STATUS_CLASSES.len()].to_owned(),
+                    STATUS_CLASSES[operation_status_index % STATUS_CLASSES.len()].to_owned(),
                     TRANSPORT_NAMES[transport_index].to_owned(),
                 );
                 metrics.requests.push(RequestLatency {
                     operation,
                     status,
                     transport,
-                    times,
+                    times: histogram,
                 });
             }
         }
-        for (index, flow) in self.traffic.iter().enumerate() {
+        for (index, traffic) in self.traffic.iter().enumerate() {
             let (first_byte, received, sent) = (
-                flow.first_byte.snapshot(),
-                load(&flow.received),
-                load(&flow.sent),
+                traffic.first_byte.snapshot(),
+                load(&traffic.bytes_received),
+                load(&traffic.bytes_sent),
             );
             if first_byte.count() + received + sent > 0 {
                 let operation = Operation::ALL[index / TRANSPORT_NAMES.len()].name();
@@ -213,27 +220,27 @@ impl RequestCounters {
                 });
             }
         }
-        let errors = self.errors.all();
+        let errors = self.errors.snapshot();
         metrics.errors = errors
             .iter()
             .map(|(code, count)| (code.to_string(), load(count)))
             .collect();
-        let buckets = self.buckets.all();
+        let buckets = self.buckets.snapshot();
         for (name, counters) in buckets.iter() {
             let (errors, received, sent) = (
                 load(&counters.errors),
-                load(&counters.received),
-                load(&counters.sent),
+                load(&counters.bytes_received),
+                load(&counters.bytes_sent),
             );
             let bucket = BucketMetrics {
-                times: counters.times.snapshot(),
+                times: counters.latency.snapshot(),
                 errors,
                 received,
                 sent,
             };
             metrics.buckets.insert(name.to_string(), bucket);
         }
-        metrics.slowest = self.slowest.all();
+        metrics.slowest = self.slowest.snapshot();
         metrics
     }
 }
@@ -318,21 +325,21 @@ pub struct OperationMetrics {
 impl RequestMetrics {
     /// Aggregates the metrics by operation.
     pub fn by_operation(&self) -> BTreeMap<String, OperationMetrics> {
-        let mut all = BTreeMap::<String, OperationMetrics>::new();
+        let mut totals = BTreeMap::<String, OperationMetrics>::new();
         for latency in &self.requests {
-            let sum = all.entry(latency.operation.clone()).or_default();
-            sum.times.add(&latency.times);
+            let total = totals.entry(latency.operation.clone()).or_default();
+            total.times.add(&latency.times);
             if ["4xx", "5xx"].contains(&latency.status.as_str()) {
-                sum.errors += latency.times.count();
+                total.errors += latency.times.count();
             }
         }
-        for flow in &self.flows {
-            let sum = all.entry(flow.operation.clone()).or_default();
-            sum.first_byte.add(&flow.first_byte);
-            sum.received += flow.received;
-            sum.sent += flow.sent;
+        for traffic in &self.flows {
+            let total = totals.entry(traffic.operation.clone()).or_default();
+            total.first_byte.add(&traffic.first_byte);
+            total.received += traffic.received;
+            total.sent += traffic.sent;
         }
-        all
+        totals
     }
 }
 
@@ -345,44 +352,44 @@ mod tests {
         transport: RequestTransport::Http,
         status: Some(200),
         error: None,
-        first_byte: Some(Duration::from_millis(2)),
+        time_to_first_byte: Some(Duration::from_millis(2)),
         duration: Duration::from_millis(20),
-        received: 0,
-        sent: 7,
+        bytes_received: 0,
+        bytes_sent: 7,
         bucket: None,
     };
 
     #[test]
     fn requests_are_counted_by_operation_status_and_transport() {
         let requests = RequestCounters::default();
-        let count =
+        let record =
             |completed: CompletedRequest<'_>| requests.latencies(&completed, SlowRequest::default);
-        count(GET);
-        count(GET);
-        count(CompletedRequest {
+        record(GET);
+        record(GET);
+        record(CompletedRequest {
             status: Some(404),
             error: Some("NoSuchKey"),
             ..GET
         });
-        count(CompletedRequest {
+        record(CompletedRequest {
             status: Some(404),
             operation: Operation::HeadObject,
             ..GET
         });
-        count(CompletedRequest {
+        record(CompletedRequest {
             status: None,
-            first_byte: None,
-            sent: 0,
+            time_to_first_byte: None,
+            bytes_sent: 0,
             ..GET
         });
-        count(CompletedRequest {
+        record(CompletedRequest {
             operation: Operation::Other,
             transport: RequestTransport::Rdma,
             status: Some(999),
             ..GET
         });
         let metrics = requests.metrics();
-        let reported = metrics.requests.iter().map(|completed| {
+        let actual = metrics.requests.iter().map(|completed| {
             (
                 completed.operation.as_str(),
                 completed.status.as_str(),
@@ -390,7 +397,7 @@ mod tests {
                 completed.times.count(),
             )
         });
-        let reported: Vec<_> = reported.collect();
+        let actual: Vec<_> = actual.collect();
         let expected = [
             ("GetObject", "none", "http", 1),
             ("GetObject", "2xx", "http", 2),
@@ -398,7 +405,7 @@ mod tests {
             ("HeadObject", "4xx", "http", 1),
             ("Other", "5xx", "rdma", 1),
         ];
-        assert_eq!(reported, expected);
+        assert_eq!(actual, expected);
         assert_eq!(
             metrics.errors,
             [
@@ -429,9 +436,11 @@ mod tests {
     #[test]
     fn per_bucket_counters_respect_limit() {
         let requests = RequestCounters::default();
-        assert!(!requests.has_bucket_counters() && requests.bucket("a", |_| true).is_none());
+        assert!(
+            !requests.has_bucket_counters() && requests.bucket_counters("a", |_| true).is_none()
+        );
         requests.set_bucket_limit(1);
-        let bucket = requests.bucket("a\"b", |_| true).unwrap();
+        let bucket = requests.bucket_counters("a\"b", |_| true).unwrap();
         requests.latencies(
             &CompletedRequest {
                 bucket: Some(&bucket),
@@ -440,11 +449,15 @@ mod tests {
             },
             SlowRequest::default,
         );
-        assert!(requests.bucket("c", |_| true).is_none());
+        assert!(requests.bucket_counters("c", |_| true).is_none());
         let metrics = requests.metrics();
-        let reported = &metrics.buckets["a\"b"];
+        let bucket_metrics = &metrics.buckets["a\"b"];
         assert_eq!(
-            (reported.times.count(), reported.errors, reported.sent),
+            (
+                bucket_metrics.times.count(),
+                bucket_metrics.errors,
+                bucket_metrics.sent
+            ),
             (1, 1, 7)
         );
     }

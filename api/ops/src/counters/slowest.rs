@@ -54,8 +54,8 @@ impl SlowRequestLog {
     }
 
     /// Returns the requests of the current and the previous window, slowest first.
-    pub fn all(&self) -> Vec<SlowRequest> {
-        self.all_at(START.elapsed())
+    pub fn snapshot(&self) -> Vec<SlowRequest> {
+        self.snapshot_at(START.elapsed())
     }
 
     fn record_at(&self, now: Duration, duration: Duration, request: impl FnOnce() -> SlowRequest) {
@@ -83,28 +83,29 @@ impl SlowRequestLog {
             .store((threshold_seconds * 1e6) as u64, Ordering::Relaxed);
     }
 
-    fn all_at(&self, now: Duration) -> Vec<SlowRequest> {
+    fn snapshot_at(&self, now: Duration) -> Vec<SlowRequest> {
         let mut windows = self.windows.lock();
         self.rotate(&mut windows, now.as_millis() as u64);
-        let mut all = windows.concat();
-        all.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
-        all
+        let mut requests = windows.concat();
+        requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+        requests
     }
 
     /// Starts a new window if the current one has ended.
-    fn rotate(&self, windows: &mut [Vec<SlowRequest>; 2], now: u64) {
+    fn rotate(&self, windows: &mut [Vec<SlowRequest>; 2], now_ms: u64) {
         let window_end_ms = self.window_end_ms.load(Ordering::Relaxed);
-        if now < window_end_ms {
+        if now_ms < window_end_ms {
             return;
         }
-        let last = std::mem::take(&mut windows[0]);
-        windows[1] = if now < window_end_ms + MINUTE_MS {
-            last
+        let ended_window = std::mem::take(&mut windows[0]);
+        windows[1] = if now_ms < window_end_ms + MINUTE_MS {
+            ended_window
         } else {
             Vec::new()
         };
         self.threshold_micros.store(0, Ordering::Relaxed);
-        self.window_end_ms.store(now + MINUTE_MS, Ordering::Relaxed);
+        self.window_end_ms
+            .store(now_ms + MINUTE_MS, Ordering::Relaxed);
     }
 }
 
@@ -115,32 +116,36 @@ mod tests {
     #[test]
     fn slow_requests_expire_after_two_windows() {
         let slowest = SlowRequestLog::default();
-        let record = |at: u64, ms: u64| {
-            let (at, duration) = (Duration::from_secs(at), Duration::from_millis(ms));
+        let record = |now_secs: u64, ms: u64| {
+            let (now_secs, duration) = (Duration::from_secs(now_secs), Duration::from_millis(ms));
             let path = format!("/b/{}", "é".repeat(ms as usize));
-            slowest.record_at(at, duration, || SlowRequest {
+            slowest.record_at(now_secs, duration, || SlowRequest {
                 seconds: duration.as_secs_f64(),
                 path,
                 ..SlowRequest::default()
             });
         };
-        let reported = |at: u64| {
-            let all = slowest.all_at(Duration::from_secs(at));
-            all.iter()
+        let durations_ms_at = |now_secs: u64| {
+            let requests = slowest.snapshot_at(Duration::from_secs(now_secs));
+            requests
+                .iter()
                 .map(|request| (request.seconds * 1e3).round() as u64)
                 .collect::<Vec<_>>()
         };
         (1..=30).for_each(|ms| record(1, ms));
         record(2, 400);
-        assert_eq!(reported(2), [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]);
-        assert!(slowest.all_at(Duration::from_secs(2))[0].path.len() <= PATH_MAX);
+        assert_eq!(
+            durations_ms_at(2),
+            [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]
+        );
+        assert!(slowest.snapshot_at(Duration::from_secs(2))[0].path.len() <= PATH_MAX);
         record(70, 5);
         assert_eq!(
-            (reported(70).len(), reported(70)[10]),
+            (durations_ms_at(70).len(), durations_ms_at(70)[10]),
             (11, 5),
             "a new window accepts any request"
         );
-        assert_eq!(reported(135), [5]);
-        assert!(reported(300).is_empty());
+        assert_eq!(durations_ms_at(135), [5]);
+        assert!(durations_ms_at(300).is_empty());
     }
 }

@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::{BucketName, Level};
 
 /// Name of the rule among a bucket's documents.
-pub const DOCUMENT: &str = "encryption";
+pub const DOCUMENT_NAME: &str = "encryption";
 
 /// From this level on, every gateway enforces [`Rule::blocks_customer_keys`].
 pub const BLOCKED_TYPES_LEVEL: Level = Level(4);
@@ -35,7 +35,7 @@ impl Rule {
     /// Returns a bucket's rule. An unparsable one falls back to SSE-S3, so that nothing is stored
     /// unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
-        let text = settings.documents.get(DOCUMENT)?;
+        let text = settings.documents.get(DOCUMENT_NAME)?;
         let parse = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));
         settings.memo.get_or_init(parse).0.clone()
     }
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn bucket_default_round_trips() {
         let parse = |text: &str| {
-            let documents = [(DOCUMENT.to_owned(), text.to_owned())]
+            let documents = [(DOCUMENT_NAME.to_owned(), text.to_owned())]
                 .into_iter()
                 .collect();
             Rule::from_settings(&BucketSettings {

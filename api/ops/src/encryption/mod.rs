@@ -19,7 +19,7 @@ use crate::attributes;
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    AccessError, Authorize, Destination, OpenObject, Source, Stored, WriteError,
+    AccessError, Authorize, Destination, OpenObject, PutResult, Source, WriteError,
 };
 use crate::{Backend, OpError};
 use bucket_default::Rule;
@@ -32,7 +32,7 @@ use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers};
 
 /// A gateway's encryption settings, apart from its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EncryptionRules {
+pub struct EncryptionSettings {
     /// Use SSE-S3 when neither the request nor the bucket specifies encryption.
     pub by_default: bool,
     /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them.
@@ -87,7 +87,7 @@ impl WriteEncryption {
         let config = backend.config();
         let (requested, applied_default) = match requested {
             Some(requested @ EncryptionRequest::Customer(_)) => {
-                (requested, Some(admit_customer_key(backend, bucket).await?))
+                (requested, Some(check_sse_c_allowed(backend, bucket).await?))
             }
             Some(requested) => (requested, None),
             None => {
@@ -107,14 +107,14 @@ impl WriteEncryption {
             .keys()
             .generate_data_key(&config, &requested)
             .await?;
-        let (customer, key_name) = match requested {
+        let (customer_key, key_name) = match requested {
             EncryptionRequest::S3 => (None, None),
             EncryptionRequest::Kms { key_id, .. } => (None, key_id),
             EncryptionRequest::Customer(key) => (Some(key), None),
         };
         Ok(Self {
             data_key: Some(data_key),
-            customer_key: customer,
+            customer_key,
             key_name,
             applied_default,
             key_use: None,
@@ -126,12 +126,12 @@ impl WriteEncryption {
     pub async fn for_part(
         backend: &dyn Backend,
         access: &AccessRequest,
-        upload: &Headers,
-        customer: Option<CustomerKey>,
+        upload_headers: &Headers,
+        customer_key: Option<CustomerKey>,
     ) -> Result<Self, Rejection> {
         let invalid = |text: &'static str| Err(Rejection::new("InvalidRequest", text));
-        let Some(encryption) = attributes::encryption(upload) else {
-            return match customer {
+        let Some(encryption) = attributes::encryption(upload_headers) else {
+            return match customer_key {
                 None => Ok(Self::default()),
                 Some(_) => invalid(
                     "The multipart upload initiate did not request encryption. Please resend the \
@@ -140,16 +140,16 @@ impl WriteEncryption {
             };
         };
         if encryption.kind == EncryptionKind::Customer {
-            admit_customer_key(backend, access.bucket()).await?;
+            check_sse_c_allowed(backend, access.bucket()).await?;
         }
         const MISMATCH: &str =
             "The provided encryption parameters did not match the ones used originally.";
         match backend
             .keys()
-            .unwrap_data_key(&backend.config(), &encryption, customer.as_ref())
+            .unwrap_data_key(&backend.config(), &encryption, customer_key.as_ref())
             .await
         {
-            _ if customer.is_some() && encryption.kind != EncryptionKind::Customer => {
+            _ if customer_key.is_some() && encryption.kind != EncryptionKind::Customer => {
                 invalid(MISMATCH)
             }
             Err(KeyError::WrongCustomerKey) => invalid(MISMATCH),
@@ -170,7 +170,7 @@ impl WriteEncryption {
                 };
                 Ok(Self {
                     data_key: Some((key, encryption)),
-                    customer_key: customer,
+                    customer_key,
                     key_use,
                     ..Self::default()
                 })
@@ -241,7 +241,7 @@ impl WriteEncryption {
     }
 
     /// Attaches the data key to a source, so that the PUT pipeline encrypts it.
-    pub fn seal<'a>(&'a self, source: &'a mut dyn Source) -> KeyedSource<'a> {
+    pub fn attach_key<'a>(&'a self, source: &'a mut dyn Source) -> KeyedSource<'a> {
         KeyedSource {
             source,
             data_key: self
@@ -258,12 +258,12 @@ impl WriteEncryption {
         authorizer: &dyn Authorize,
         destination: Destination,
         source: &mut dyn Source,
-    ) -> Result<Stored, WriteError> {
+    ) -> Result<PutResult, WriteError> {
         let authorizer = self.guard(authorizer);
-        let stored = backend
-            .put(&authorizer, destination, &mut self.seal(source))
+        let result = backend
+            .put(&authorizer, destination, &mut self.attach_key(source))
             .await;
-        stored.map_err(|error| {
+        result.map_err(|error| {
             if authorizer.has_changed() {
                 WriteError::EncryptionChanged
             } else {
@@ -274,19 +274,19 @@ impl WriteEncryption {
 }
 
 /// Denies a write with SSE-C if the bucket blocks that. Returns the rule that allowed it.
-async fn admit_customer_key(
+async fn check_sse_c_allowed(
     backend: &dyn Backend,
     bucket: &BucketName,
 ) -> Result<Option<Rule>, OpError> {
-    let blocks = |rule: &Option<Rule>| {
+    let blocks_sse_c = |rule: &Option<Rule>| {
         rule.as_ref()
             .is_some_and(|rule| rule.blocks_customer_keys == Some(true))
     };
     let mut rule = Rule::for_bucket(&backend.config(), bucket);
-    if blocks(&rule) {
+    if blocks_sse_c(&rule) {
         rule = Rule::for_bucket(&*backend.refresh_config().await?, bucket);
     }
-    if blocks(&rule) {
+    if blocks_sse_c(&rule) {
         Err(AccessError::Denied.into())
     } else {
         Ok(rule)
@@ -296,7 +296,7 @@ async fn admit_customer_key(
 /// Returns the gateway's default rule, if it is enabled and the cluster's level supports
 /// encryption.
 pub fn cluster_default(backend: &dyn Backend) -> Option<Rule> {
-    (backend.encryption_rules().by_default && backend.level() >= VERSIONS).then(Rule::default)
+    (backend.encryption_settings().by_default && backend.level() >= VERSIONS).then(Rule::default)
 }
 
 /// Checks that objects can be stored under `rule`, by generating a data key.
@@ -325,13 +325,12 @@ pub async fn unlock(
     backend: &dyn Backend,
     access: &AccessRequest,
     object: &mut OpenObject,
-    customer: Option<&CustomerKey>,
+    customer_key: Option<&CustomerKey>,
     scope: ReadScope,
 ) -> Result<(), OpError> {
     let encryption = object.attributes.encryption.as_deref();
-    let is_customer =
-        encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
-    if customer.is_some() && !is_customer {
+    let is_sse_c = encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
+    if customer_key.is_some() && !is_sse_c {
         let text = "The encryption parameters are not applicable to this object.";
         return Err(OpError::Invalid(text.to_owned()));
     }
@@ -340,17 +339,23 @@ pub async fn unlock(
     };
     match scope {
         ReadScope::Bytes => {
-            permission::admit(backend, access, encryption, permission::READ_ACTIONS).await?;
+            permission::authorize_key_actions(
+                backend,
+                access,
+                encryption,
+                permission::READ_ACTIONS,
+            )
+            .await?;
             let key = backend
                 .keys()
-                .unwrap_data_key(&backend.config(), encryption, customer)
+                .unwrap_data_key(&backend.config(), encryption, customer_key)
                 .await?;
             object.body.unlock(key);
         }
-        _ if is_customer => drop(
+        _ if is_sse_c => drop(
             backend
                 .keys()
-                .unwrap_data_key(&backend.config(), encryption, customer)
+                .unwrap_data_key(&backend.config(), encryption, customer_key)
                 .await?,
         ),
         ReadScope::Checksums => check_checksum_access(backend, access, encryption).await?,
@@ -367,7 +372,8 @@ pub async fn check_checksum_access(
     encryption: &Encryption,
 ) -> Result<(), OpError> {
     if encryption.kind == EncryptionKind::Kms {
-        permission::admit(backend, access, encryption, permission::READ_ACTIONS).await?;
+        permission::authorize_key_actions(backend, access, encryption, permission::READ_ACTIONS)
+            .await?;
         backend.keys().check(&backend.config(), encryption).await?;
     }
     Ok(())

@@ -19,7 +19,7 @@ pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decr
 
 /// Authorizes `actions` on the object's key against the cached configuration, and retries a denial
 /// against the latest one.
-pub(super) async fn admit(
+pub(super) async fn authorize_key_actions(
     backend: &dyn Backend,
     access: &AccessRequest,
     encryption: &Encryption,
@@ -81,7 +81,7 @@ impl KeyUse {
         encryption: &Encryption,
         actions: &'static [&'static str],
     ) -> Result<Self, OpError> {
-        admit(backend, access, encryption, actions).await?;
+        authorize_key_actions(backend, access, encryption, actions).await?;
         Ok(Self {
             keys: backend.keys(),
             requester: access.requester().clone(),

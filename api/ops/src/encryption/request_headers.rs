@@ -54,13 +54,13 @@ pub fn is_encryption_header(name: &str) -> bool {
     name.contains("-server-side-encryption")
 }
 
-fn invalid(text: impl Into<String>) -> Rejection {
+fn invalid_argument(text: impl Into<String>) -> Rejection {
     Rejection::new("InvalidArgument", text.into())
 }
 
 /// Returns the error for combining SSE-C with another encryption method.
 pub fn conflicting_modes() -> Rejection {
-    invalid(
+    invalid_argument(
         "Server Side Encryption with Customer provided key is incompatible with the encryption \
          method specified",
     )
@@ -96,13 +96,13 @@ pub fn parse_for_write<T: AsRef<str>>(
                  AES-256-GCM.";
             Err(Rejection::new("NotImplemented", text))
         }
-        None | Some(AES256) if key_id.is_some() || context.is_some() => Err(invalid(
+        None | Some(AES256) if key_id.is_some() || context.is_some() => Err(invalid_argument(
             "Server Side Encryption with AWS KMS managed key requires HTTP header \
              x-amz-server-side-encryption : aws:kms",
         )),
         Some(AES256) => Ok(Some(EncryptionRequest::S3)),
         None => Ok(None),
-        Some(_) => Err(invalid(
+        Some(_) => Err(invalid_argument(
             "The encryption method specified is not supported: use AES256 or aws:kms.",
         )),
     }
@@ -123,7 +123,7 @@ pub fn customer_key<T: AsRef<str>>(
         return Ok(None);
     }
     let requirement_error = |requirement: &str| {
-        invalid(format!(
+        invalid_argument(format!(
             "Requests specifying Server Side Encryption with Customer provided keys must {requirement}."
         ))
     };
@@ -148,11 +148,12 @@ pub fn customer_key<T: AsRef<str>>(
         .decode(key.as_ref())
         .ok()
         .and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-    let bytes =
-        bytes.ok_or_else(|| invalid("The secret key was invalid for the specified algorithm."))?;
+    let bytes = bytes.ok_or_else(|| {
+        invalid_argument("The secret key was invalid for the specified algorithm.")
+    })?;
     let key = CustomerKey(DataKey::new(bytes));
     if key_md5(&key) != md5.as_ref() {
-        return Err(invalid(
+        return Err(invalid_argument(
             "The calculated MD5 hash of the key did not match the hash that was provided.",
         ));
     }
@@ -174,13 +175,13 @@ fn parse_context(text: &str) -> Result<String, Rejection> {
     let valid_json =
         json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
     let json = valid_json.ok_or_else(|| {
-        invalid(format!(
+        invalid_argument(format!(
             "{CONTEXT} must be a base64-encoded JSON object with string values, such as \
              {{\"project\":\"a\"}}."
         ))
     })?;
     if json.len() > CONTEXT_BYTES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_argument(format!(
             "{CONTEXT} is longer than {CONTEXT_BYTES_MAX} bytes."
         )));
     }
@@ -198,7 +199,7 @@ mod tests {
         let header = |name: &str| {
             pairs
                 .iter()
-                .find(|(known, _)| *known == name)
+                .find(|(header_name, _)| *header_name == name)
                 .map(|(_, value)| *value)
         };
         parse_for_write(header, true)

@@ -12,7 +12,10 @@ use tenfour_types::{Encryption, EncryptionKind};
 pub type Header = (&'static str, String);
 
 /// Returns the headers common to all responses. For SSE-C, the key's MD5 comes from the request.
-pub fn for_object(encryption: Option<&Encryption>, customer: Option<&CustomerKey>) -> Vec<Header> {
+pub fn for_object(
+    encryption: Option<&Encryption>,
+    customer_key: Option<&CustomerKey>,
+) -> Vec<Header> {
     let Some(encryption) = encryption else {
         return Vec::new();
     };
@@ -29,7 +32,7 @@ pub fn for_object(encryption: Option<&Encryption>, customer: Option<&CustomerKey
             kms_headers.into_iter().chain(bucket_key).collect()
         }
         EncryptionKind::Customer => {
-            let md5 = customer.map(|key| (OBJECT_KEY_HEADERS.md5, key_md5(key)));
+            let md5 = customer_key.map(|key| (OBJECT_KEY_HEADERS.md5, key_md5(key)));
             [(OBJECT_KEY_HEADERS.algorithm, AES256.to_owned())]
                 .into_iter()
                 .chain(md5)

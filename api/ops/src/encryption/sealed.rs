@@ -3,7 +3,7 @@
 use super::bucket_default::Rule;
 use super::permission::KeyUse;
 use crate::transfer::{
-    AccessError, Authorize, ComputedDigests, EventOrigin, Source, SourceError, Summary,
+    AccessError, Authorize, BodySummary, ComputedDigests, EventOrigin, Source, SourceError,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
@@ -30,8 +30,8 @@ impl Source for KeyedSource<'_> {
         self.source.ready().await
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        self.source.read(into).await
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
+        self.source.read(buffer).await
     }
 
     fn wants_md5(&self) -> bool {
@@ -52,7 +52,7 @@ impl Source for KeyedSource<'_> {
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         self.source.finish(digests).await
     }
 }
@@ -120,7 +120,7 @@ impl Authorize for EncryptionGuard<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::bucket_default::DOCUMENT;
+    use super::super::bucket_default::DOCUMENT_NAME;
     use super::super::permission::WRITE_ACTIONS;
     use super::*;
     use crate::requester::Requester;
@@ -147,10 +147,10 @@ mod tests {
     #[test]
     fn write_with_stale_default_is_rejected() {
         let mut config = Config::default();
-        let (none, s3) = (None, Some(Rule::default()));
-        let guard = EncryptionGuard::new(&AllowAll, Some(&none), None);
+        let (no_default, sse_s3_default) = (None, Some(Rule::default()));
+        let guard = EncryptionGuard::new(&AllowAll, Some(&no_default), None);
         assert!(guard.check(&config).is_ok() && !guard.has_changed());
-        let documents = [(DOCUMENT.to_owned(), Rule::default().to_text())]
+        let documents = [(DOCUMENT_NAME.to_owned(), Rule::default().to_text())]
             .into_iter()
             .collect();
         config.settings.insert(
@@ -162,7 +162,7 @@ mod tests {
         );
         assert!(guard.check(&config).is_err() && guard.has_changed());
         assert!(
-            EncryptionGuard::new(&AllowAll, Some(&s3), None)
+            EncryptionGuard::new(&AllowAll, Some(&sse_s3_default), None)
                 .check(&config)
                 .is_ok()
         );
@@ -190,12 +190,14 @@ mod tests {
             context: None,
             bucket_key: false,
         };
-        for (key, is_allowed, has_changed) in [
+        for (key_json, is_allowed, has_changed) in [
             ("{\"id\":\"a\"}", true, false),
             ("{\"id\":\"a\",\"state\":\"disabled\"}", false, true),
             ("{\"id\":\"a\",\"restricted\":true}", false, false),
         ] {
-            let documents = [("key/a".to_owned(), key.to_owned())].into_iter().collect();
+            let documents = [("key/a".to_owned(), key_json.to_owned())]
+                .into_iter()
+                .collect();
             let identities = Arc::new(Identities {
                 documents,
                 ..Identities::default()
@@ -208,7 +210,7 @@ mod tests {
             assert_eq!(
                 (inner.check(&config).is_ok(), inner.has_changed()),
                 (is_allowed, has_changed),
-                "{key}"
+                "{key_json}"
             );
             assert!(
                 inner.check(&Config::default()).is_ok() && !inner.has_changed(),

@@ -68,8 +68,8 @@ mod tests {
         };
         let (cache, bucket) = (RulesCache::default(), BucketId(1));
         let first = cache.get(bucket, &settings_with("a")).expect("rules");
-        let same = cache.get(bucket, &settings_with("a")).expect("rules");
-        assert!(Arc::ptr_eq(&first, &same));
+        let second = cache.get(bucket, &settings_with("a")).expect("rules");
+        assert!(Arc::ptr_eq(&first, &second));
         assert_eq!(
             cache.get(bucket, &settings_with("b")).expect("rules").rules[0].id,
             "b"

@@ -15,7 +15,7 @@ pub struct Expiry<'a> {
 
 /// The properties of an object or version that rules match against.
 #[derive(Clone, Copy, Debug)]
-pub struct Subject<'a> {
+pub struct LifecycleObject<'a> {
     pub key: &'a str,
     /// Size in bytes; 0 for a delete marker.
     pub size: u64,
@@ -24,7 +24,7 @@ pub struct Subject<'a> {
     pub modified_ms: u64,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> LifecycleObject<'a> {
     pub fn new(key: &'a str, size: u64, attributes: &'a Attributes, modified_ms: u64) -> Self {
         Self {
             key,
@@ -36,7 +36,7 @@ impl<'a> Subject<'a> {
 }
 
 impl Filter {
-    fn matches(&self, subject: &Subject<'_>) -> bool {
+    fn matches(&self, subject: &LifecycleObject<'_>) -> bool {
         subject
             .key
             .starts_with(self.prefix.as_deref().unwrap_or_default())
@@ -65,8 +65,9 @@ fn day_ms(day: Duration) -> u64 {
 }
 
 /// Returns the earliest expiry. Ties go to the earlier rule.
-fn earliest<'a>(due: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
-    due.min_by_key(|(at_ms, _)| *at_ms)
+fn earliest<'a>(candidates: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
+    candidates
+        .min_by_key(|(at_ms, _)| *at_ms)
         .map(|(at_ms, rule)| Expiry {
             at_ms,
             rule: &rule.id,
@@ -74,14 +75,18 @@ fn earliest<'a>(due: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>
 }
 
 impl Lifecycle {
-    fn rules_for<'a>(&'a self, subject: &Subject<'_>) -> impl Iterator<Item = &'a Rule> {
+    fn rules_for<'a>(&'a self, subject: &LifecycleObject<'_>) -> impl Iterator<Item = &'a Rule> {
         self.rules
             .iter()
             .filter(move |rule| rule.is_enabled && rule.filter.matches(subject))
     }
 
     /// Returns the expiry of a current object.
-    pub fn object_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
+    pub fn object_expiry(
+        &self,
+        subject: &LifecycleObject<'_>,
+        day: Duration,
+    ) -> Option<Expiry<'_>> {
         earliest(self.rules_for(subject).filter_map(|rule| {
             let expiration = rule.expiration.as_ref()?;
             let by_days = expiration
@@ -93,7 +98,11 @@ impl Lifecycle {
 
     /// Returns the expiry of a delete marker that is its key's only version: immediate under
     /// `ExpiredObjectDeleteMarker`, and otherwise as for an object.
-    pub fn marker_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
+    pub fn marker_expiry(
+        &self,
+        subject: &LifecycleObject<'_>,
+        day: Duration,
+    ) -> Option<Expiry<'_>> {
         let mut marker_rules = self.rules_for(subject).filter(|rule| {
             rule.expiration
                 .as_ref()
@@ -110,22 +119,22 @@ impl Lifecycle {
     /// newer noncurrent versions.
     pub fn noncurrent_expiry(
         &self,
-        subject: &Subject<'_>,
-        (replaced_ms, newer): (u64, u32),
+        subject: &LifecycleObject<'_>,
+        (replaced_ms, newer_count): (u64, u32),
         day: Duration,
     ) -> Option<Expiry<'_>> {
         earliest(self.rules_for(subject).filter_map(|rule| {
             let noncurrent = rule
                 .noncurrent
                 .as_ref()
-                .filter(|rule| newer >= rule.newer.unwrap_or(0))?;
+                .filter(|rule| newer_count >= rule.newer.unwrap_or(0))?;
             Some((midnight_after(replaced_ms, noncurrent.days, day), rule))
         }))
     }
 
     /// Returns when an incomplete upload is aborted.
     pub fn upload_expiry(&self, key: &str, created_ms: u64, day: Duration) -> Option<Expiry<'_>> {
-        let subject = Subject {
+        let subject = LifecycleObject {
             key,
             size: 0,
             tags: &[],
@@ -177,8 +186,8 @@ mod tests {
         }
     }
 
-    fn subject<'a>(key: &'a str, size: u64, tags: &'a [(String, String)]) -> Subject<'a> {
-        Subject {
+    fn subject<'a>(key: &'a str, size: u64, tags: &'a [(String, String)]) -> LifecycleObject<'a> {
+        LifecycleObject {
             key,
             size,
             tags,
@@ -232,55 +241,67 @@ mod tests {
             smaller_than,
             ..Filter::default()
         };
-        let (none, some) = (tags(&[]), tags(&["a", "b"]));
+        let (no_tags, two_tags) = (tags(&[]), tags(&["a", "b"]));
         for (filter, subject, expected) in [
-            (filter("", &[], None, None), subject("k", 0, &none), true),
+            (filter("", &[], None, None), subject("k", 0, &no_tags), true),
             (
                 filter("logs/", &[], None, None),
-                subject("logs/1", 0, &none),
+                subject("logs/1", 0, &no_tags),
                 true,
             ),
             (
                 filter("logs/", &[], None, None),
-                subject("log", 0, &none),
-                false,
-            ),
-            (filter("", &["a"], None, None), subject("k", 0, &some), true),
-            (
-                filter("", &["a", "b"], None, None),
-                subject("k", 0, &some),
-                true,
-            ),
-            (
-                filter("", &["a", "c"], None, None),
-                subject("k", 0, &some),
+                subject("log", 0, &no_tags),
                 false,
             ),
             (
                 filter("", &["a"], None, None),
-                subject("k", 0, &none),
+                subject("k", 0, &two_tags),
+                true,
+            ),
+            (
+                filter("", &["a", "b"], None, None),
+                subject("k", 0, &two_tags),
+                true,
+            ),
+            (
+                filter("", &["a", "c"], None, None),
+                subject("k", 0, &two_tags),
+                false,
+            ),
+            (
+                filter("", &["a"], None, None),
+                subject("k", 0, &no_tags),
                 false,
             ),
             (
                 filter("", &[], Some(5), None),
-                subject("k", 5, &none),
+                subject("k", 5, &no_tags),
                 false,
             ),
-            (filter("", &[], Some(5), None), subject("k", 6, &none), true),
+            (
+                filter("", &[], Some(5), None),
+                subject("k", 6, &no_tags),
+                true,
+            ),
             (
                 filter("", &[], None, Some(5)),
-                subject("k", 5, &none),
+                subject("k", 5, &no_tags),
                 false,
             ),
-            (filter("", &[], None, Some(5)), subject("k", 4, &none), true),
             (
-                filter("x", &["a"], Some(1), Some(9)),
-                subject("xy", 5, &some),
+                filter("", &[], None, Some(5)),
+                subject("k", 4, &no_tags),
                 true,
             ),
             (
                 filter("x", &["a"], Some(1), Some(9)),
-                subject("y", 5, &some),
+                subject("xy", 5, &two_tags),
+                true,
+            ),
+            (
+                filter("x", &["a"], Some(1), Some(9)),
+                subject("y", 5, &two_tags),
                 false,
             ),
         ] {
@@ -316,9 +337,9 @@ mod tests {
             ),
         ] {
             let lifecycle = lifecycle_with(&rules);
-            let due = lifecycle.object_expiry(&subject("k", 1, &[]), DAY);
+            let expiry = lifecycle.object_expiry(&subject("k", 1, &[]), DAY);
             assert_eq!(
-                due.map(|due| (due.at_ms / DAY_MS, due.rule)),
+                expiry.map(|expiry| (expiry.at_ms / DAY_MS, expiry.rule)),
                 expected,
                 "{rules:?}"
             );
@@ -338,14 +359,17 @@ mod tests {
                 ..rule("b", "")
             },
         ]);
-        let at = |lifecycle: &Lifecycle| {
+        let expiry_ms = |lifecycle: &Lifecycle| {
             lifecycle
                 .marker_expiry(&subject("k", 0, &[]), DAY)
                 .map(|due| due.at_ms)
         };
-        assert_eq!(at(&markers), Some(NOON));
-        assert_eq!(at(&lifecycle_with(&[days("a", "", 2)])), Some(13 * DAY_MS));
-        assert_eq!(at(&lifecycle_with(&[])), None);
+        assert_eq!(expiry_ms(&markers), Some(NOON));
+        assert_eq!(
+            expiry_ms(&lifecycle_with(&[days("a", "", 2)])),
+            Some(13 * DAY_MS)
+        );
+        assert_eq!(expiry_ms(&lifecycle_with(&[])), None);
         let marker_rule_only = Lifecycle {
             rules: markers.rules[1..].to_vec(),
             ..markers
@@ -371,13 +395,13 @@ mod tests {
             (noncurrent(1, Some(2)), 2, Some(12)),
             (noncurrent(5, Some(2)), 9, Some(16)),
         ] {
-            let subject = Subject {
+            let subject = LifecycleObject {
                 modified_ms: 1,
                 ..subject("k", 0, &[])
             };
-            let due = lifecycle.noncurrent_expiry(&subject, (NOON, newer), DAY);
+            let expiry = lifecycle.noncurrent_expiry(&subject, (NOON, newer), DAY);
             assert_eq!(
-                due.map(|due| due.at_ms / DAY_MS),
+                expiry.map(|expiry| expiry.at_ms / DAY_MS),
                 day,
                 "{lifecycle:?} {newer}"
             );

@@ -7,7 +7,7 @@ mod due;
 mod walk;
 
 pub use cache::RulesCache;
-pub use due::{Expiry, Subject, midnight_before};
+pub use due::{Expiry, LifecycleObject, midnight_before};
 pub use walk::{Expired, ExpiryScan};
 
 use serde::{Deserialize, Serialize};
@@ -127,13 +127,13 @@ impl Lifecycle {
             .rules
             .iter()
             .filter(|rule| rule.is_enabled && predicate(rule));
-        let mut all: Vec<String> = rules
+        let mut prefixes: Vec<String> = rules
             .map(|rule| rule.filter.prefix.clone().unwrap_or_default())
             .collect();
-        all.sort_unstable();
+        prefixes.sort_unstable();
         // After sorting, the extensions of a prefix directly follow it.
-        all.dedup_by(|next, kept| next.starts_with(kept.as_str()));
-        all
+        prefixes.dedup_by(|next, kept| next.starts_with(kept.as_str()));
+        prefixes
     }
 }
 
@@ -193,8 +193,8 @@ mod tests {
             abort_days: Some(1),
             ..Rule::default()
         };
-        let prefixes = |all: &[(&str, bool)]| {
-            let rules = all
+        let prefixes = |specs: &[(&str, bool)]| {
+            let rules = specs
                 .iter()
                 .map(|(prefix, is_enabled)| rule(prefix, *is_enabled))
                 .collect();

@@ -1,6 +1,6 @@
 //! Finds expired versions in one pass over a metadata group's listing of a bucket.
 
-use super::{Lifecycle, Subject};
+use super::{Lifecycle, LifecycleObject};
 use std::time::Duration;
 use tenfour_metadata_client::api::index::VersionEntry;
 
@@ -21,11 +21,11 @@ pub struct ExpiryScan {
     key: String,
     /// Modification time of the previous (newer) version, which is when the next one became
     /// noncurrent.
-    newer_ms: u64,
+    successor_modified_ms: u64,
     /// Number of noncurrent versions of the key seen so far.
     noncurrent_count: u32,
     /// A pending delete marker, which expires if no other version of the key follows.
-    marker: Option<VersionEntry>,
+    pending_marker: Option<VersionEntry>,
 }
 
 impl ExpiryScan {
@@ -37,12 +37,13 @@ impl ExpiryScan {
         rules: &Lifecycle,
         (now_ms, day): (u64, Duration),
     ) -> [Option<Expired>; 2] {
-        let is_next_key = entry.is_latest || entry.key != self.key;
-        let previous_marker = if is_next_key { self.finish() } else { None };
+        let is_new_key = entry.is_latest || entry.key != self.key;
+        let previous_marker = if is_new_key { self.finish() } else { None };
         let (modified_ms, is_marker) = (entry.modified_ms, entry.attributes.is_marker);
-        let subject = Subject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
-        let is_due = |due: Option<super::Expiry<'_>>| due.is_some_and(|due| due.at_ms <= now_ms);
-        let expired = if is_next_key {
+        let subject = LifecycleObject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
+        let is_due =
+            |expiry: Option<super::Expiry<'_>>| expiry.is_some_and(|expiry| expiry.at_ms <= now_ms);
+        let expired = if is_new_key {
             let is_due = is_due(if is_marker {
                 rules.marker_expiry(&subject, day)
             } else {
@@ -51,17 +52,17 @@ impl ExpiryScan {
             self.noncurrent_count = 0;
             self.key.clone_from(&entry.key);
             if is_marker {
-                self.marker = is_due.then_some(entry);
+                self.pending_marker = is_due.then_some(entry);
                 None
             } else {
                 is_due.then_some(Expired::Object(entry))
             }
         } else {
-            self.marker = None;
+            self.pending_marker = None;
             // `replaced_ms` is not recorded for markers, or for versions whose successor was
             // deleted.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time| *time > 0);
-            let replaced_ms = replaced_ms.unwrap_or(self.newer_ms);
+            let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
             let is_due = is_due(rules.noncurrent_expiry(
                 &subject,
                 (replaced_ms, self.noncurrent_count),
@@ -72,13 +73,13 @@ impl ExpiryScan {
             (is_due && entry.attributes.is_deletable(now_ms, false))
                 .then_some(Expired::Version(entry))
         };
-        self.newer_ms = modified_ms;
+        self.successor_modified_ms = modified_ms;
         [previous_marker, expired]
     }
 
     /// Ends the current key, and returns its pending marker, if any.
     pub fn finish(&mut self) -> Option<Expired> {
-        self.marker.take().map(Expired::Marker)
+        self.pending_marker.take().map(Expired::Marker)
     }
 }
 
@@ -93,13 +94,13 @@ mod tests {
     /// `k1` is a version of key `k` stored at time 1, `k1-` a delete marker, and `k1!` a version
     /// under legal hold.
     fn entries(text: &str) -> Vec<VersionEntry> {
-        let mut last = String::new();
+        let mut previous_key = String::new();
         let entry = |word: &str| {
             let (is_marker, legal_hold) = (word.ends_with('-'), word.ends_with('!'));
             let (key, time) = word.trim_end_matches(['-', '!']).split_at(1);
             let modified_ms = time.parse().expect("a timestamp");
             VersionEntry {
-                is_latest: std::mem::replace(&mut last, key.to_owned()) != key,
+                is_latest: std::mem::replace(&mut previous_key, key.to_owned()) != key,
                 key: key.to_owned(),
                 size: 1,
                 etag: ETag {
@@ -133,17 +134,17 @@ mod tests {
         };
         let mut scan = ExpiryScan::default();
         let entries = entries(text).into_iter();
-        let mut found: Vec<_> = entries
+        let mut results: Vec<_> = entries
             .flat_map(|entry| scan.next(entry, &rules, (now_ms, DAY)))
             .collect();
-        found.push(scan.finish());
-        let word = |(kind, entry): (&str, VersionEntry)| {
+        results.push(scan.finish());
+        let label = |(kind, entry): (&str, VersionEntry)| {
             format!("{kind}:{}{}", entry.key, entry.modified_ms)
         };
-        let labels = found.into_iter().flatten().map(|expired| match expired {
-            Expired::Object(entry) => word(("object", entry)),
-            Expired::Version(entry) => word(("version", entry)),
-            Expired::Marker(entry) => word(("marker", entry)),
+        let labels = results.into_iter().flatten().map(|expired| match expired {
+            Expired::Object(entry) => label(("object", entry)),
+            Expired::Version(entry) => label(("version", entry)),
+            Expired::Marker(entry) => label(("marker", entry)),
         });
         labels.collect::<Vec<_>>().join(" ")
     }

@@ -1,7 +1,7 @@
 //! Authorizes requests for a bucket and its objects.
 
 use super::bucket_policies::{BucketPolicies, PublicAccess, uses_object_tags};
-use super::{AccessQuery, RequestContext, Requester, identity_rules, overwrite};
+use super::{AccessQuery, RequestContext, Requester, identity_policies, overwrite};
 use crate::actions::{self, PUT_OBJECT, applies_to_existing_object, is_allowed_for_initiator};
 use crate::condition_keys::ConditionValue;
 use crate::stored_acls;
@@ -94,7 +94,7 @@ impl AccessRequest {
     }
 
     /// Returns a copy for another object of the request, which gets its own line in the audit log.
-    pub fn logged_separately(&self, version_id: Option<&str>) -> Self {
+    pub fn with_separate_audit_entry(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
         if let Some(request_context) = &mut request.requester.request_context {
             request_context.trail = request_context.trail.branch(version_id);
@@ -128,7 +128,7 @@ impl AccessRequest {
     pub fn and_action(&self, action: &'static str) -> Self {
         self.with_details(AccessDetails {
             actions: [&self.details.actions[..], &[action]].concat(),
-            ..self.details.copy()
+            ..self.details.clone_without_context()
         })
     }
 
@@ -139,7 +139,7 @@ impl AccessRequest {
         }
         self.with_details(AccessDetails {
             extra_keys: [&self.details.extra_keys[..], &extra_keys].concat(),
-            ..self.details.copy()
+            ..self.details.clone_without_context()
         })
     }
 
@@ -151,31 +151,31 @@ impl AccessRequest {
         ignored: &'static [&'static str],
         extra_keys: Vec<ConditionValue>,
     ) -> Self {
-        let kept = self
+        let retained_keys = self
             .details
             .extra_keys
             .iter()
             .filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
         self.with_details(AccessDetails {
             ignored_prefixes: ignored,
-            extra_keys: kept.cloned().chain(extra_keys).collect(),
-            ..self.details.copy()
+            extra_keys: retained_keys.cloned().chain(extra_keys).collect(),
+            ..self.details.clone_without_context()
         })
     }
 
     /// Requires that another request is allowed too, whenever this one is authorized.
-    pub fn requiring(&self, prerequisite: Self) -> Self {
+    pub fn with_prerequisite(&self, prerequisite: Self) -> Self {
         self.with_details(AccessDetails {
             prerequisite: Some(prerequisite),
-            ..self.details.copy()
+            ..self.details.clone_without_context()
         })
     }
 
     /// Records who initiated the multipart upload.
-    pub fn initiated_by(&self, initiator: Option<String>) -> Self {
+    pub fn with_initiator(&self, initiator: Option<String>) -> Self {
         self.with_details(AccessDetails {
             initiator,
-            ..self.details.copy()
+            ..self.details.clone_without_context()
         })
     }
 
@@ -183,7 +183,7 @@ impl AccessRequest {
     pub fn with_object(&self, object: Option<Attributes>) -> Self {
         self.with_details(AccessDetails {
             object: object.map_or(ObjectState::Absent, ObjectState::Present),
-            ..self.details.copy()
+            ..self.details.clone_without_context()
         })
     }
 
@@ -274,7 +274,7 @@ impl AccessRequest {
         self.with_details(AccessDetails {
             actions: vec![action],
             prerequisite: None,
-            ..self.details.copy()
+            ..self.details.clone_without_context()
         })
         .is_allowed(config)
     }
@@ -291,7 +291,11 @@ impl AccessRequest {
 
     /// The attributes that a GET or HEAD may report. Tags, retention and legal hold each need a
     /// permission of their own.
-    pub fn visible<'a>(&self, config: &Config, attributes: &'a Attributes) -> Cow<'a, Attributes> {
+    pub fn visible_attributes<'a>(
+        &self,
+        config: &Config,
+        attributes: &'a Attributes,
+    ) -> Cow<'a, Attributes> {
         let denies = |operation| {
             let is_version = self.details.main_action == "s3:GetObjectVersion";
             let request = self.with_object(Some(attributes.clone()));
@@ -331,7 +335,7 @@ impl AccessRequest {
     }
 
     fn decide(&self, config: &Config, identity: &Arc<Identity>, bucket: &Bucket) -> bool {
-        let owns = identity.owner.as_ref() == Some(&bucket.owner);
+        let is_owner = identity.owner.as_ref() == Some(&bucket.owner);
         let settings = config.settings.get(&bucket.id).map(|settings| &**settings);
         let is_root = identity.principal.kind == PrincipalKind::Root;
         let denial = |reason: &str| Decision {
@@ -343,8 +347,8 @@ impl AccessRequest {
             resource: &self.details.resource,
         };
         if self.details.actions.is_empty() {
-            let is_limited = identity.boundary.is_some() || !identity.session.is_empty();
-            let is_allowed = !is_limited && (owns || is_root);
+            let is_limited = identity.boundary.is_some() || !identity.session_policies.is_empty();
+            let is_allowed = !is_limited && (is_owner || is_root);
             return is_allowed
                 || self.requester.record(
                     identity,
@@ -370,25 +374,26 @@ impl AccessRequest {
         }
         self.details.actions.iter().all(|action| {
             let is_initiator = identity.owner.is_some() && identity.owner == self.details.initiator;
-            let granted = if is_initiator && is_allowed_for_initiator(action) {
+            let grant = if is_initiator && is_allowed_for_initiator(action) {
                 Some("the initiator of an upload may list its parts and abort it".to_owned())
             } else {
                 settings.and_then(|settings| self.acl_grant(bucket, settings, identity, action))
             };
-            let rules = ApplicablePolicies {
+            let applicable_policies = ApplicablePolicies {
                 resource: policies
                     .as_ref()
                     .and_then(|policies| policies.policy.as_ref()),
                 restricts_public: policies
                     .as_ref()
                     .is_some_and(|policies| policies.restricts_public),
-                is_owner: owns,
-                acl_grant: granted.as_deref(),
-                ..identity_rules(identity)
+                is_owner,
+                acl_grant: grant.as_deref(),
+                ..identity_policies(identity)
             };
-            self.requester.decide(&rules, identity, query(action), || {
-                self.context(config, identity)
-            })
+            self.requester
+                .decide(&applicable_policies, identity, query(action), || {
+                    self.context(config, identity)
+                })
         })
     }
 
@@ -441,7 +446,7 @@ impl AccessRequest {
 }
 
 impl AccessDetails {
-    fn copy(&self) -> Self {
+    fn clone_without_context(&self) -> Self {
         Self {
             actions: self.actions.clone(),
             main_action: self.main_action,
@@ -521,7 +526,7 @@ impl Authorize for AccessRequest {
             address: address
                 .map(|address| address.to_canonical().to_string())
                 .unwrap_or_default(),
-            request: request_context
+            request_id: request_context
                 .map(|request_context| request_context.id.to_string())
                 .unwrap_or_default(),
             event_kind: self.event_kind,

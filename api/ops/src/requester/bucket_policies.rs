@@ -31,14 +31,14 @@ impl PublicAccess {
     pub fn from_settings(settings: &BucketSettings) -> Self {
         let document = settings.documents.get(PUBLIC_ACCESS);
         // A substring match suffices, since the gateway writes this document in a fixed format.
-        let has = |name: &str| {
+        let is_enabled = |name: &str| {
             document.is_none_or(|text| text.contains(&format!("<{name}>true</{name}>")))
         };
         Self {
-            blocks_acls: has("BlockPublicAcls"),
-            ignores_acls: has("IgnorePublicAcls"),
-            blocks_policy: has("BlockPublicPolicy"),
-            restricts_public: has("RestrictPublicBuckets"),
+            blocks_acls: is_enabled("BlockPublicAcls"),
+            ignores_acls: is_enabled("IgnorePublicAcls"),
+            blocks_policy: is_enabled("BlockPublicPolicy"),
+            restricts_public: is_enabled("RestrictPublicBuckets"),
         }
     }
 }
@@ -55,13 +55,13 @@ pub(super) struct BucketPolicies {
 impl BucketPolicies {
     /// Returns `None` if the bucket has no policy.
     pub(super) fn for_bucket(bucket: &BucketName, settings: &BucketSettings) -> Option<Arc<Self>> {
-        static FIRST: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> =
+        static FIRST_POLICY_SEEN: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> =
             Mutex::new(BTreeMap::new());
         let text = settings.documents.get(POLICY)?;
         let policies = settings.memo.get_or_init(|| Self::parse(text, settings));
         if is_planted(Bug::StalePolicy) {
             return Some(
-                FIRST
+                FIRST_POLICY_SEEN
                     .lock()
                     .entry(bucket.clone())
                     .or_insert(policies)
@@ -106,27 +106,27 @@ mod tests {
                 ..BucketSettings::default()
             })
         };
-        let all = PublicAccess {
+        let all_blocked = PublicAccess {
             blocks_acls: true,
             ignores_acls: true,
             blocks_policy: true,
             restricts_public: true,
         };
-        assert_eq!(parse(None), all);
-        let none = PublicAccess {
+        assert_eq!(parse(None), all_blocked);
+        let none_blocked = PublicAccess {
             blocks_acls: false,
             ignores_acls: false,
             blocks_policy: false,
             restricts_public: false,
         };
-        assert_eq!(parse(Some("")), none);
+        assert_eq!(parse(Some("")), none_blocked);
         let text =
             "<BlockPublicAcls>false</BlockPublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>";
         assert_eq!(
             parse(Some(text)),
             PublicAccess {
                 blocks_policy: true,
-                ..none
+                ..none_blocked
             }
         );
     }

@@ -53,7 +53,7 @@ impl LogDelivery {
             resource: &resource,
             context: &context,
         };
-        let matched = matching_statements(
+        let statements = matching_statements(
             policies
                 .as_ref()
                 .and_then(|policies| policies.policy.as_ref()),
@@ -65,9 +65,9 @@ impl LogDelivery {
             PUT_OBJECT,
             true,
         );
-        if matched.iter().any(|statement| !statement.allows) {
+        if statements.iter().any(|statement| !statement.allows) {
             Self::Denied
-        } else if grant.is_some() || !matched.is_empty() {
+        } else if grant.is_some() || !statements.is_empty() {
             Self::Granted
         } else {
             Self::Unspecified

@@ -27,17 +27,17 @@ impl<'a> StoredPolicy<'a> {
     /// Returns the bucket's policy, if it has one.
     pub fn from_settings(settings: &'a BucketSettings) -> Option<Self> {
         let document = settings.documents.get(POLICY)?;
-        let bound = document
+        let text_and_ids = document
             .split_once('\0')
             .and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
         // Ids that cannot be parsed stay in the text, so that the whole policy fails to parse and
         // denies access.
-        let (text, ids) = bound.unwrap_or((document.as_str(), PrincipalIds::new()));
+        let (text, ids) = text_and_ids.unwrap_or((document.as_str(), PrincipalIds::new()));
         Some(Self { text, ids })
     }
 
     /// Returns the document to store in a cluster at `level`.
-    pub fn document(&self, level: Level) -> String {
+    pub fn to_document(&self, level: Level) -> String {
         if self.ids.is_empty() || level < PRINCIPAL_IDS_LEVEL {
             return self.text.to_owned();
         }

@@ -40,7 +40,7 @@ struct State {
     verdicts: Vec<Verdict>,
     version_id: Option<String>,
     error: Option<String>,
-    others: Vec<Arc<AuditTrail>>,
+    branches: Vec<Arc<AuditTrail>>,
 }
 
 impl AuditTrail {
@@ -49,12 +49,12 @@ impl AuditTrail {
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
         // A verdict without an action is a denial that was made before any action was evaluated.
-        verdicts.retain(|known| !known.action.is_empty());
-        let is_same = |known: &&mut Verdict| {
-            known.action == verdict.action && known.resource == verdict.resource
+        verdicts.retain(|existing| !existing.action.is_empty());
+        let is_same = |existing: &&mut Verdict| {
+            existing.action == verdict.action && existing.resource == verdict.resource
         };
         match verdicts.iter_mut().find(is_same) {
-            Some(known) => *known = verdict,
+            Some(existing) => *existing = verdict,
             None => verdicts.push(verdict),
         }
     }
@@ -62,9 +62,11 @@ impl AuditTrail {
     /// Whether recording this decision would change nothing.
     pub(super) fn contains(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         let verdicts = &self.0.lock().verdicts;
-        verdicts.iter().all(|known| !known.action.is_empty())
-            && verdicts.iter().any(|known| {
-                known.decision == *decision && known.action == action && known.resource == resource
+        verdicts.iter().all(|existing| !existing.action.is_empty())
+            && verdicts.iter().any(|existing| {
+                existing.decision == *decision
+                    && existing.action == action
+                    && existing.resource == resource
             })
     }
 
@@ -76,12 +78,12 @@ impl AuditTrail {
             ..State::default()
         };
         let branch = Arc::new(Self(Mutex::new(state)));
-        self.0.lock().others.push(branch.clone());
+        self.0.lock().branches.push(branch.clone());
         branch
     }
 
     /// Records that the operation on this object failed with an S3 error code.
-    pub fn fail(&self, code: &str) {
+    pub fn record_error(&self, code: &str) {
         self.0.lock().error = Some(code.to_owned());
     }
 
@@ -90,7 +92,7 @@ impl AuditTrail {
         let state = self.0.lock();
         state
             .entry()
-            .or_else(|| state.others.iter().find_map(|other| other.first()))
+            .or_else(|| state.branches.iter().find_map(|other| other.first()))
     }
 
     /// One entry for each resource that was decided on, starting with the request's own target.
@@ -99,18 +101,18 @@ impl AuditTrail {
         state
             .entry()
             .into_iter()
-            .chain(state.others.iter().filter_map(|other| other.first()))
+            .chain(state.branches.iter().filter_map(|other| other.first()))
             .collect()
     }
 }
 
 impl State {
     fn entry(&self) -> Option<Entry> {
-        let denied = self
+        let denial = self
             .verdicts
             .iter()
             .find(|verdict| !verdict.decision.is_allowed);
-        let verdict = denied.or(self.verdicts.first())?.clone();
+        let verdict = denial.or(self.verdicts.first())?.clone();
         Some(Entry {
             verdict,
             version_id: self.version_id.clone(),

@@ -59,8 +59,8 @@ struct Shared {
     config: TracingConfig,
     queue: Mutex<Vec<Value>>,
     batch_ready: Notify,
-    sent: AtomicU64,
-    dropped: AtomicU64,
+    exported_spans: AtomicU64,
+    dropped_spans: AtomicU64,
 }
 
 impl Tracer {
@@ -76,21 +76,21 @@ impl Tracer {
             config,
             queue: Mutex::default(),
             batch_ready: Notify::new(),
-            sent: AtomicU64::new(0),
-            dropped: AtomicU64::new(0),
+            exported_spans: AtomicU64::new(0),
+            dropped_spans: AtomicU64::new(0),
         });
         let weak = Arc::downgrade(&shared);
         tokio::spawn(async move {
             while let Some(shared) = weak.upgrade() {
                 let _ = timeout(EXPORT_INTERVAL, shared.batch_ready.notified()).await;
-                shared.send(&collector).await;
+                shared.export_queued(&collector).await;
             }
         });
         Ok(Self(Some(shared)))
     }
 
     /// Starts a trace if the request is sampled. `parent` returns the client's trace context.
-    pub fn begin(&self, parent: impl FnOnce() -> Option<TraceParent>) -> Option<Arc<Trace>> {
+    pub fn start_trace(&self, parent: impl FnOnce() -> Option<TraceParent>) -> Option<Arc<Trace>> {
         let shared = self.0.as_ref()?;
         let parent = parent();
         let is_traced = match parent {
@@ -101,13 +101,13 @@ impl Tracer {
     }
 
     /// Queues the spans of a finished request.
-    pub fn end(&self, trace: &Trace, finished: &FinishedRequest) {
+    pub fn finish_trace(&self, trace: &Trace, request: &FinishedRequest) {
         let Some(shared) = &self.0 else { return };
-        let spans = spans(trace, finished);
+        let spans = spans(trace, request);
         let mut queue = shared.queue.lock();
         if queue.len() + spans.len() > QUEUED_SPANS_MAX {
             shared
-                .dropped
+                .dropped_spans
                 .fetch_add(spans.len() as u64, Ordering::Relaxed);
             return;
         }
@@ -119,19 +119,19 @@ impl Tracer {
 
     /// Returns the counts of exported and dropped spans, by counter name.
     pub fn metrics(&self) -> Vec<(String, u64)> {
-        let counters_of = |shared: &Arc<Shared>| {
+        let counters = |shared: &Arc<Shared>| {
             [
-                ("trace_spans", &shared.sent),
-                ("trace_spans_dropped", &shared.dropped),
+                ("trace_spans", &shared.exported_spans),
+                ("trace_spans_dropped", &shared.dropped_spans),
             ]
             .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
         };
-        self.0.iter().flat_map(counters_of).collect()
+        self.0.iter().flat_map(counters).collect()
     }
 }
 
 impl Shared {
-    async fn send(&self, collector: &Webhook) {
+    async fn export_queued(&self, collector: &Webhook) {
         loop {
             let batch: Vec<Value> = {
                 let mut queue = self.queue.lock();
@@ -142,19 +142,20 @@ impl Shared {
                 return;
             }
             let message = message(&self.config.gateway, &batch).into();
-            let sent = timeout(EXPORT_TIMEOUT.scaled(), collector.send(message)).await;
-            let reason = match sent {
+            let result = timeout(EXPORT_TIMEOUT.scaled(), collector.send(message)).await;
+            let reason = match result {
                 Ok(Ok(())) => {
-                    self.sent.fetch_add(batch.len() as u64, Ordering::Relaxed);
+                    self.exported_spans
+                        .fetch_add(batch.len() as u64, Ordering::Relaxed);
                     continue;
                 }
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            let before = self
-                .dropped
+            let previously_dropped = self
+                .dropped_spans
                 .fetch_add(batch.len() as u64, Ordering::Relaxed);
-            if before == 0 {
+            if previously_dropped == 0 {
                 let endpoint = &self.config.endpoint;
                 tracing::warn!(
                     endpoint,
@@ -182,17 +183,28 @@ mod tests {
     async fn sampling_follows_parent_or_sample_rate() {
         let parent = |is_sampled| {
             Some(TraceParent {
-                trace: 1,
-                span: 2,
+                trace_id: 1,
+                span_id: 2,
                 is_sampled,
             })
         };
-        let none = Tracer::open(config("http://127.0.0.1:1", 0.0)).unwrap();
-        assert!(none.begin(|| None).is_none() && none.begin(|| parent(false)).is_none());
-        assert_eq!(none.begin(|| parent(true)).map(|trace| trace.id), Some(1));
-        let all = Tracer::open(config("http://127.0.0.1:1/", 1.0)).unwrap();
-        assert!(all.begin(|| None).is_some() && all.begin(|| parent(false)).is_none());
-        assert!(Tracer::default().begin(|| parent(true)).is_none());
+        let never_sampling = Tracer::open(config("http://127.0.0.1:1", 0.0)).unwrap();
+        assert!(
+            never_sampling.start_trace(|| None).is_none()
+                && never_sampling.start_trace(|| parent(false)).is_none()
+        );
+        assert_eq!(
+            never_sampling
+                .start_trace(|| parent(true))
+                .map(|trace| trace.id),
+            Some(1)
+        );
+        let always_sampling = Tracer::open(config("http://127.0.0.1:1/", 1.0)).unwrap();
+        assert!(
+            always_sampling.start_trace(|| None).is_some()
+                && always_sampling.start_trace(|| parent(false)).is_none()
+        );
+        assert!(Tracer::default().start_trace(|| parent(true)).is_none());
     }
 
     #[tokio::test]

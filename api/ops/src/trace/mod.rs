@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_types::{NodeId, ShardIndex, TargetId};
 
 /// Span error for a disk that responded too slowly, so that the request stopped waiting for it.
-pub const LATE: &str = "late: hedged with other disks";
+pub const HEDGED_MESSAGE: &str = "late: hedged with other disks";
 /// Maximum number of child spans per trace. Requests for large objects can reach it.
 const SPANS_MAX: usize = 1000;
 
@@ -31,8 +31,8 @@ tokio::task_local! {
 pub struct Trace {
     id: u128,
     /// Id of the request's root span.
-    span: u64,
-    parent: Option<u64>,
+    root_span_id: u64,
+    parent_span_id: Option<u64>,
     started: Instant,
     /// Start time in nanoseconds since the Unix epoch.
     started_nanos: u64,
@@ -66,9 +66,9 @@ impl Trace {
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         Arc::new(Self {
-            id: parent.map_or_else(rand::random, |parent| parent.trace),
-            span: rand::random(),
-            parent: parent.map(|parent| parent.span),
+            id: parent.map_or_else(rand::random, |parent| parent.trace_id),
+            root_span_id: rand::random(),
+            parent_span_id: parent.map(|parent| parent.span_id),
             started: Instant::now(),
             started_nanos: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
             children: Mutex::default(),
@@ -88,7 +88,7 @@ pub fn current() -> Option<Arc<Trace>> {
     CURRENT.try_with(Arc::clone).ok()
 }
 
-/// Runs `work` with `trace` as the current trace.
+/// Runs `work` with `trace_id` as the current trace.
 pub fn sync_scope<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
     match trace {
         Some(trace) => CURRENT.sync_scope(trace.clone(), work),
@@ -105,7 +105,7 @@ pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
 }
 
 /// Records a span for `work`, if it completes.
-pub async fn timed<F: Future>(name: &'static str, work: F) -> F::Output {
+pub async fn with_span<F: Future>(name: &'static str, work: F) -> F::Output {
     let Some(trace) = current() else {
         return work.await;
     };
@@ -145,11 +145,11 @@ mod tests {
 
     #[tokio::test]
     async fn spans_are_recorded_across_tasks_only_within_a_trace() {
-        timed("nobody's", async {}).await;
+        with_span("nobody's", async {}).await;
         assert!(current().is_none());
         let trace = Trace::new(None);
         let work = async {
-            timed("first", async {}).await;
+            with_span("first", async {}).await;
             let describe = || {
                 let index = ShardIndex::all().next().expect("the first");
                 (
@@ -161,10 +161,10 @@ mod tests {
                     Some("late".to_owned()),
                 )
             };
-            let carried = scope(current(), async move {
+            let scoped_task = scope(current(), async move {
                 shard("second", Instant::now(), describe);
             });
-            tokio::spawn(carried).await.unwrap();
+            tokio::spawn(scoped_task).await.unwrap();
         };
         scope(Some(trace.clone()), work).await;
         sync_scope(Some(&trace), || assert!(current().is_some()));

@@ -12,7 +12,7 @@ const CLIENT: u8 = 3;
 const ERROR: u8 = 2;
 /// Paths are truncated to this many bytes, since clients can send long ones, and many spans may
 /// queue for a slow collector.
-const PATH_MAX: usize = 1000;
+const PATH_BYTES_MAX: usize = 1000;
 
 /// The result of a traced request.
 pub struct FinishedRequest {
@@ -31,34 +31,34 @@ pub struct FinishedRequest {
 }
 
 /// Builds a string attribute.
-fn text(name: &str, value: &str) -> Value {
+fn string_attribute(name: &str, value: &str) -> Value {
     json!({"key": name, "value": {"stringValue": value}})
 }
 
-fn number(name: &str, value: u64) -> Value {
+fn int_attribute(name: &str, value: u64) -> Value {
     json!({"key": name, "value": {"intValue": value.to_string()}})
 }
 
 /// Returns a request's root span, followed by its child spans.
 pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
-    let id = format!("{:032x}", trace.id);
+    let trace_id = format!("{:032x}", trace.id);
     let span = |(span, parent): (u64, Option<u64>),
                 name: &str,
                 kind: u8,
                 offset: Duration,
                 duration: Duration| {
-        let begin = u128::from(trace.started_nanos) + offset.as_nanos();
+        let start_nanos = u128::from(trace.started_nanos) + offset.as_nanos();
         json!({
-            "traceId": id,
+            "traceId": trace_id,
             "spanId": format!("{span:016x}"),
             "parentSpanId": parent.map_or_else(String::new, |parent| format!("{parent:016x}")),
             "name": name,
             "kind": kind,
-            "startTimeUnixNano": begin.to_string(),
-            "endTimeUnixNano": (begin + duration.as_nanos()).to_string(),
+            "startTimeUnixNano": start_nanos.to_string(),
+            "endTimeUnixNano": (start_nanos + duration.as_nanos()).to_string(),
         })
     };
-    let root_ids = (trace.span, trace.parent);
+    let root_ids = (trace.root_span_id, trace.parent_span_id);
     let mut request = span(
         root_ids,
         &finished.operation,
@@ -66,16 +66,16 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
         Duration::ZERO,
         finished.duration,
     );
-    let path = &finished.path[..finished.path.floor_char_boundary(PATH_MAX)];
+    let path = &finished.path[..finished.path.floor_char_boundary(PATH_BYTES_MAX)];
     let mut attributes = vec![
-        text("http.request.method", &finished.method),
-        text("url.path", path),
-        text("tenfour.request_id", &finished.request_id),
+        string_attribute("http.request.method", &finished.method),
+        string_attribute("url.path", path),
+        string_attribute("tenfour.request_id", &finished.request_id),
     ];
     attributes.extend(
         finished
             .status
-            .map(|status| number("http.response.status_code", status.into())),
+            .map(|status| int_attribute("http.response.status_code", status.into())),
     );
     request["attributes"] = attributes.into();
     if finished.status.is_none_or(|status| status >= 500) {
@@ -98,17 +98,19 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
         let kind = if shard.is_some() { CLIENT } else { INTERNAL };
         let offset = started.saturating_duration_since(trace.started);
         let mut child = span(
-            (rand::random(), Some(trace.span)),
+            (rand::random(), Some(trace.root_span_id)),
             name,
             kind,
             offset,
             *duration,
         );
         if let Some(shard) = shard {
-            let node = shard.node.map(|node| number("tenfour.node", node.0.into()));
+            let node = shard
+                .node
+                .map(|node| int_attribute("tenfour.node", node.0.into()));
             let disk = [
-                number("tenfour.disk", shard.target.0.into()),
-                number("tenfour.shard", shard.index.get() as u64),
+                int_attribute("tenfour.disk", shard.target.0.into()),
+                int_attribute("tenfour.shard", shard.index.get() as u64),
             ];
             child["attributes"] = node.into_iter().chain(disk).collect();
         }
@@ -123,8 +125,8 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
 /// Builds the body of an export request.
 pub(super) fn message(gateway: &str, spans: &[Value]) -> Vec<u8> {
     let resource = [
-        text("service.name", "tenfour-gateway"),
-        text("service.instance.id", gateway),
+        string_attribute("service.name", "tenfour-gateway"),
+        string_attribute("service.instance.id", gateway),
     ];
     let scope = json!({"name": "tenfour", "version": env!("CARGO_PKG_VERSION")});
     let message = json!({"resourceSpans": [{
@@ -144,8 +146,8 @@ mod tests {
     #[test]
     fn disk_span_is_a_child_of_its_request() {
         let trace = Trace::new(Some(TraceParent {
-            trace: 0xab,
-            span: 0xcd,
+            trace_id: 0xab,
+            span_id: 0xcd,
             is_sampled: true,
         }));
         let shard = ShardLocation {
@@ -185,8 +187,8 @@ mod tests {
         );
         let attributes = disk["attributes"].as_array().unwrap();
         assert!(
-            attributes.contains(&number("tenfour.node", 7))
-                && attributes.contains(&number("tenfour.disk", 70))
+            attributes.contains(&int_attribute("tenfour.node", 7))
+                && attributes.contains(&int_attribute("tenfour.disk", 70))
         );
         assert!(request.get("status").is_none() && disk["status"]["code"] == json!(ERROR));
     }

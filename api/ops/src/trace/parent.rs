@@ -8,9 +8,9 @@ pub const TRACEPARENT: &str = "traceparent";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TraceParent {
     /// The trace ID.
-    pub trace: u128,
+    pub trace_id: u128,
     /// The ID of the client's span.
-    pub span: u64,
+    pub span_id: u64,
     /// Whether the client traces this request.
     pub is_sampled: bool,
 }
@@ -21,20 +21,25 @@ impl TraceParent {
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let mut parts = text.split('-');
-        let mut number = |digits: usize| {
+        let mut next_hex_field = |digits: usize| {
             let part = parts.next().filter(|part| part.len() == digits)?;
-            let is_digit = |next: u8| next.is_ascii_digit() || (b'a'..=b'f').contains(&next);
+            let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
             part.bytes()
                 .all(is_digit)
                 .then(|| u128::from_str_radix(part, 16).ok())
                 .flatten()
         };
-        let (version, trace, span, flags) = (number(2)?, number(32)?, number(16)?, number(2)?);
+        let (version, trace, span, flags) = (
+            next_hex_field(2)?,
+            next_hex_field(32)?,
+            next_hex_field(16)?,
+            next_hex_field(2)?,
+        );
         let is_valid =
             version != 0xff && trace != 0 && span != 0 && (version > 0 || parts.next().is_none());
         is_valid.then_some(Self {
-            trace,
-            span: span as u64,
+            trace_id: trace,
+            span_id: span as u64,
             is_sampled: flags & 1 == 1,
         })
     }
@@ -49,7 +54,7 @@ mod tests {
         let good = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let parent = TraceParent::parse(good.as_bytes()).unwrap();
         assert_eq!(
-            (parent.trace, parent.span),
+            (parent.trace_id, parent.span_id),
             (
                 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736,
                 0xf0_67aa_0ba9_02b7
@@ -69,7 +74,7 @@ mod tests {
             )
             .is_some()
         );
-        for wrong in [
+        for invalid in [
             "",
             "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7",
             "ff-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
@@ -79,7 +84,7 @@ mod tests {
             "00-+bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
             "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01-more",
         ] {
-            assert_eq!(TraceParent::parse(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(TraceParent::parse(invalid.as_bytes()), None, "{invalid}");
         }
     }
 }

@@ -11,8 +11,8 @@ use super::sessions::ConnectionGuard;
 use std::collections::VecDeque;
 use tenfour_ops::checksum::{Hashers, name};
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::transfer::{ComputedDigests, Source, SourceError, Summary, WriteError};
-use tenfour_ops::transient::{TransientCheck, TransientChecksum};
+use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
+use tenfour_ops::transient::{TransientChecksum, TransientVerifier};
 use tenfour_rdma::{Buffer, ForeignCompletion, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
 use tenfour_types::{Checksum, ChecksumKind};
@@ -35,9 +35,9 @@ pub struct TokenSource {
     size: u64,
     bytes_read: u64,
     transfer: Transfer,
-    checks: ExpectedChecksums,
+    expected: ExpectedChecksums,
     hashers: Option<Hashers>,
-    transient: Option<TransientCheck>,
+    transient: Option<TransientVerifier>,
     failure: Option<TransferError>,
 }
 
@@ -50,8 +50,8 @@ enum Transfer {
 pub(super) struct Pull {
     connection: ConnectionGuard,
     remote: RemoteAddress,
-    remaining: u64,
-    requested: u64,
+    remaining_bytes: u64,
+    requested_bytes: u64,
     reads: VecDeque<(ForeignCompletion<Buffer>, usize, Permit)>,
     current: Option<ReceivedChunk>,
 }
@@ -61,8 +61,8 @@ impl Pull {
         Self {
             connection,
             remote,
-            remaining: bytes,
-            requested: 0,
+            remaining_bytes: bytes,
+            requested_bytes: 0,
             reads: VecDeque::new(),
             current: None,
         }
@@ -70,8 +70,8 @@ impl Pull {
 
     /// Posts as many READs as memory allows. Waits for memory only if none is in flight.
     async fn post_reads(&mut self) -> Result<(), TransferError> {
-        while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining > 0 {
-            let bytes = usize::try_from(self.remaining)
+        while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining_bytes > 0 {
+            let bytes = usize::try_from(self.remaining_bytes)
                 .unwrap_or(usize::MAX)
                 .min(CHUNK_BYTES);
             let allocator = self.connection.allocator();
@@ -85,15 +85,19 @@ impl Pull {
                     })?
                 }
             };
-            let from = self.remote.after(self.requested);
-            let from = from.ok_or_else(|| {
+            let source = self.remote.after(self.requested_bytes);
+            let source = source.ok_or_else(|| {
                 TransferError::Failed("the range exceeds the address space".to_owned())
             })?;
-            let read = self.connection.pair().post_read(buffer, bytes, from).await;
+            let read = self
+                .connection
+                .queue_pair()
+                .post_read(buffer, bytes, source)
+                .await;
             let read = read.map_err(|error| TransferError::Failed(error.to_string()))?;
             self.reads.push_back((read, bytes, permit));
-            self.requested += bytes as u64;
-            self.remaining -= bytes as u64;
+            self.requested_bytes += bytes as u64;
+            self.remaining_bytes -= bytes as u64;
         }
         Ok(())
     }
@@ -118,8 +122,8 @@ impl Pull {
 }
 
 impl TokenSource {
-    pub(super) fn pull(pull: Pull, size: u64, checks: ExpectedChecksums) -> Self {
-        Self::new(Transfer::Pull(pull), size, checks)
+    pub(super) fn pull(pull: Pull, size: u64, expected: ExpectedChecksums) -> Self {
+        Self::new(Transfer::Pull(pull), size, expected)
     }
 
     /// Reads from a staging buffer that the client can no longer access.
@@ -127,31 +131,31 @@ impl TokenSource {
         buffer: Buffer,
         permit: Permit,
         size: u64,
-        checks: ExpectedChecksums,
+        expected: ExpectedChecksums,
     ) -> Self {
-        let rest = 0..buffer.len();
+        let unread_range = 0..buffer.len();
         Self::new(
             Transfer::Staged(Some(ReceivedChunk {
                 buffer,
                 permit,
-                remaining: rest,
+                remaining: unread_range,
             })),
             size,
-            checks,
+            expected,
         )
     }
 
-    fn new(transfer: Transfer, size: u64, checks: ExpectedChecksums) -> Self {
-        let mut kinds = checks.stored_kinds.clone();
-        kinds.extend(checks.checksum.as_ref().map(|declared| declared.kind));
+    fn new(transfer: Transfer, size: u64, expected: ExpectedChecksums) -> Self {
+        let mut kinds = expected.stored_kinds.clone();
+        kinds.extend(expected.checksum.as_ref().map(|declared| declared.kind));
         kinds.sort_unstable();
         kinds.dedup();
-        let transient = checks.transient.clone().map(TransientCheck::new);
+        let transient = expected.transient.clone().map(TransientVerifier::new);
         Self {
             size,
             bytes_read: 0,
             transfer,
-            checks,
+            expected,
             hashers: Some(Hashers::new(kinds)),
             transient,
             failure: None,
@@ -221,14 +225,14 @@ impl Source for TokenSource {
     }
 
     fn wants_md5(&self) -> bool {
-        self.checks.md5.is_some()
+        self.expected.md5.is_some()
     }
 
     fn wants_crc64(&self) -> bool {
         self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         let hashers = self
             .hashers
             .take()
@@ -237,7 +241,7 @@ impl Source for TokenSource {
             return Err(SourceError::Truncated);
         }
         let checksums = hashers.finish(&digests);
-        if self.checks.md5.is_some() && self.checks.md5 != digests.md5 {
+        if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some(check) = self.transient.take() {
@@ -247,11 +251,11 @@ impl Source for TokenSource {
                 ))
             })?;
         }
-        match &self.checks.checksum {
+        match &self.expected.checksum {
             Some(declared) if !checksums.contains(declared) => {
                 Err(SourceError::ChecksumMismatch(name(declared.kind)))
             }
-            _ => Ok(Summary {
+            _ => Ok(BodySummary {
                 etag: digests.etag,
                 checksums,
             }),

@@ -17,7 +17,7 @@ pub(super) enum Route {
     /// Over an established connection.
     Connection(SessionId),
     /// Through a dynamically connected (DC) target, without a connection.
-    Target {
+    DcTarget {
         number: u32,
         gid: Option<[u8; 16]>,
         lid: u16,
@@ -59,7 +59,7 @@ impl TokenMemory {
         Some(Self {
             bytes,
             remote: RemoteAddress { address, key },
-            route: Route::Target { number, gid, lid },
+            route: Route::DcTarget { number, gid, lid },
         })
     }
 }

@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_ops::counters::TokenCounters;
 use tenfour_ops::rejection::{Rejection, slow_down};
-use tenfour_ops::transfer::Sink;
+use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
     Admits, DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PairAddress, Pool, Provider,
     Tunables,
@@ -234,18 +234,18 @@ impl TokenService {
         }
         let mut device = self.device.lock().await;
         // When a NIC recovers from a fault, its device is removed and a new one appears.
-        if let Device::Open(open, checked_at) = &mut *device
+        if let Device::Open(open_device, checked_at) = &mut *device
             && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {
             *checked_at = Instant::now();
-            if open.domain.is_gone() {
+            if open_device.domain.is_gone() {
                 tracing::warn!("the RDMA device for header-controlled transfers was removed");
                 *device = Device::Closed;
             }
         }
         match &*device {
-            Device::Open(open, _) => return Ok(open.clone()),
-            Device::Failed(at, reason) if at.elapsed() < REOPEN_INTERVAL => {
+            Device::Open(open_device, _) => return Ok(open_device.clone()),
+            Device::Failed(failed_at, reason) if failed_at.elapsed() < REOPEN_INTERVAL => {
                 return Err(TransferError::NotSupported(reason.clone()));
             }
             Device::Failed(..) | Device::Closed => {}
@@ -257,15 +257,15 @@ impl TokenService {
             tunables: self.config.tunables.clone(),
         };
         // Registering memory is slow.
-        let opening = tokio::task::spawn_blocking(|| ForeignDomain::open(config));
-        let opened = opening.await.map_err(|error| error.to_string());
-        match opened.and_then(|opened| opened.map_err(|error| error.to_string())) {
+        let open_task = tokio::task::spawn_blocking(|| ForeignDomain::open(config));
+        let open_result = open_task.await.map_err(|error| error.to_string());
+        match open_result.and_then(|open_result| open_result.map_err(|error| error.to_string())) {
             Ok(domain) => {
                 *self.pool.lock() = Some(domain.pool().clone());
                 let users = ConnectedUsers::new(user_share_units(domain.pool()));
-                let open = Arc::new(OpenDevice { domain, users });
-                *device = Device::Open(open.clone(), Instant::now());
-                Ok(open)
+                let open_device = Arc::new(OpenDevice { domain, users });
+                *device = Device::Open(open_device.clone(), Instant::now());
+                Ok(open_device)
             }
             Err(error) => {
                 tracing::warn!(
@@ -288,28 +288,32 @@ impl TokenService {
         owner: &str,
         request: &Connect,
     ) -> Result<Connected, TransferError> {
-        let open = self.open_device().await?;
-        let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
-        let pair = open
+        let open_device = self.open_device().await?;
+        let (user_connection, permit) = (
+            open_device.register_connection(owner)?,
+            self.sessions.acquire_permit()?,
+        );
+        let queue_pair = open_device
             .domain
             .queue_pair(Admits::None, Some(&request.queue_pair.gid))?;
-        pair.connect(peer(
-            &request.queue_pair,
-            request.queue_pair.number,
-            request.psn,
-        )?)
-        .await?;
-        let (local, allocator) = (pair.local(), open.allocator(&user_connection));
+        queue_pair
+            .connect(peer_address(
+                &request.queue_pair,
+                request.queue_pair.number,
+                request.psn,
+            )?)
+            .await?;
+        let (local, allocator) = (queue_pair.local(), open_device.allocator(&user_connection));
         let session = self.sessions.add_connection(Connection::new(
             owner,
-            pair,
+            queue_pair,
             allocator,
             user_connection,
             permit,
         ));
         Ok(Connected {
             session,
-            queue_pair: pair_token(&local),
+            queue_pair: queue_pair_token(&local),
             psn: Psn::new(local.psn),
         })
     }
@@ -338,21 +342,24 @@ impl TokenService {
                         ),
                     });
             }
-            Route::Target { number, gid, lid } => (number, gid, lid),
+            Route::DcTarget { number, gid, lid } => (number, gid, lid),
         };
         if owner.is_empty() {
             let text = "RDMA transfers require a signed request: send the body over HTTP.";
             return Err(TransferError::NotSupported(text.to_owned()));
         }
-        let open = self.open_device().await?;
-        let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
+        let open_device = self.open_device().await?;
+        let (user_connection, permit) = (
+            open_device.register_connection(owner)?,
+            self.sessions.acquire_permit()?,
+        );
         let target = DynamicTarget {
             number,
             key: self.config.dc_key,
             gid,
             lid,
         };
-        let pair = open.domain.reach(&target).await.map_err(|error| match error {
+        let queue_pair = open_device.domain.reach(&target).await.map_err(|error| match error {
             // The client may be on a network that this device cannot reach.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
                 "This gateway's RDMA device cannot reach the descriptor's DC target: {error}. \
@@ -360,10 +367,10 @@ impl TokenService {
             )),
             other => other.into(),
         })?;
-        let allocator = open.allocator(&user_connection);
+        let allocator = open_device.allocator(&user_connection);
         Ok(ConnectionGuard::single_use(Connection::new(
             owner,
-            pair,
+            queue_pair,
             allocator,
             user_connection,
             permit,
@@ -376,14 +383,14 @@ impl TokenService {
         &self,
         owner: &str,
         memory: &TokenMemory,
-        checks: ExpectedChecksums,
+        expected: ExpectedChecksums,
     ) -> Result<TokenSource, TransferError> {
         let pull = Pull::new(
             self.connection_for(owner, memory).await?,
             memory.remote,
             memory.bytes,
         );
-        Ok(TokenSource::pull(pull, memory.bytes, checks))
+        Ok(TokenSource::pull(pull, memory.bytes, expected))
     }
 
     /// Writes `bytes` of an object into the client's memory. If the descriptor is not supported,
@@ -392,7 +399,7 @@ impl TokenService {
         &self,
         owner: &str,
         memory: &TokenMemory,
-        sink: &mut dyn Sink,
+        body: &mut dyn BodyStream,
         bytes: u64,
     ) -> Result<(), DeliverError> {
         let connection = self.connection_for(owner, memory).await?;
@@ -404,9 +411,9 @@ impl TokenService {
             return Err(TransferError::Invalid(text).into());
         }
         outgoing::deliver(
-            sink,
+            body,
             bytes,
-            (connection.pair(), memory.remote),
+            (connection.queue_pair(), memory.remote),
             connection.allocator(),
             None,
         )
@@ -415,10 +422,12 @@ impl TokenService {
 }
 
 impl OpenDevice {
-    fn join(&self, owner: &str) -> Result<UserConnection, TransferError> {
-        self.users.join(owner).ok_or(TransferError::Exhausted(
-            "too many connections for this user",
-        ))
+    fn register_connection(&self, owner: &str) -> Result<UserConnection, TransferError> {
+        self.users
+            .register_connection(owner)
+            .ok_or(TransferError::Exhausted(
+                "too many connections for this user",
+            ))
     }
 
     fn allocator(&self, user_connection: &UserConnection) -> ClientAllocator {
@@ -430,7 +439,11 @@ impl OpenDevice {
 }
 
 /// Converts a client's token to the address of its queue pair.
-fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, TransferError> {
+fn peer_address(
+    token: &QueuePairToken,
+    number: u32,
+    psn: Psn,
+) -> Result<PairAddress, TransferError> {
     if !(1..1 << 24).contains(&number) {
         return Err(TransferError::Invalid(
             "The descriptor's queue pair number must be a non-zero 24-bit value.".to_owned(),
@@ -446,6 +459,6 @@ fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, Tr
 }
 
 /// Builds the token that describes the local queue pair to a client.
-fn pair_token(local: &PairAddress) -> QueuePairToken {
+fn queue_pair_token(local: &PairAddress) -> QueuePairToken {
     QueuePairToken::new(local.number, local.gid, local.port, local.lid)
 }

@@ -17,9 +17,9 @@ pub(super) struct PendingTransfer {
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
     pub(super) prepare: Prepare,
-    /// Declared before `pair`, so that it is dropped before the queue pair that it is exposed to.
+    /// Declared before `queue_pair`, so that it is dropped before the queue pair that it is exposed to.
     pub(super) staging: Option<(Exposed<Buffer>, Permit)>,
-    pub(super) pair: ForeignPair,
+    pub(super) queue_pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
     pub(super) client_buffer: RemoteAddress,
     pub(super) write_timeout: Duration,
@@ -38,6 +38,6 @@ impl PendingTransfer {
     }
 
     pub(super) fn is_expired(&self, now: Instant) -> bool {
-        now >= self.expires_at || self.negotiated.pair.is_broken()
+        now >= self.expires_at || self.negotiated.queue_pair.is_broken()
     }
 }

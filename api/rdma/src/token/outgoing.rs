@@ -10,7 +10,7 @@ use super::super::memory::{ClientAllocator, Permit};
 use super::TransferError;
 use std::collections::VecDeque;
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::transfer::{ReadError, Sink};
+use tenfour_ops::transfer::{BodyStream, ReadError};
 use tenfour_rdma::{Buffer, ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
 use thiserror::Error;
@@ -35,12 +35,12 @@ impl From<DeliverError> for Rejection {
     }
 }
 
-/// Writes the output of `sink`, which must be exactly `bytes` long. The last WRITE carries
+/// Writes the output of `sink`, which must be exactly `total_bytes` long. The last WRITE carries
 /// `immediate`, if given.
 pub(super) async fn deliver(
-    sink: &mut dyn Sink,
+    body: &mut dyn BodyStream,
     bytes: u64,
-    (pair, to): (&ForeignPair, RemoteAddress),
+    (queue_pair, destination): (&ForeignPair, RemoteAddress),
     allocator: &ClientAllocator,
     immediate: Option<u32>,
 ) -> Result<(), DeliverError> {
@@ -48,32 +48,32 @@ pub(super) async fn deliver(
         return Ok(());
     }
     let mut writer = Writer {
-        pair,
-        to,
+        queue_pair,
+        destination,
         allocator,
-        bytes,
-        copied: 0,
+        total_bytes: bytes,
+        copied_bytes: 0,
         chunk: None,
-        posted: VecDeque::new(),
+        pending_writes: VecDeque::new(),
         immediate,
     };
-    let written = writer.write(sink).await;
-    if written.is_err() {
+    let write_result = writer.write(body).await;
+    if write_result.is_err() {
         while !matches!(writer.wait_oldest().await, Ok(false)) {}
     }
-    written
+    write_result
 }
 
 struct Writer<'a> {
-    pair: &'a ForeignPair,
-    to: RemoteAddress,
+    queue_pair: &'a ForeignPair,
+    destination: RemoteAddress,
     allocator: &'a ClientAllocator,
-    bytes: u64,
+    total_bytes: u64,
     /// Bytes copied into chunks, including the current one.
-    copied: u64,
+    copied_bytes: u64,
     chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
-    posted: VecDeque<(ForeignCompletion<()>, Permit)>,
+    pending_writes: VecDeque<(ForeignCompletion<()>, Permit)>,
     immediate: Option<u32>,
 }
 
@@ -85,11 +85,11 @@ struct Chunk {
 }
 
 impl Writer<'_> {
-    async fn write(&mut self, sink: &mut dyn Sink) -> Result<(), DeliverError> {
-        while let Some(data) = sink.next().await {
+    async fn write(&mut self, body: &mut dyn BodyStream) -> Result<(), DeliverError> {
+        while let Some(data) = body.next().await {
             self.push(&data?).await?;
         }
-        if self.copied != self.bytes {
+        if self.copied_bytes != self.total_bytes {
             let text = "the object has fewer bytes than expected".to_owned();
             return Err(ReadError::Unavailable(text).into());
         }
@@ -101,7 +101,7 @@ impl Writer<'_> {
         while !data.is_empty() {
             let mut chunk = match self.chunk.take() {
                 Some(chunk) => chunk,
-                None if self.copied == self.bytes => {
+                None if self.copied_bytes == self.total_bytes => {
                     let text = "the object has more bytes than expected".to_owned();
                     return Err(ReadError::Unavailable(text).into());
                 }
@@ -113,7 +113,7 @@ impl Writer<'_> {
                 space.copy_from_slice(head);
             }
             chunk.filled += head.len();
-            self.copied += head.len() as u64;
+            self.copied_bytes += head.len() as u64;
             data = rest;
             if chunk.filled < chunk.buffer.len() {
                 self.chunk = Some(chunk);
@@ -127,12 +127,12 @@ impl Writer<'_> {
     /// Leases the next chunk. Waits for other clients to free memory only if none of this
     /// transfer's own WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
-        let bytes = usize::try_from(self.bytes - self.copied)
+        let bytes = usize::try_from(self.total_bytes - self.copied_bytes)
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
-        let offset = self.copied;
+        let offset = self.copied_bytes;
         loop {
-            if self.posted.len() < CHUNKS_OPEN_MAX
+            if self.pending_writes.len() < CHUNKS_OPEN_MAX
                 && let Some((buffer, permit)) = self.allocator.try_lease(bytes)
             {
                 return Ok(Chunk {
@@ -157,27 +157,29 @@ impl Writer<'_> {
     }
 
     async fn post(&mut self, chunk: Chunk) -> Result<(), TransferError> {
-        let to = self
-            .to
+        let destination = self
+            .destination
             .after(chunk.offset)
             .ok_or_else(|| transfer_failed(OperationError::LocalProtection))?;
-        let immediate = self.immediate.filter(|_| self.copied == self.bytes);
-        let posted = self
-            .pair
-            .post_write(chunk.buffer.freeze(), to, immediate)
+        let immediate = self
+            .immediate
+            .filter(|_| self.copied_bytes == self.total_bytes);
+        let completion = self
+            .queue_pair
+            .post_write(chunk.buffer.freeze(), destination, immediate)
             .await;
-        self.posted
-            .push_back((posted.map_err(transfer_failed)?, chunk.permit));
+        self.pending_writes
+            .push_back((completion.map_err(transfer_failed)?, chunk.permit));
         Ok(())
     }
 
     /// Waits for the oldest WRITE; returns false if there is none.
     async fn wait_oldest(&mut self) -> Result<bool, TransferError> {
-        let Some((posted, _)) = self.posted.front_mut() else {
+        let Some((completion, _)) = self.pending_writes.front_mut() else {
             return Ok(false);
         };
-        let result = posted.done().await;
-        self.posted.pop_front();
+        let result = completion.done().await;
+        self.pending_writes.pop_front();
         result.map(|()| true).map_err(transfer_failed)
     }
 }
@@ -186,8 +188,8 @@ impl Drop for Writer<'_> {
     /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
     /// that was cancelled while being posted has already closed it.
     fn drop(&mut self) {
-        if !self.posted.is_empty() {
-            self.pair.close();
+        if !self.pending_writes.is_empty() {
+            self.queue_pair.close();
         }
     }
 }

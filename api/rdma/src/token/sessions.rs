@@ -23,7 +23,7 @@ pub(super) struct Sessions {
     table: Mutex<Table>,
     permits: Arc<Semaphore>,
     idle_timeout: Duration,
-    this: Weak<Self>,
+    weak_self: Weak<Self>,
 }
 
 #[derive(Default)]
@@ -37,7 +37,7 @@ struct Table {
 pub(super) struct Connection {
     owner: String,
     /// Declared before the permits, so that it is dropped first.
-    pair: ForeignPair,
+    queue_pair: ForeignPair,
     allocator: ClientAllocator,
     usage: Mutex<Usage>,
     _user_connection: UserConnection,
@@ -45,25 +45,25 @@ pub(super) struct Connection {
 }
 
 struct Usage {
-    active: usize,
+    active_requests: usize,
     last_used: Instant,
 }
 
 impl Connection {
     pub(super) fn new(
         owner: &str,
-        pair: ForeignPair,
+        queue_pair: ForeignPair,
         allocator: ClientAllocator,
         user_connection: UserConnection,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         let usage = Mutex::new(Usage {
-            active: 0,
+            active_requests: 0,
             last_used: Instant::now(),
         });
         Self {
             owner: owner.to_owned(),
-            pair,
+            queue_pair,
             allocator,
             usage,
             _user_connection: user_connection,
@@ -82,15 +82,15 @@ pub(super) struct ConnectionGuard {
 impl ConnectionGuard {
     /// A connection that ends with the request.
     pub(super) fn single_use(connection: Connection) -> Self {
-        connection.usage.lock().active += 1;
+        connection.usage.lock().active_requests += 1;
         Self {
             connection: Arc::new(connection),
             registration: None,
         }
     }
 
-    pub(super) fn pair(&self) -> &ForeignPair {
-        &self.connection.pair
+    pub(super) fn queue_pair(&self) -> &ForeignPair {
+        &self.connection.queue_pair
     }
 
     pub(super) fn allocator(&self) -> &ClientAllocator {
@@ -102,15 +102,15 @@ impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         {
             let mut usage = self.connection.usage.lock();
-            usage.active -= 1;
+            usage.active_requests -= 1;
             usage.last_used = Instant::now();
         }
-        if self.connection.pair.is_broken()
+        if self.connection.queue_pair.is_broken()
             && let Some((id, sessions)) = &self.registration
             && let Some(sessions) = sessions.upgrade()
         {
-            let ended = sessions.table.lock().connections.remove(id);
-            drop(ended);
+            let removed = sessions.table.lock().connections.remove(id);
+            drop(removed);
         }
     }
 }
@@ -122,7 +122,7 @@ impl Sessions {
             table: Mutex::default(),
             permits,
             idle_timeout,
-            this: this.clone(),
+            weak_self: this.clone(),
         })
     }
 
@@ -161,15 +161,15 @@ impl Sessions {
             .get(&id)
             .filter(|connection| connection.owner == owner)?
             .clone();
-        connection.usage.lock().active += 1;
+        connection.usage.lock().active_requests += 1;
         Some(ConnectionGuard {
             connection,
-            registration: Some((id, self.this.clone())),
+            registration: Some((id, self.weak_self.clone())),
         })
     }
 
     pub(super) fn disconnect(&self, owner: &str, id: SessionId) {
-        let ended = {
+        let removed = {
             let mut table = self.table.lock();
             let is_owner = table
                 .connections
@@ -181,9 +181,9 @@ impl Sessions {
                 None
             }
         };
-        if let Some(ended) = ended {
+        if let Some(removed) = removed {
             // This fails any request that is still using the connection.
-            ended.pair.close();
+            removed.queue_pair.close();
         }
     }
 
@@ -203,7 +203,7 @@ impl Sessions {
 
     fn ensure_sweeper(&self, table: &mut Table) {
         if !std::mem::replace(&mut table.has_sweeper, true) {
-            tokio::spawn(run_sweeper(self.this.clone()));
+            tokio::spawn(run_sweeper(self.weak_self.clone()));
         }
     }
 
@@ -215,8 +215,8 @@ impl Sessions {
             let mut table = self.table.lock();
             connections.extend(table.connections.extract_if(|_, connection| {
                 let usage = connection.usage.lock();
-                usage.active == 0
-                    && (connection.pair.is_broken()
+                usage.active_requests == 0
+                    && (connection.queue_pair.is_broken()
                         || now.duration_since(usage.last_used) >= self.idle_timeout)
             }));
             transfers.extend(
@@ -228,9 +228,9 @@ impl Sessions {
             table.has_sweeper = has_sessions;
             has_sessions
         };
-        let ended = connections.len() + transfers.len();
-        if ended > 0 {
-            tracing::debug!(ended, "closed idle RDMA sessions");
+        let closed_count = connections.len() + transfers.len();
+        if closed_count > 0 {
+            tracing::debug!(ended = closed_count, "closed idle RDMA sessions");
         }
         has_sessions
     }

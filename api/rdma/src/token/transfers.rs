@@ -10,9 +10,9 @@
 use super::super::memory::user_share_bytes;
 use super::incoming::{ExpectedChecksums, TokenSource};
 use super::negotiated::{NegotiatedTransfer, PendingTransfer, SessionPermits};
-use super::{DeliverError, TokenService, TransferError, outgoing, pair_token, peer};
+use super::{DeliverError, TokenService, TransferError, outgoing, peer_address, queue_pair_token};
 use std::time::{Duration, Instant};
-use tenfour_ops::transfer::Sink;
+use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{Admits, RemoteAddress};
 use tenfour_types::Scaled;
 use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
@@ -26,31 +26,33 @@ const LINGER: Duration = Duration::from_secs(2);
 impl TokenService {
     /// Prepares a transfer for a user who has already been authorized.
     pub async fn prepare(&self, owner: &str, prepare: Prepare) -> Result<Connected, TransferError> {
-        let open = self.open_device().await?;
-        let max_bytes = user_share_bytes(open.domain.pool()) as u64;
+        let device = self.open_device().await?;
+        let max_bytes = user_share_bytes(device.domain.pool()) as u64;
         if prepare.op == Op::Put && prepare.bytes > max_bytes {
             return Err(TransferError::TooLarge { max_bytes });
         }
-        let (user_connection, session_permit) =
-            (open.join(owner)?, self.sessions.acquire_permit()?);
-        let allocator = open.allocator(&user_connection);
-        let admits = if prepare.op == Op::Put {
+        let (user_connection, session_permit) = (
+            device.register_connection(owner)?,
+            self.sessions.acquire_permit()?,
+        );
+        let allocator = device.allocator(&user_connection);
+        let remote_access = if prepare.op == Op::Put {
             Admits::WriteOnly
         } else {
             Admits::None
         };
-        let pair = open
+        let queue_pair = device
             .domain
-            .queue_pair(admits, Some(&prepare.queue_pair.gid))?;
-        let (local, mut staging) = (pair.local(), None);
-        let mut token = pair_token(&local);
+            .queue_pair(remote_access, Some(&prepare.queue_pair.gid))?;
+        let (local, mut staging) = (queue_pair.local(), None);
+        let mut token = queue_pair_token(&local);
         if prepare.op == Op::Put {
             let bytes = usize::try_from(prepare.bytes).unwrap_or(usize::MAX);
             let leased = allocator.lease(bytes).await;
             let (buffer, permit) = leased
                 .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
-            pair.post_receive().map_err(transfer_failed)?;
-            let exposed = pair.expose_to_write(buffer)?;
+            queue_pair.post_receive().map_err(transfer_failed)?;
+            let exposed = queue_pair.expose_to_write(buffer)?;
             let RemoteAddress { address, key } = exposed.place();
             token = QueuePairToken {
                 key,
@@ -63,7 +65,7 @@ impl TokenService {
         let negotiated = NegotiatedTransfer {
             prepare,
             staging,
-            pair,
+            queue_pair,
             allocator,
             client_buffer: RemoteAddress { address: 0, key: 0 },
             write_timeout: self.config.write_timeout.scaled(),
@@ -103,8 +105,8 @@ impl TokenService {
         let prepare = &negotiated.prepare;
         let number = ready.queue_pair.unwrap_or(prepare.queue_pair.number);
         negotiated
-            .pair
-            .connect(peer(&prepare.queue_pair, number, prepare.psn)?)
+            .queue_pair
+            .connect(peer_address(&prepare.queue_pair, number, prepare.psn)?)
             .await?;
         negotiated.client_buffer = RemoteAddress {
             address: ready.address,
@@ -129,13 +131,13 @@ impl NegotiatedTransfer {
     /// change.
     pub async fn receive(
         &mut self,
-        checks: ExpectedChecksums,
+        expected: ExpectedChecksums,
     ) -> Result<TokenSource, TransferError> {
-        let arrived = timeout(self.write_timeout, self.pair.arrival()).await;
-        let arrived = arrived.map_err(|_| {
+        let arrival_result = timeout(self.write_timeout, self.queue_pair.arrival()).await;
+        let arrival_result = arrival_result.map_err(|_| {
             TransferError::Failed("timed out waiting for the client's write".to_owned())
         })?;
-        let arrival = arrived.map_err(transfer_failed)?;
+        let arrival = arrival_result.map_err(transfer_failed)?;
         if arrival.value != self.prepare.cookie || u64::from(arrival.bytes) != self.prepare.bytes {
             let text = format!(
                 "received {} bytes with the immediate data {:08x}, but expected {} bytes with the \
@@ -153,17 +155,17 @@ impl NegotiatedTransfer {
             buffer,
             permit,
             self.prepare.bytes,
-            checks,
+            expected,
         ))
     }
 
     /// Writes `bytes` of an object into the client's memory. The last WRITE carries the cookie.
-    pub async fn deliver(&self, sink: &mut dyn Sink, bytes: u64) -> Result<(), DeliverError> {
+    pub async fn deliver(&self, body: &mut dyn BodyStream, bytes: u64) -> Result<(), DeliverError> {
         let cookie = Some(self.prepare.cookie);
         outgoing::deliver(
-            sink,
+            body,
             bytes,
-            (&self.pair, self.client_buffer),
+            (&self.queue_pair, self.client_buffer),
             &self.allocator,
             cookie,
         )
@@ -172,10 +174,14 @@ impl NegotiatedTransfer {
 
     /// Ends a successful transfer.
     pub fn finish(self) {
-        let Self { pair, permits, .. } = self;
+        let Self {
+            queue_pair,
+            permits,
+            ..
+        } = self;
         tokio::spawn(async move {
             sleep(LINGER.scaled()).await;
-            drop((pair, permits));
+            drop((queue_pair, permits));
         });
     }
 }

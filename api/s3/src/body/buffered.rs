@@ -23,7 +23,7 @@ use tenfour_ops::checksum::{Hasher, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::SourceError;
-use tenfour_ops::transient::TransientCheck;
+use tenfour_ops::transient::TransientVerifier;
 use tenfour_types::Scaled;
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
@@ -137,16 +137,19 @@ where
         .unwrap_or(limits.max_bytes)
         .min(limits.max_bytes);
     let deadline = Instant::now() + BODY_TIMEOUT.scaled();
-    let mut pace = SlowClientGuard::default();
-    let mut tags = 0;
+    let mut slow_client_guard = SlowClientGuard::default();
+    let mut tag_count = 0;
     let mut bytes = Vec::new();
     loop {
         let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
-        let frame = timeout_at(deadline, pace.wait(progress.next(frame)))
-            .await
-            .ok()
-            .flatten()
-            .flatten();
+        let frame = timeout_at(
+            deadline,
+            slow_client_guard.wait(progress.unless_evicted(frame)),
+        )
+        .await
+        .ok()
+        .flatten()
+        .flatten();
         let frame = match frame.ok_or(SourceError::TimedOut)? {
             None => break,
             Some(Err(_)) => return Err(SourceError::Truncated.into()),
@@ -155,19 +158,19 @@ where
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        pace.received(data.len());
+        slow_client_guard.record_received(data.len());
         if (bytes.len() + data.len()) as u64 > limits.max_bytes {
             return Err(SourceError::Malformed("the request body is too long".into()).into());
         }
-        tags += data.iter().filter(|&&byte| byte == b'<').count();
-        if tags > limits.tags_max {
+        tag_count += data.iter().filter(|&&byte| byte == b'<').count();
+        if tag_count > limits.tags_max {
             return Err(
                 SourceError::Malformed("the request body has too many elements".into()).into(),
             );
         }
         if state.memory.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
             state.reserve(&limits.budget, max_bytes).await?;
-            pace = pace.with_shortage(limits.budget.shortage().clone());
+            slow_client_guard = slow_client_guard.with_shortage(limits.budget.shortage().clone());
             bytes.reserve_exact(
                 usize::try_from(max_bytes)
                     .unwrap_or(0)
@@ -196,11 +199,11 @@ pub fn verify(
             return Err(SourceError::Md5Mismatch);
         }
     }
-    let trailing = expected
+    let trailing_checksum = expected
         .trailer
         .map(|kind| trailer_checksum(kind, trailers))
         .transpose()?;
-    if let Some(declared) = expected.checksum.as_ref().or(trailing.as_ref()) {
+    if let Some(declared) = expected.checksum.as_ref().or(trailing_checksum.as_ref()) {
         let mut hasher = Hasher::new(declared.kind);
         hasher.update(bytes);
         if hasher.finish() != *declared {
@@ -210,7 +213,7 @@ pub fn verify(
     let Some(declared) = expected.transient.clone() else {
         return Ok(());
     };
-    let mut check = TransientCheck::new(declared);
+    let mut check = TransientVerifier::new(declared);
     check.update(bytes);
     check.finish(|kind| transient_trailer_checksum(kind, trailers))
 }
@@ -231,14 +234,14 @@ mod tests {
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
-        let full = Full::new(Bytes::from_static(text.as_bytes()));
+        let full_body = Full::new(Bytes::from_static(text.as_bytes()));
         let limits = Limits {
             max_bytes,
             tags_max: 0,
             budget: MemoryBudget::new(1 << 20),
         };
         let (body, state) = verified_body(
-            full,
+            full_body,
             limits,
             ExpectedDigests::from_headers(&map).unwrap(),
             false,
@@ -253,14 +256,14 @@ mod tests {
     async fn memory_is_held_until_state_is_dropped() {
         let budget = MemoryBudget::new(2 << 10);
         let open = || {
-            let full = Full::new(Bytes::from_static(b"hello"));
+            let full_body = Full::new(Bytes::from_static(b"hello"));
             let limits = Limits {
                 max_bytes: 2 << 10,
                 tags_max: 0,
                 budget: budget.clone(),
             };
             verified_body(
-                full,
+                full_body,
                 limits,
                 ExpectedDigests::default(),
                 false,
@@ -295,13 +298,13 @@ mod tests {
             )
         };
         let stalled_after = |bytes| {
-            let started =
+            let first_frame =
                 futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
-            let sent = futures::StreamExt::chain(started, futures::stream::pending());
+            let sent = futures::StreamExt::chain(first_frame, futures::stream::pending());
             open(s3s::Body::http_body_unsync(StreamBody::new(sent)))
         };
-        let (holds_nothing, _state) = stalled_after(UNBUDGETED_BYTES);
-        assert!(futures::poll!(pin!(holds_nothing.collect())).is_pending());
+        let (unbudgeted_body, _state) = stalled_after(UNBUDGETED_BYTES);
+        assert!(futures::poll!(pin!(unbudgeted_body.collect())).is_pending());
         assert_eq!(budget.free_bytes(), max_bytes);
         let (stalled, state) = stalled_after(UNBUDGETED_BYTES + 1);
         let stalled = async move {
@@ -354,28 +357,31 @@ mod tests {
                 .unwrap(),
             "hello world"
         );
-        let wrong = read("hello", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await;
-        assert_eq!(wrong, Err(SourceError::ChecksumMismatch("crc32").into()));
+        let mismatch = read("hello", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await;
+        assert_eq!(mismatch, Err(SourceError::ChecksumMismatch("crc32").into()));
         let md5 = "x-amz-checksum-md5";
         assert!(
             read("hello world", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")])
                 .await
                 .is_ok()
         );
-        let wrong = read("hello", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")]).await;
-        assert_eq!(wrong, Err(SourceError::ChecksumMismatch("md5").into()));
-        let late = read(
+        let mismatch = read("hello", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")]).await;
+        assert_eq!(mismatch, Err(SourceError::ChecksumMismatch("md5").into()));
+        let missing_trailer = read(
             "hello world",
             11,
             &[("x-amz-trailer", "x-amz-checksum-crc32")],
         )
         .await;
         assert!(
-            matches!(late, Err(BodyError::Source(SourceError::Malformed(_)))),
-            "{late:?}"
+            matches!(
+                missing_trailer,
+                Err(BodyError::Source(SourceError::Malformed(_)))
+            ),
+            "{missing_trailer:?}"
         );
-        let wrong = read("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;
-        assert_eq!(wrong, Err(SourceError::Md5Mismatch.into()));
+        let mismatch = read("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;
+        assert_eq!(mismatch, Err(SourceError::Md5Mismatch.into()));
         assert!(matches!(
             read("hello world", 10, &[]).await,
             Err(BodyError::Source(SourceError::Malformed(_)))

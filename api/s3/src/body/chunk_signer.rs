@@ -23,16 +23,16 @@ pub struct Seed {
 
 /// Verifies chunk signatures, each of which covers the previous one: `AWS4-HMAC-SHA256-PAYLOAD` in
 /// <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
-pub struct ChunkSigner {
+pub struct ChunkVerifier {
     key: SigningKey,
     amz_date: String,
     scope: String,
-    previous: String,
-    expected: String,
+    previous_signature: String,
+    expected_signature: String,
     sha256: Context,
 }
 
-impl ChunkSigner {
+impl ChunkVerifier {
     /// `scope` is `date/region/service/aws4_request`; `seed` is the verified signature of the
     /// request's headers.
     pub fn new(secret_key: &str, amz_date: &str, scope: &str, seed: &str) -> Self {
@@ -40,15 +40,15 @@ impl ChunkSigner {
             key: SigningKey::for_scope(secret_key, scope),
             amz_date: amz_date.to_owned(),
             scope: scope.to_owned(),
-            previous: seed.to_owned(),
-            expected: String::new(),
+            previous_signature: seed.to_owned(),
+            expected_signature: String::new(),
             sha256: Context::new(&SHA256),
         }
     }
 
     /// Starts a chunk with the given signature.
     pub fn begin_chunk(&mut self, signature: &str) {
-        signature.clone_into(&mut self.expected);
+        signature.clone_into(&mut self.expected_signature);
     }
 
     /// Hashes more of the chunk's data.
@@ -59,9 +59,13 @@ impl ChunkSigner {
     /// Ends the chunk, and verifies its signature.
     pub fn end_chunk(&mut self) -> Result<(), WrongSignature> {
         let sha256 = std::mem::replace(&mut self.sha256, Context::new(&SHA256)).finish();
-        let text =
-            chunk_string_to_sign(&self.amz_date, &self.scope, &self.previous, sha256.as_ref());
-        self.previous = self.verify(&text, &self.expected)?;
+        let string_to_sign = chunk_string_to_sign(
+            &self.amz_date,
+            &self.scope,
+            &self.previous_signature,
+            sha256.as_ref(),
+        );
+        self.previous_signature = self.verify(&string_to_sign, &self.expected_signature)?;
         Ok(())
     }
 
@@ -71,8 +75,13 @@ impl ChunkSigner {
         trailers: &[(String, String)],
         signature: &str,
     ) -> Result<(), WrongSignature> {
-        let text = trailer_string_to_sign(&self.amz_date, &self.scope, &self.previous, trailers);
-        self.verify(&text, signature).map(drop)
+        let string_to_sign = trailer_string_to_sign(
+            &self.amz_date,
+            &self.scope,
+            &self.previous_signature,
+            trailers,
+        );
+        self.verify(&string_to_sign, signature).map(drop)
     }
 
     #[cfg(test)]
@@ -80,10 +89,10 @@ impl ChunkSigner {
         &self.key
     }
 
-    fn verify(&self, text: &str, signature: &str) -> Result<String, WrongSignature> {
+    fn verify(&self, string_to_sign: &str, signature: &str) -> Result<String, WrongSignature> {
         let provided = hex::decode(signature).map_err(|_| WrongSignature)?;
         self.key
-            .verify(text.as_bytes(), &provided)
+            .verify(string_to_sign.as_bytes(), &provided)
             .then(|| signature.to_owned())
             .ok_or(WrongSignature)
     }

@@ -5,7 +5,7 @@
 //! before its signature is verified at the end of the chunk, so the caller must not make anything
 //! visible before [`Step::End`].
 
-use super::chunk_signer::{ChunkSigner, WrongSignature};
+use super::chunk_signer::{ChunkVerifier, WrongSignature};
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;
 
@@ -58,7 +58,7 @@ enum State {
 /// A streaming `aws-chunked` decoder.
 pub struct Decoder {
     state: State,
-    signer: Option<ChunkSigner>,
+    signer: Option<ChunkVerifier>,
     trailers: Vec<(String, String)>,
     expects_trailers: bool,
 }
@@ -66,7 +66,7 @@ pub struct Decoder {
 impl Decoder {
     /// Chunks are unsigned if `signer` is `None`. With `expects_trailers`, signed trailers must
     /// follow.
-    pub fn new(signer: Option<ChunkSigner>, expects_trailers: bool) -> Self {
+    pub fn new(signer: Option<ChunkVerifier>, expects_trailers: bool) -> Self {
         Self {
             state: State::Line(Vec::new()),
             signer,
@@ -86,28 +86,28 @@ impl Decoder {
                     let line = std::mem::take(line);
                     self.begin_chunk(&line)?;
                 }
-                State::Data(left) => {
-                    let ready = usize::try_from(*left)
+                State::Data(remaining) => {
+                    let available = usize::try_from(*remaining)
                         .unwrap_or(usize::MAX)
                         .min(frame.len());
-                    return Ok(if ready == 0 {
+                    return Ok(if available == 0 {
                         Step::NeedInput
                     } else {
-                        Step::Data(ready)
+                        Step::Data(available)
                     });
                 }
-                State::AfterData(left) => {
+                State::AfterData(remaining) => {
                     let Some(&byte) = frame.first() else {
                         return Ok(Step::NeedInput);
                     };
-                    if byte != if *left == 2 { b'\r' } else { b'\n' } {
+                    if byte != if *remaining == 2 { b'\r' } else { b'\n' } {
                         return Err(FramingError::Malformed(
                             "no line break after a chunk's data",
                         ));
                     }
                     frame.advance(1);
-                    *left -= 1;
-                    if *left == 0 {
+                    *remaining -= 1;
+                    if *remaining == 0 {
                         self.state = State::Line(Vec::new());
                     }
                 }
@@ -126,14 +126,14 @@ impl Decoder {
 
     /// Records `bytes` as data that the caller took from the front of a frame.
     pub fn consume(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
-        let State::Data(left) = &mut self.state else {
+        let State::Data(remaining) = &mut self.state else {
             return Err(FramingError::Malformed("unexpected chunk data"));
         };
         if let Some(signer) = &mut self.signer {
             signer.update(bytes);
         }
-        *left = left.saturating_sub(bytes.len() as u64);
-        if *left == 0 {
+        *remaining = remaining.saturating_sub(bytes.len() as u64);
+        if *remaining == 0 {
             self.end_chunk()?;
             self.state = State::AfterData(2);
         }
@@ -223,13 +223,13 @@ impl Decoder {
 /// Moves bytes from `frame` to `line` up to a CRLF, which is dropped. Returns whether the line is
 /// complete.
 fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError> {
-    let end = frame.iter().position(|&byte| byte == b'\n');
-    let taken = frame.split_to(end.map_or(frame.len(), |at| at + 1));
-    if line.len() + taken.len() > CHUNK_LINE_BYTES_MAX {
+    let newline_index = frame.iter().position(|&byte| byte == b'\n');
+    let fragment = frame.split_to(newline_index.map_or(frame.len(), |index| index + 1));
+    if line.len() + fragment.len() > CHUNK_LINE_BYTES_MAX {
         return Err(FramingError::Malformed("a chunk header is too long"));
     }
-    line.extend_from_slice(&taken);
-    if end.is_none() {
+    line.extend_from_slice(&fragment);
+    if newline_index.is_none() {
         return Ok(false);
     }
     line.pop();
@@ -255,18 +255,21 @@ mod tests {
     fn decode(
         mut decoder: Decoder,
         body: &[u8],
-        cuts: &[usize],
+        split_points: &[usize],
     ) -> Result<(Vec<u8>, Vec<(String, String)>), FramingError> {
         let mut data = Vec::new();
-        let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut % (body.len() + 1)).collect();
-        cuts.extend([0, body.len()]);
-        cuts.sort_unstable();
-        for ends in cuts.windows(2) {
-            let mut frame = Bytes::copy_from_slice(&body[ends[0]..ends[1]]);
-            while let Step::Data(ready) = decoder.step(&mut frame)? {
-                let taken = frame.split_to(ready);
-                data.extend_from_slice(&taken);
-                decoder.consume(&taken)?;
+        let mut split_points: Vec<usize> = split_points
+            .iter()
+            .map(|cut| cut % (body.len() + 1))
+            .collect();
+        split_points.extend([0, body.len()]);
+        split_points.sort_unstable();
+        for bounds in split_points.windows(2) {
+            let mut frame = Bytes::copy_from_slice(&body[bounds[0]..bounds[1]]);
+            while let Step::Data(available) = decoder.step(&mut frame)? {
+                let chunk = frame.split_to(available);
+                data.extend_from_slice(&chunk);
+                decoder.consume(&chunk)?;
             }
         }
         decoder.finish()?;
@@ -274,8 +277,8 @@ mod tests {
     }
 
     /// The worked example of the S3 documentation: 65,536 + 1,024 bytes of 'a'.
-    fn aws_example() -> (ChunkSigner, Vec<u8>) {
-        let signer = ChunkSigner::new(
+    fn aws_example() -> (ChunkVerifier, Vec<u8>) {
+        let signer = ChunkVerifier::new(
             "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",
             "20130524T000000Z",
             "20130524/us-east-1/s3/aws4_request",
@@ -319,12 +322,12 @@ mod tests {
     #[test]
     fn changed_byte_is_detected() {
         let (_, body) = aws_example();
-        for at in [100, 65_536 + 150, body.len() - 10] {
+        for offset in [100, 65_536 + 150, body.len() - 10] {
             let (signer, mut body) = aws_example();
-            body[at] ^= 1;
+            body[offset] ^= 1;
             assert!(
                 decode(Decoder::new(Some(signer), false), &body, &[]).is_err(),
-                "{at}"
+                "{offset}"
             );
         }
     }
@@ -332,12 +335,12 @@ mod tests {
     #[test]
     fn missing_signature_or_final_chunk_is_detected() {
         let (signer, body) = aws_example();
-        let cut = decode(
+        let truncated = decode(
             Decoder::new(Some(signer), false),
             &body[..body.len() - 90],
             &[],
         );
-        assert_eq!(cut, Err(FramingError::Truncated));
+        assert_eq!(truncated, Err(FramingError::Truncated));
         let (signer, _) = aws_example();
         let unsigned = decode(
             Decoder::new(Some(signer), false),
@@ -360,7 +363,7 @@ mod tests {
         let secret = "secret";
         let (date, scope) = ("20261123T000000Z", "20261123/r/s3/aws4_request");
         let body = |tamper: bool| {
-            let signer = ChunkSigner::new(secret, date, scope, "00");
+            let signer = ChunkVerifier::new(secret, date, scope, "00");
             let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
             let empty = sha256_hex(b"");
             let chunk = |previous: &str, data: &[u8]| {
@@ -380,7 +383,7 @@ mod tests {
                 "3;chunk-signature={first}\r\nabc\r\n0;chunk-signature={last}\r\nx-amz-checksum-crc32:{value}\r\nx-amz-trailer-signature:{trailer}\r\n\r\n"
             )
         };
-        let decoder = || Decoder::new(Some(ChunkSigner::new(secret, date, scope, "00")), true);
+        let decoder = || Decoder::new(Some(ChunkVerifier::new(secret, date, scope, "00")), true);
         let (data, trailers) = decode(decoder(), body(false).as_bytes(), &[]).unwrap();
         assert_eq!(data, b"abc");
         assert_eq!(

@@ -16,7 +16,7 @@ use tenfour_types::{Checksum, ChecksumKind};
 /// Prefix of checksum headers.
 const PREFIX: &str = "x-amz-checksum-";
 /// Suffixes of headers that have the prefix but carry no checksum.
-const SETTINGS: [&str; 3] = ["algorithm", "mode", "type"];
+const NON_CHECKSUM_SUFFIXES: [&str; 3] = ["algorithm", "mode", "type"];
 
 /// The digests that a body must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -50,23 +50,26 @@ impl Kind {
     fn bytes(self) -> usize {
         match self {
             Self::Stored(kind) => kind.bytes(),
-            Self::Transient(kind) => kind.bytes(),
+            Self::Transient(kind) => kind.digest_len(),
         }
     }
 }
 
 impl ExpectedDigests {
     pub fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
-        let (given, trailer, named) = (
+        let (header_checksum, trailer, sdk_algorithm) = (
             checksum_header(headers)?,
             trailer(headers)?,
-            named_algorithm(headers)?,
+            parse_sdk_algorithm(headers)?,
         );
-        if given.is_some() && trailer.is_some() {
+        if header_checksum.is_some() && trailer.is_some() {
             return Err(multiple_checksums_error());
         }
-        match (named, given.as_ref().map(|(kind, _)| *kind).or(trailer)) {
-            (Some(named), Some(kind)) if named != kind => {
+        match (
+            sdk_algorithm,
+            header_checksum.as_ref().map(|(kind, _)| *kind).or(trailer),
+        ) {
+            (Some(sdk_algorithm), Some(kind)) if sdk_algorithm != kind => {
                 return Err(invalid(
                     "Value for x-amz-sdk-checksum-algorithm header does not match the algorithm \
                      of the checksum provided.",
@@ -84,7 +87,7 @@ impl ExpectedDigests {
             md5: md5(headers)?,
             ..Self::default()
         };
-        match given {
+        match header_checksum {
             Some((Kind::Stored(kind), value)) => {
                 expected.checksum = Some(Checksum {
                     kind,
@@ -107,7 +110,7 @@ impl ExpectedDigests {
             }
             None => {}
         }
-        if let Some(Kind::Stored(kind)) = named {
+        if let Some(Kind::Stored(kind)) = sdk_algorithm {
             expected.algorithm = Some(kind);
         }
         Ok(expected)
@@ -186,7 +189,7 @@ fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
     let prefixed = headers
         .iter()
         .filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
-    prefixed.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
+    prefixed.filter(|(kind, value)| !NON_CHECKSUM_SUFFIXES.contains(kind) && !value.is_empty())
 }
 
 fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejection> {
@@ -213,11 +216,11 @@ fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejec
     Ok(Some((kind, value)))
 }
 
-fn decode(text: &[u8], bytes: usize) -> Option<Vec<u8>> {
+fn decode(text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
     STANDARD
         .decode(text)
         .ok()
-        .filter(|value| value.len() == bytes)
+        .filter(|value| value.len() == expected_len)
 }
 
 /// Parses a base64 checksum.
@@ -257,7 +260,7 @@ fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
     }
 }
 
-fn named_algorithm(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
+fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
     let Some(value) = headers
         .get("x-amz-sdk-checksum-algorithm")
         .filter(|value| !value.is_empty())
@@ -277,7 +280,7 @@ pub fn trailer_checksum(
     kind: ChecksumKind,
     trailers: &[(String, String)],
 ) -> Result<Checksum, SourceError> {
-    let value = trailing(header(kind), name(kind), kind.bytes(), trailers)?;
+    let value = parse_trailer_value(header(kind), name(kind), kind.bytes(), trailers)?;
     Ok(Checksum {
         kind,
         value,
@@ -290,15 +293,15 @@ pub fn transient_trailer_checksum(
     kind: TransientKind,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
-    trailing(
+    parse_trailer_value(
         &format!("{PREFIX}{}", kind.name()),
         kind.name(),
-        kind.bytes(),
+        kind.digest_len(),
         trailers,
     )
 }
 
-fn trailing(
+fn parse_trailer_value(
     header: &str,
     name: &str,
     bytes: usize,
@@ -306,7 +309,7 @@ fn trailing(
 ) -> Result<Vec<u8>, SourceError> {
     let value = trailers
         .iter()
-        .find(|(known, _)| known == header)
+        .find(|(trailer_name, _)| trailer_name == header)
         .map(|(_, value)| value);
     let value = value.ok_or_else(|| {
         SourceError::Malformed(format!("the declared trailer {header} is missing"))
@@ -329,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn one_checksum_at_most() {
+    fn multiple_checksums_are_rejected() {
         assert_eq!(parse_headers(&[]).unwrap(), ExpectedDigests::default());
         assert_eq!(
             parse_headers(&[("x-amz-checksum-crc32", "AAAAAA==")])
@@ -337,21 +340,27 @@ mod tests {
                 .kind(),
             Some(ChecksumKind::Crc32)
         );
-        let two = [
+        let two_headers = [
             ("x-amz-checksum-crc32", "AAAAAA=="),
             ("x-amz-checksum-crc32c", "AAAAAA=="),
         ];
-        assert_eq!(parse_headers(&two).unwrap_err(), "InvalidRequest");
-        let both = [
+        assert_eq!(parse_headers(&two_headers).unwrap_err(), "InvalidRequest");
+        let header_and_trailer = [
             ("x-amz-checksum-crc32", "AAAAAA=="),
             ("x-amz-trailer", "x-amz-checksum-crc32"),
         ];
-        assert_eq!(parse_headers(&both).unwrap_err(), "InvalidRequest");
-        let differing = [
+        assert_eq!(
+            parse_headers(&header_and_trailer).unwrap_err(),
+            "InvalidRequest"
+        );
+        let mismatched_algorithm = [
             ("x-amz-checksum-crc32", "AAAAAA=="),
             ("x-amz-sdk-checksum-algorithm", "SHA1"),
         ];
-        assert_eq!(parse_headers(&differing).unwrap_err(), "InvalidRequest");
+        assert_eq!(
+            parse_headers(&mismatched_algorithm).unwrap_err(),
+            "InvalidRequest"
+        );
     }
 
     #[test]
@@ -409,10 +418,10 @@ mod tests {
                 (None, Some(checksum))
             );
         }
-        let trailing = parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
-        assert!(trailing.awaits_trailer());
+        let with_trailer = parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
+        assert!(with_trailer.awaits_trailer());
         assert_eq!(
-            trailing.transient,
+            with_trailer.transient,
             Some(TransientChecksum {
                 kind: TransientKind::Xxhash128,
                 value: None

@@ -15,8 +15,8 @@ pub struct FileScanner {
     /// CRLF, two hyphens and the boundary.
     delimiter: Vec<u8>,
     /// Bytes that may be the start of the delimiter.
-    held: Vec<u8>,
-    released: u64,
+    pending: Vec<u8>,
+    emitted_bytes: u64,
     is_complete: bool,
 }
 
@@ -25,8 +25,8 @@ impl FileScanner {
     pub fn new(boundary: &[u8]) -> Self {
         Self {
             delimiter: [b"\r\n", boundary].concat(),
-            held: Vec::new(),
-            released: 0,
+            pending: Vec::new(),
+            emitted_bytes: 0,
             is_complete: false,
         }
     }
@@ -37,11 +37,11 @@ impl FileScanner {
         if self.is_complete {
             return Bytes::new();
         }
-        let mut bytes = [&self.held, data].concat();
-        let length = self.delimiter.len();
-        let is_end = |at: &usize| {
+        let mut bytes = [&self.pending, data].concat();
+        let delimiter_len = self.delimiter.len();
+        let is_end = |offset: &usize| {
             matches!(
-                bytes.get(at + length..at + length + SUFFIX_BYTES),
+                bytes.get(offset + delimiter_len..offset + delimiter_len + SUFFIX_BYTES),
                 Some(b"--" | b"\r\n")
             )
         };
@@ -49,22 +49,26 @@ impl FileScanner {
         self.is_complete = end.is_some();
         match end {
             Some(end) => bytes.truncate(end),
-            None => self.held = bytes.split_off(bytes.len().saturating_sub(length + SUFFIX_BYTES)),
+            None => {
+                self.pending =
+                    bytes.split_off(bytes.len().saturating_sub(delimiter_len + SUFFIX_BYTES))
+            }
         }
-        self.released += bytes.len() as u64;
+        self.emitted_bytes += bytes.len() as u64;
         bytes.into()
     }
 
     /// The size of the file, once its end was found.
     pub fn size(&self) -> Option<u64> {
-        self.is_complete.then_some(self.released)
+        self.is_complete.then_some(self.emitted_bytes)
     }
 
     /// An upper bound of the size, if the body has `unread` more bytes.
     pub fn size_max(&self, unread: u64) -> u64 {
-        let seen = self.released + self.held.len() as u64;
-        self.size()
-            .unwrap_or((seen + unread).saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64))
+        let received_bytes = self.emitted_bytes + self.pending.len() as u64;
+        self.size().unwrap_or(
+            (received_bytes + unread).saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64),
+        )
     }
 }
 

@@ -15,17 +15,17 @@ pub type IdleKey = (Instant, u64);
 /// Connections ordered by how long they have been idle.
 #[derive(Default)]
 pub struct IdleConnections {
-    next: u64,
+    next_sequence: u64,
     connections: BTreeMap<IdleKey, Arc<Notify>>,
 }
 
 impl IdleConnections {
     /// Adds a connection, which is notified when it is evicted.
-    pub fn insert(&mut self, since: Instant, connection: Arc<Notify>) -> IdleKey {
-        self.next += 1;
-        let since = (since, self.next);
-        self.connections.insert(since, connection);
-        since
+    pub fn insert(&mut self, idle_key: Instant, connection: Arc<Notify>) -> IdleKey {
+        self.next_sequence += 1;
+        let idle_key = (idle_key, self.next_sequence);
+        self.connections.insert(idle_key, connection);
+        idle_key
     }
 
     /// Removes a connection that is no longer idle.
@@ -35,8 +35,8 @@ impl IdleConnections {
 
     /// Removes and returns the longest idle connection, if any counts as idle yet.
     pub fn pop_longest_idle(&mut self) -> Option<Arc<Notify>> {
-        let longest = self.connections.first_entry()?;
-        (longest.key().0 <= Instant::now()).then(|| longest.remove())
+        let longest_idle = self.connections.first_entry()?;
+        (longest_idle.key().0 <= Instant::now()).then(|| longest_idle.remove())
     }
 
     #[cfg(test)]

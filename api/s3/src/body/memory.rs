@@ -18,7 +18,7 @@ const SHORTAGE_AFTER: Duration = Duration::from_millis(500);
 /// Memory shared by all buffered bodies.
 #[derive(Clone)]
 pub struct MemoryBudget {
-    free: Arc<Semaphore>,
+    semaphore: Arc<Semaphore>,
     acquire_timeout: Duration,
     shortage: Shortage,
 }
@@ -26,7 +26,7 @@ pub struct MemoryBudget {
 impl MemoryBudget {
     pub fn new(bytes: u64) -> Self {
         Self {
-            free: Arc::new(Semaphore::new(
+            semaphore: Arc::new(Semaphore::new(
                 usize::try_from(bytes / UNIT_BYTES).unwrap_or(0),
             )),
             acquire_timeout: ACQUIRE_TIMEOUT.scaled(),
@@ -49,17 +49,20 @@ impl MemoryBudget {
 
     #[cfg(test)]
     pub fn free_bytes(&self) -> u64 {
-        self.free.available_permits() as u64 * UNIT_BYTES
+        self.semaphore.available_permits() as u64 * UNIT_BYTES
     }
 
     /// Reserves memory for a body, or returns `None` on timeout.
     pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).ok()?;
-        let acquiring = self.shortage.track_wait(
+        let acquire_future = self.shortage.track_wait(
             SHORTAGE_AFTER.scaled(),
-            self.free.clone().acquire_many_owned(units),
+            self.semaphore.clone().acquire_many_owned(units),
         );
-        timeout(self.acquire_timeout, acquiring).await.ok()?.ok()
+        timeout(self.acquire_timeout, acquire_future)
+            .await
+            .ok()?
+            .ok()
     }
 }
 

@@ -5,7 +5,7 @@
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every
 //! signature, digest and checksum in the request matched, and the body ended where expected.
 
-use super::chunk_signer::{ChunkSigner, Seed};
+use super::chunk_signer::{ChunkVerifier, Seed};
 use super::chunked::{Decoder, FramingError, Step};
 use super::expected::{ExpectedDigests, trailer_checksum, transient_trailer_checksum};
 use super::form_file::FileScanner;
@@ -18,8 +18,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use tenfour_ops::checksum::{Hashers, name};
 use tenfour_ops::pace::SlowClientGuard;
-use tenfour_ops::transfer::{ComputedDigests, Source, SourceError, Summary};
-use tenfour_ops::transient::TransientCheck;
+use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError};
+use tenfour_ops::transient::TransientVerifier;
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// Describes a body of object data.
@@ -99,7 +99,7 @@ impl RawBody {
             Framing::UnsignedChunks => Some(Decoder::new(None, false)),
             Framing::SignedChunks { trailers } => {
                 let seed = self.seed.as_ref()?;
-                let signer = ChunkSigner::new(secret_key, amz_date, &seed.scope, &seed.signature);
+                let signer = ChunkVerifier::new(secret_key, amz_date, &seed.scope, &seed.signature);
                 Some(Decoder::new(Some(signer), *trailers))
             }
         };
@@ -114,7 +114,7 @@ impl RawBody {
 /// The body of a browser form, starting at the first byte of its file.
 pub struct FormFile {
     /// File data that `scanner` has already returned.
-    pub first: Bytes,
+    pub initial_data: Bytes,
     /// Finds the end of the file.
     pub scanner: FileScanner,
     /// The unread remainder of the body.
@@ -132,19 +132,19 @@ impl BodySource<Incoming> {
         stored_kinds: &[ChecksumKind],
     ) -> Self {
         let FormFile {
-            first,
+            initial_data: first,
             scanner,
             body,
             progress,
         } = file;
         let size = scanner.size_max(body.size_hint().lower()).min(*sizes.end());
-        let ended = body.is_end_stream();
+        let is_eof = body.is_end_stream();
         let source = Self::new(body, size, None, None, expected, stored_kinds);
         Self {
             frame: first,
             scanner: Some(scanner),
             size_min: *sizes.start(),
-            ended,
+            is_eof,
             progress,
             ..source
         }
@@ -161,12 +161,12 @@ pub struct BodySource<B> {
     /// Set for form uploads. `size` is an upper bound until the scanner finds the end of the file.
     scanner: Option<FileScanner>,
     size_min: u64,
-    ended: bool,
+    is_eof: bool,
     progress: BodyProgress,
-    pace: SlowClientGuard,
+    slow_client_guard: SlowClientGuard,
     expected: ExpectedDigests,
     hashers: Option<Hashers>,
-    transient: Option<TransientCheck>,
+    transient: Option<TransientVerifier>,
     sha256: Option<(DigestContext, [u8; 32])>,
 }
 
@@ -195,10 +195,10 @@ where
             framing,
             scanner: None,
             size_min: 0,
-            ended: false,
+            is_eof: false,
             progress: BodyProgress::default(),
-            pace: SlowClientGuard::for_object(),
-            transient: expected.transient.clone().map(TransientCheck::new),
+            slow_client_guard: SlowClientGuard::for_object(),
+            transient: expected.transient.clone().map(TransientVerifier::new),
             expected,
             hashers: Some(Hashers::new(kinds)),
             sha256: sha256.map(|expected| (DigestContext::new(&SHA256), expected)),
@@ -207,18 +207,18 @@ where
 
     /// Waits for data, and returns the number of data bytes at the front of `frame`. Returns 0 only
     /// at the end of the body.
-    async fn data(&mut self) -> Result<usize, SourceError> {
+    async fn wait_for_data(&mut self) -> Result<usize, SourceError> {
         loop {
-            let ready = match &mut self.framing {
+            let available = match &mut self.framing {
                 None => self.frame.len(),
                 Some(decoder) => match decoder.step(&mut self.frame).map_err(framing_error)? {
-                    Step::Data(ready) => ready,
+                    Step::Data(available) => available,
                     Step::NeedInput => 0,
                     Step::End => return Ok(0),
                 },
             };
-            if ready > 0 || self.ended {
-                return Ok(ready);
+            if available > 0 || self.is_eof {
+                return Ok(available);
             }
             self.next_frame().await?;
         }
@@ -227,11 +227,15 @@ where
     async fn next_frame(&mut self) -> Result<(), SourceError> {
         let body = &mut self.body;
         let frame = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
-        let frame = self.pace.wait(self.progress.next(frame)).await.flatten();
+        let frame = self
+            .slow_client_guard
+            .wait(self.progress.unless_evicted(frame))
+            .await
+            .flatten();
         match frame.ok_or(SourceError::TimedOut)? {
             Some(Ok(frame)) => {
                 if let Ok(data) = frame.into_data() {
-                    self.pace.received(data.len());
+                    self.slow_client_guard.record_received(data.len());
                     self.frame = data;
                     if let Some(scanner) = &mut self.scanner {
                         self.frame = scanner.push(&self.frame);
@@ -242,7 +246,7 @@ where
             }
             Some(Err(_)) => Err(SourceError::Truncated),
             None => {
-                self.ended = true;
+                self.is_eof = true;
                 self.progress.mark_drained();
                 self.framing
                     .as_mut()
@@ -252,13 +256,13 @@ where
         }
     }
 
-    fn verify_hashes(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+    fn verify_hashes(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         let hashers = self
             .hashers
             .take()
             .ok_or_else(|| SourceError::Malformed("the body was already finished".into()))?;
-        let checksums = hashers.finish(&digested);
-        if self.expected.md5.is_some() && self.expected.md5 != digested.md5 {
+        let checksums = hashers.finish(&digests);
+        if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some((sha256, expected)) = self.sha256.take()
@@ -267,7 +271,7 @@ where
             return Err(SourceError::SignatureMismatch);
         }
         if let Some(declared) = &self.expected.checksum {
-            compare(declared, &checksums)?;
+            verify_checksum(declared, &checksums)?;
         }
         let trailers = self
             .framing
@@ -275,19 +279,19 @@ where
             .map(Decoder::trailers)
             .unwrap_or_default();
         if let Some(kind) = self.expected.trailer {
-            compare(&trailer_checksum(kind, trailers)?, &checksums)?;
+            verify_checksum(&trailer_checksum(kind, trailers)?, &checksums)?;
         }
         if let Some(check) = self.transient.take() {
             check.finish(|kind| transient_trailer_checksum(kind, trailers))?;
         }
-        Ok(Summary {
-            etag: digested.etag,
+        Ok(BodySummary {
+            etag: digests.etag,
             checksums,
         })
     }
 }
 
-fn compare(declared: &Checksum, computed: &[Checksum]) -> Result<(), SourceError> {
+fn verify_checksum(declared: &Checksum, computed: &[Checksum]) -> Result<(), SourceError> {
     if computed.iter().any(|computed| computed == declared) {
         return Ok(());
     }
@@ -319,26 +323,26 @@ where
 
     async fn ready(&mut self) -> Result<(), SourceError> {
         if self.bytes_read < self.size {
-            self.data().await?;
+            self.wait_for_data().await?;
         }
         Ok(())
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        let left = self.size - self.bytes_read;
-        if left == 0 {
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
+        let remaining = self.size - self.bytes_read;
+        if remaining == 0 {
             return Ok(0);
         }
-        let ready = self.data().await?;
-        if ready == 0 {
+        let available = self.wait_for_data().await?;
+        if available == 0 {
             return Err(SourceError::Truncated);
         }
-        if ready as u64 > left {
+        if available as u64 > remaining {
             return Err(SourceError::TooLong);
         }
-        let taken = self.frame.split_to(ready.min(into.len()));
-        let (filled, _) = into.split_at_mut(taken.len());
-        filled.copy_from_slice(&taken);
+        let chunk = self.frame.split_to(available.min(buffer.len()));
+        let (filled, _) = buffer.split_at_mut(chunk.len());
+        filled.copy_from_slice(&chunk);
         if let Some(decoder) = &mut self.framing {
             decoder.consume(filled).map_err(framing_error)?;
         }
@@ -363,11 +367,11 @@ where
         self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        if self.data().await? > 0 {
+        if self.wait_for_data().await? > 0 {
             return Err(SourceError::TooLong);
         }
         if !self.is_size_exact() {
@@ -378,7 +382,7 @@ where
         if self.size < self.size_min {
             return Err(SourceError::Truncated);
         }
-        self.verify_hashes(digested)
+        self.verify_hashes(digests)
     }
 }
 
@@ -402,9 +406,9 @@ mod tests {
         parts: Some(1),
     };
 
-    type Part = Result<Frame<Bytes>, std::io::Error>;
+    type FrameResult = Result<Frame<Bytes>, std::io::Error>;
 
-    fn body(parts: &[&str]) -> StreamBody<futures::stream::Iter<std::vec::IntoIter<Part>>> {
+    fn body(parts: &[&str]) -> StreamBody<futures::stream::Iter<std::vec::IntoIter<FrameResult>>> {
         let frames = parts
             .iter()
             .map(|part| Ok(Frame::data(Bytes::copy_from_slice(part.as_bytes()))))
@@ -414,23 +418,23 @@ mod tests {
 
     async fn drain<B: Body<Data = Bytes> + Unpin + Send>(
         mut source: BodySource<B>,
-    ) -> Result<(Vec<u8>, Summary), SourceError> {
-        let (mut all, mut buffer) = (Vec::new(), [0; 4]);
+    ) -> Result<(Vec<u8>, BodySummary), SourceError> {
+        let (mut data, mut buffer) = (Vec::new(), [0; 4]);
         loop {
             match source.read(&mut buffer).await? {
                 0 => break,
-                read => all.extend_from_slice(&buffer[..read]),
+                read => data.extend_from_slice(&buffer[..read]),
             }
         }
-        let md5 = Some(<md5::Md5 as md5::Digest>::digest(&all).into());
+        let md5 = Some(<md5::Md5 as md5::Digest>::digest(&data).into());
         let summary = source
             .finish(ComputedDigests {
                 etag: ETAG,
                 md5,
-                crc64: Some(tenfour_erasure::crc64(&all)),
+                crc64: Some(tenfour_erasure::crc64(&data)),
             })
             .await?;
-        Ok((all, summary))
+        Ok((data, summary))
     }
 
     fn expected(headers: &[(&'static str, &str)]) -> ExpectedDigests {
@@ -512,7 +516,7 @@ mod tests {
         }
         for kind in TransientKind::ALL {
             let header: &'static str = format!("x-amz-checksum-{}", kind.name()).leak();
-            let value = STANDARD.encode(vec![0; kind.bytes()]);
+            let value = STANDARD.encode(vec![0; kind.digest_len()]);
             let mismatch = run(&["hello"], 5, None, &[(header, &value)]).await;
             assert_eq!(
                 mismatch.unwrap_err(),
@@ -522,7 +526,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_trailing_checksum_is_verified() {
+    async fn trailing_checksum_is_verified() {
         let run = |trailer: &str, announced: &str| {
             let text = format!("5\r\nhello\r\n6\r\n world\r\n0\r\n{trailer}\r\n\r\n");
             let declared = expected(&[("x-amz-trailer", announced)]);
@@ -608,9 +612,9 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_client_times_out() {
-        let endless = StreamBody::new(futures::stream::pending::<Part>());
-        let mut source = BodySource::new(Box::pin(endless), 5, None, None, expected(&[]), &[]);
-        source.pace = SlowClientGuard::new(Duration::from_millis(5), Duration::ZERO);
+        let stalled_body = StreamBody::new(futures::stream::pending::<FrameResult>());
+        let mut source = BodySource::new(Box::pin(stalled_body), 5, None, None, expected(&[]), &[]);
+        source.slow_client_guard = SlowClientGuard::new(Duration::from_millis(5), Duration::ZERO);
         assert_eq!(drain(source).await.unwrap_err(), SourceError::TimedOut);
     }
 
@@ -618,19 +622,19 @@ mod tests {
     async fn idle_sender_is_evicted_for_waiting_client() {
         let limiter = ConnectionLimiter::without_grace(1);
         let permit = limiter.acquire().await;
-        let endless = StreamBody::new(futures::stream::pending::<Part>());
-        let mut source = BodySource::new(Box::pin(endless), 5, None, None, expected(&[]), &[]);
-        source.pace = SlowClientGuard::new(Duration::from_secs(3600), Duration::ZERO);
+        let stalled_body = StreamBody::new(futures::stream::pending::<FrameResult>());
+        let mut source = BodySource::new(Box::pin(stalled_body), 5, None, None, expected(&[]), &[]);
+        source.slow_client_guard = SlowClientGuard::new(Duration::from_secs(3600), Duration::ZERO);
         source.progress = permit.body_progress();
         let drained = async {
             let drained = drain(source).await;
             drop(permit);
             drained
         };
-        let both = futures::future::join(drained, limiter.acquire());
-        let (rejected, _permit) = timeout(Duration::from_secs(60), both)
+        let joined = futures::future::join(drained, limiter.acquire());
+        let (result, _permit) = timeout(Duration::from_secs(60), joined)
             .await
             .expect("the idle sender was not evicted");
-        assert_eq!(rejected.unwrap_err(), SourceError::TimedOut);
+        assert_eq!(result.unwrap_err(), SourceError::TimedOut);
     }
 }

@@ -31,14 +31,14 @@ impl BodyProgress {
         self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// Awaits `next`, or returns `None` if the client is evicted for being idle.
-    pub async fn next<T>(&self, next: impl Future<Output = T>) -> Option<T> {
+    /// Awaits `unless_evicted`, or returns `None` if the client is evicted for being idle.
+    pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let Some(idle_senders) = &self.idle_senders else {
-            return Some(next.await);
+            return Some(future.await);
         };
         tokio::select! {
             biased;
-            next = next => Some(next),
+            future = future => Some(future),
             () = idle_senders.wait_for_eviction() => None,
         }
     }

@@ -5,7 +5,7 @@
 
 mod rules;
 
-pub use rules::{CorsRules, DOCUMENT, check};
+pub use rules::{CorsRules, DOCUMENT, validate};
 
 use crate::errors::{self, Rejection, custom};
 use crate::request::host;
@@ -43,7 +43,7 @@ const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 pub struct Cors {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
-    refreshed: Mutex<Option<Instant>>,
+    last_refresh_at: Mutex<Option<Instant>>,
     domain: Option<String>,
 }
 
@@ -61,7 +61,7 @@ impl Cors {
         Self {
             backend,
             refresher,
-            refreshed: Mutex::default(),
+            last_refresh_at: Mutex::default(),
             domain: domain.cloned(),
         }
     }
@@ -90,7 +90,7 @@ impl Cors {
         let Some((bucket, _)) = target else {
             return Err(not_enabled());
         };
-        let reply = |rules: Option<Arc<CorsRules>>| {
+        let build_response = |rules: Option<Arc<CorsRules>>| {
             let rules = rules.ok_or_else(not_enabled)?;
             let rule = rules.find(origin.to_str().unwrap_or_default(), method, &requested);
             let mut response = HttpResponse::new(Body::empty());
@@ -106,23 +106,23 @@ impl Cors {
             Ok(response)
         };
         let is_fresh = self
-            .refreshed
+            .last_refresh_at
             .lock()
-            .is_some_and(|at| at.elapsed() < RULES_MAX_AGE);
-        let cached = reply(self.rules(&bucket));
-        if is_fresh && cached.is_ok() {
-            return cached;
+            .is_some_and(|refreshed_at| refreshed_at.elapsed() < RULES_MAX_AGE);
+        let cached_response = build_response(self.rules(&bucket));
+        if is_fresh && cached_response.is_ok() {
+            return cached_response;
         }
         // The rules may have just changed.
-        let started = Instant::now();
-        match self.refresher.refreshed().await {
+        let started_at = Instant::now();
+        match self.refresher.refresh().await {
             Ok(_) => {
-                *self.refreshed.lock() = Some(started);
-                reply(self.rules(&bucket))
+                *self.last_refresh_at.lock() = Some(started_at);
+                build_response(self.rules(&bucket))
             }
             // Fall back to the cached rules. This is safe, because the actual request is still
             // authorized.
-            Err(error) => cached.map_err(|_| error.into()),
+            Err(error) => cached_response.map_err(|_| error.into()),
         }
     }
 
@@ -173,7 +173,7 @@ fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> 
 
 /// Returns the header names in `Access-Control-Request-Headers`, in lower case.
 fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
-    let mut all = Vec::new();
+    let mut header_names = Vec::new();
     for value in headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
         let text = value.to_str().map_err(|_| {
             errors::rejection(
@@ -185,12 +185,12 @@ fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
             .split(',')
             .map(str::trim)
             .filter(|name| !name.is_empty());
-        all.extend(names.map(str::to_ascii_lowercase));
-        if all.len() > HEADERS_MAX {
+        header_names.extend(names.map(str::to_ascii_lowercase));
+        if header_names.len() > HEADERS_MAX {
             return Err(not_allowed());
         }
     }
-    Ok(all)
+    Ok(header_names)
 }
 
 fn not_enabled() -> Rejection {

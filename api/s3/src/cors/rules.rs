@@ -69,7 +69,9 @@ impl CorsRules {
                     .iter()
                     .any(|pattern| wildcard_matches(pattern, name))
             };
-            let is_match = allowed_methods.iter().any(|known| known == method)
+            let is_match = allowed_methods
+                .iter()
+                .any(|allowed_method| allowed_method == method)
                 && headers.iter().all(is_allowed);
             is_match.then_some(RuleMatch {
                 rule,
@@ -135,17 +137,17 @@ impl RuleMatch<'_> {
 /// Whether `text` matches `pattern`, which may contain one `*` wildcard.
 fn wildcard_matches(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
-        Some((first, last)) => {
-            text.len() >= first.len() + last.len()
-                && text.starts_with(first)
-                && text.ends_with(last)
+        Some((prefix, suffix)) => {
+            text.len() >= prefix.len() + suffix.len()
+                && text.starts_with(prefix)
+                && text.ends_with(suffix)
         }
         None => pattern == text,
     }
 }
 
 /// Validates a CORS configuration as S3 does.
-pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
+pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
     let malformed = || {
         let text = "The XML you provided was not well-formed or did not validate against our published \
              schema";
@@ -182,7 +184,7 @@ pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
             ));
         }
         let headers = rule.allowed_headers.as_deref().unwrap_or_default();
-        for (what, patterns) in [
+        for (element, patterns) in [
             ("AllowedOrigin", &rule.allowed_origins[..]),
             ("AllowedHeader", headers),
         ] {
@@ -191,7 +193,7 @@ pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
                 .find(|pattern| pattern.matches('*').count() > 1)
             {
                 return invalid(format!(
-                    "{what} \"{pattern}\" can not have more than one wildcard."
+                    "{element} \"{pattern}\" can not have more than one wildcard."
                 ));
             }
         }
@@ -300,12 +302,12 @@ mod tests {
 
     #[test]
     fn invalid_rules_are_rejected_like_s3() {
-        let rejected = |rules: Vec<CORSRule>| {
-            let error = check(&CORSConfiguration { cors_rules: rules }).err()?;
+        let validation_error = |rules: Vec<CORSRule>| {
+            let error = validate(&CORSConfiguration { cors_rules: rules }).err()?;
             Some((error.code().to_owned(), error.message().to_owned()))
         };
         assert_eq!(
-            rejected(vec![
+            validation_error(vec![
                 rule(
                     &["*"],
                     &["GET", "HEAD", "PUT", "POST", "DELETE"],
@@ -355,10 +357,10 @@ mod tests {
                 "255",
             ),
         ] {
-            let (found, message) = rejected(config).unwrap();
+            let (actual_code, message) = validation_error(config).unwrap();
             assert!(
-                found == code && message.contains(text),
-                "{found}: {message}"
+                actual_code == code && message.contains(text),
+                "{actual_code}: {message}"
             );
         }
     }

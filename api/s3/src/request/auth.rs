@@ -2,10 +2,10 @@
 
 pub mod conditions;
 
-use super::headers::{joined, refuse_unsupported};
+use super::headers::{joined_values, refuse_unsupported};
 use super::subresource::reject_unknown_subresource;
 use super::{host, normalize};
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::query::Query;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3ErrorCode, S3Result};
@@ -26,7 +26,7 @@ pub struct AccessCheck {
 }
 
 /// A request's operation, and the object within its bucket.
-struct Target<'a> {
+struct AccessTarget<'a> {
     operation: &'a str,
     key: Option<ObjectKey>,
     version: Option<VersionRef>,
@@ -42,29 +42,29 @@ impl AccessCheck {
     }
 
     /// Authorizes with the cached configuration, refreshing it if that denies access.
-    async fn decide_with_refresh(
+    async fn authorize_with_refresh(
         &self,
         access: AccessRequest,
-        target: &Target<'_>,
+        target: &AccessTarget<'_>,
     ) -> Result<AccessRequest, OpError> {
         if !access.requester().is_anonymous() {
-            return self.decide(access, target).await;
+            return self.authorize(access, target).await;
         }
-        match self.decide(access.clone(), target).await {
+        match self.authorize(access.clone(), target).await {
             Ok(access) => Ok(access),
             // Anonymous clients can cause any number of denials, so they share one coalesced
             // refresh.
             Err(_) => {
-                self.refresher.refreshed().await?;
-                self.decide(access, target).await
+                self.refresher.refresh().await?;
+                self.authorize(access, target).await
             }
         }
     }
 
-    async fn decide(
+    async fn authorize(
         &self,
         access: AccessRequest,
-        target: &Target<'_>,
+        target: &AccessTarget<'_>,
     ) -> Result<AccessRequest, OpError> {
         LookupAccess(&access).resolve_bucket(&*self.backend).await?;
         if actions::is_authorized_after_body(target.operation) {
@@ -81,20 +81,23 @@ impl S3Access for AccessCheck {
         self.key_usage.record(&requester, "s3");
         // Use the headers as the client sent them: some that are stored with the object are hidden
         // from the library.
-        let sent = normalize::sent(context.extensions_mut());
+        let original_headers = normalize::cloned_original_headers(context.extensions_mut());
         let operation = context.s3_op().name();
-        refuse_unsupported(context.headers()).map_err(s3)?;
-        host::check_list_buckets(operation, context.headers(), context.uri()).map_err(s3)?;
-        reject_unknown_subresource(operation, context.uri().query()).map_err(s3)?;
+        refuse_unsupported(context.headers()).map_err(to_s3_error)?;
+        host::check_list_buckets(operation, context.headers(), context.uri())
+            .map_err(to_s3_error)?;
+        reject_unknown_subresource(operation, context.uri().query()).map_err(to_s3_error)?;
         let Some(bucket) = context.s3_path().get_bucket_name() else {
             return Ok(());
         };
         if operation == "CreateBucket" {
             return Ok(());
         }
-        let bucket = bucket_name(bucket).map_err(s3)?;
-        let headers = sent.as_ref().unwrap_or_else(|| context.headers());
-        let header = |name: &str| joined(headers, name);
+        let bucket = bucket_name(bucket).map_err(to_s3_error)?;
+        let headers = original_headers
+            .as_ref()
+            .unwrap_or_else(|| context.headers());
+        let header = |name: &str| joined_values(headers, name);
         let access =
             requester.access_request(bucket, header("x-amz-expected-bucket-owner").as_deref());
         let query = Query::parse(context.uri().query());
@@ -116,24 +119,24 @@ impl S3Access for AccessCheck {
             None => access,
         };
         let access = match (key, parameter("uploadId")) {
-            (Some(key), Some(id)) if actions::is_upload_operation(operation) => {
-                upload::with_upload_context(&*self.backend, access, key, &id).await
+            (Some(key), Some(upload_id)) if actions::is_upload_operation(operation) => {
+                upload::with_upload_context(&*self.backend, access, key, &upload_id).await
             }
             _ => access,
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
         let version = version.and_then(|version| version.parse().ok());
         let access = self
-            .decide_with_refresh(
+            .authorize_with_refresh(
                 access,
-                &Target {
+                &AccessTarget {
                     operation,
                     key,
                     version,
                 },
             )
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         context.extensions_mut().insert(access);
         Ok(())
     }
@@ -142,9 +145,9 @@ impl S3Access for AccessCheck {
 /// Returns the requester, from the signature that the library verified either now or before the
 /// request was rewritten.
 fn requester(context: &mut S3AccessContext<'_>) -> Requester {
-    let signer = context
-        .credentials()
-        .map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
+    let signer = context.credentials().map(|credentials| {
+        Requester::new(&credentials.access_key, credentials.secret_key.expose())
+    });
     let extensions = context.extensions_mut();
     let requester = signer
         .or_else(|| extensions.get().cloned())

@@ -7,7 +7,7 @@
 //! The secret of temporary credentials is derived from their access key, and is useless without
 //! their token ([`super::session`]).
 
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError};
 
 /// Gives the S3 library the secret keys of users.
-pub struct Users {
+pub struct SecretKeyProvider {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
 }
 
-impl Users {
+impl SecretKeyProvider {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self {
             refresher: ConfigRefresher::new(backend.clone()),
@@ -32,12 +32,12 @@ impl Users {
 
     /// Returns the latest configuration. Concurrent callers share one refresh, so this is safe for
     /// unauthenticated requests.
-    pub async fn refreshed(&self) -> Result<Arc<Config>, OpError> {
-        self.refresher.refreshed().await
+    pub async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
+        self.refresher.refresh().await
     }
 }
 
-fn secret(config: &Config, access_key: &str) -> Option<SecretKey> {
+fn lookup_secret_key(config: &Config, access_key: &str) -> Option<SecretKey> {
     match config.users.get(access_key) {
         Some(user) => user
             .enabled
@@ -50,15 +50,15 @@ fn secret(config: &Config, access_key: &str) -> Option<SecretKey> {
 }
 
 #[async_trait::async_trait]
-impl S3Auth for Users {
+impl S3Auth for SecretKeyProvider {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        if let Some(secret) = secret(&self.backend.config(), access_key) {
+        if let Some(secret) = lookup_secret_key(&self.backend.config(), access_key) {
             return Ok(secret);
         }
-        let config = self.refresher.refreshed().await.map_err(s3)?;
-        secret(&config, access_key).ok_or_else(|| {
+        let config = self.refresher.refresh().await.map_err(to_s3_error)?;
+        lookup_secret_key(&config, access_key).ok_or_else(|| {
             let text = "The AWS Access Key Id you provided does not exist in our records.";
-            s3(errors::rejection(S3ErrorCode::InvalidAccessKeyId, text))
+            to_s3_error(errors::rejection(S3ErrorCode::InvalidAccessKeyId, text))
         })
     }
 }

@@ -31,7 +31,7 @@ const FIELDS_MAX: usize = 100;
 /// RFC 2046 allows 72, including the leading hyphens.
 const BOUNDARY_BYTES_MAX: usize = 256;
 /// Placeholder for the file name in field values.
-const FILE_NAME: &str = "${filename}";
+const FILE_NAME_PLACEHOLDER: &str = "${filename}";
 
 /// The fields before the file, by lower-case name. If a field is repeated, the last value wins.
 pub type Fields = BTreeMap<String, String>;
@@ -56,7 +56,7 @@ impl PendingUpload {
 }
 
 /// The error for a body that is not a form.
-pub fn malformed() -> Rejection {
+pub fn malformed_form_error() -> Rejection {
     let text = "The body of your POST request is not well-formed multipart/form-data with a field named \
          'file'.";
     errors::rejection(S3ErrorCode::MalformedPOSTRequest, text)
@@ -68,17 +68,17 @@ pub async fn receive(
     progress: &BodyProgress,
     peer: &UnauthenticatedPeer,
 ) -> Result<FormUpload, Rejection> {
-    let (mut bytes, mut pace) = (Vec::new(), SlowClientGuard::for_object());
+    let (mut bytes, mut slow_client_guard) = (Vec::new(), SlowClientGuard::for_object());
     for read_limit in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
         while bytes.len() < read_limit && !body.is_end_stream() {
-            let frame = pace
-                .wait(progress.next(body.frame()))
+            let frame = slow_client_guard
+                .wait(progress.unless_evicted(body.frame()))
                 .await
                 .flatten()
                 .ok_or(SourceError::TimedOut)?;
             let frame = frame.and_then(Result::ok).ok_or(SourceError::Truncated)?;
             let data = frame.into_data().unwrap_or_default();
-            pace.received(data.len());
+            slow_client_guard.record_received(data.len());
             peer.mark_active();
             bytes.extend_from_slice(&data);
         }
@@ -92,11 +92,11 @@ pub async fn receive(
         }) = Form::parse(&bytes)
         {
             let mut scanner = FileScanner::new(boundary);
-            let first = scanner.push(file);
+            let initial_data = scanner.push(file);
             return Ok(FormUpload {
                 fields,
                 file: FormFile {
-                    first,
+                    initial_data,
                     scanner,
                     body,
                     progress: progress.clone(),
@@ -104,7 +104,7 @@ pub async fn receive(
             });
         }
     }
-    Err(malformed())
+    Err(malformed_form_error())
 }
 
 /// Builds a placeholder request that s3s routes to PostObject, with `upload` in its extensions.
@@ -150,10 +150,10 @@ impl<'a> Form<'a> {
                 .filter_map(|line| line.split_once(':'));
             let (_, disposition) =
                 headers.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
-            let parameters = Parameters::parse(disposition)?;
+            let parameters = DispositionParameters::parse(disposition)?;
             let name = parameters.get("name")?.to_ascii_lowercase();
             if name == "file" {
-                let fields = with_file_name(fields, &parameters.file_name()?)?;
+                let fields = substitute_file_name(fields, &parameters.file_name()?)?;
                 return Some(Self {
                     boundary,
                     fields,
@@ -169,57 +169,57 @@ impl<'a> Form<'a> {
 }
 
 /// Substitutes `${filename}` in all fields. Returns `None` if the result would be too large.
-fn with_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
+fn substitute_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
     let count: usize = fields
         .values()
-        .map(|value| value.matches(FILE_NAME).count())
+        .map(|value| value.matches(FILE_NAME_PLACEHOLDER).count())
         .sum();
     if count * file_name.len() > FIELDS_BYTES_MAX {
         return None;
     }
     for value in fields.values_mut() {
-        *value = value.replace(FILE_NAME, file_name);
+        *value = value.replace(FILE_NAME_PLACEHOLDER, file_name);
     }
     Some(fields)
 }
 
 /// Splits `bytes` around the first occurrence of `at`.
-fn split<'a>(bytes: &'a [u8], at: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let found = memchr::memmem::find(bytes, at)?;
-    Some((&bytes[..found], &bytes[found + at.len()..]))
+fn split<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let offset = memchr::memmem::find(bytes, separator)?;
+    Some((&bytes[..offset], &bytes[offset + separator.len()..]))
 }
 
 /// The parameters of a `Content-Disposition: form-data` header.
-struct Parameters<'a>(Vec<(&'a str, String)>);
+struct DispositionParameters<'a>(Vec<(&'a str, String)>);
 
-impl<'a> Parameters<'a> {
+impl<'a> DispositionParameters<'a> {
     /// Parses `; name=value; name="value"`.
     fn parse(disposition: &'a str) -> Option<Self> {
         let (_, mut rest) = disposition.split_once(';')?;
-        let mut found = Vec::new();
+        let mut parameters = Vec::new();
         while !rest.trim().is_empty() {
             let (name, value) = rest.split_once('=')?;
-            let (value, after) = match value.strip_prefix('"') {
+            let (value, remainder) = match value.strip_prefix('"') {
                 Some(value) => parse_quoted(value)?,
                 None => {
-                    let (value, after) = value.split_at(value.find(';').unwrap_or(value.len()));
-                    (value.trim().to_owned(), after)
+                    let (value, remainder) = value.split_at(value.find(';').unwrap_or(value.len()));
+                    (value.trim().to_owned(), remainder)
                 }
             };
-            found.push((name.trim(), value));
-            let (gap, next) = after.split_once(';').unwrap_or((after, ""));
+            parameters.push((name.trim(), value));
+            let (gap, next) = remainder.split_once(';').unwrap_or((remainder, ""));
             if !gap.trim().is_empty() {
                 return None;
             }
             rest = next;
         }
-        Some(Self(found))
+        Some(Self(parameters))
     }
 
     fn get(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .find(|(parameter_name, _)| parameter_name.eq_ignore_ascii_case(name))
             .map(|(_, value)| value.as_str())
     }
 
@@ -303,14 +303,14 @@ mod tests {
             Form::parse(FORM.as_bytes()).unwrap().file,
             b"\r\n--\r\n--x--\r\n"
         );
-        for cut in 0..FORM.find("name=\"file\"").unwrap() {
-            assert_eq!(Form::parse(&FORM.as_bytes()[..cut]), None, "{cut}");
+        for length in 0..FORM.find("name=\"file\"").unwrap() {
+            assert_eq!(Form::parse(&FORM.as_bytes()[..length]), None, "{length}");
         }
         let long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
         assert_eq!(Form::parse(long_boundary.as_bytes()), None);
         let long_key = FORM
             .replace("c d.png", &"n".repeat(1000))
-            .replace("a/", &FILE_NAME.repeat(1000));
+            .replace("a/", &FILE_NAME_PLACEHOLDER.repeat(1000));
         assert_eq!(Form::parse(long_key.as_bytes()), None);
     }
 }

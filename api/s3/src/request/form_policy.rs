@@ -12,7 +12,7 @@ use tenfour_types::limits::PUT_BYTES_MAX;
 use time::OffsetDateTime;
 
 /// Fields that need no condition, by name and by prefix.
-const EXEMPT: [&str; 5] = [
+const EXEMPT_FIELDS: [&str; 5] = [
     "awsaccesskeyid",
     "policy",
     "signature",
@@ -32,16 +32,16 @@ enum Condition {
 
 /// Checks the fields of a form for `bucket` against its policy, if it has one. Returns the sizes
 /// that the file may have.
-pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
+pub fn enforce(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min, mut max) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else {
         return Ok(min..=max);
     };
     let (expiration, conditions) = parse(policy)?;
     if OffsetDateTime::now_utc() >= expiration {
-        return Err(denied("Policy expired."));
+        return Err(access_denied_error("Policy expired."));
     }
-    let mut covered = Vec::new();
+    let mut covered_fields = Vec::new();
     for condition in &conditions {
         match condition {
             Condition::Size(lower, upper) => (min, max) = (min.max(*lower), max.min(*upper)),
@@ -55,34 +55,36 @@ pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejec
                 } else {
                     fields.get(name).map_or("", String::as_str)
                 };
-                let holds = if *is_prefix {
+                let is_satisfied = if *is_prefix {
                     actual.starts_with(value.as_str())
                 } else {
                     actual == value
                 };
-                if !holds {
+                if !is_satisfied {
                     let condition = [
                         if *is_prefix { "starts-with" } else { "eq" },
                         &format!("${name}"),
                         value,
                     ];
-                    return Err(denied(&format!("Policy Condition failed: {condition:?}")));
+                    return Err(access_denied_error(&format!(
+                        "Policy Condition failed: {condition:?}"
+                    )));
                 }
-                covered.push(name);
+                covered_fields.push(name);
             }
         }
     }
     let is_exempt = |name: &str| {
-        EXEMPT.contains(&name)
+        EXEMPT_FIELDS.contains(&name)
             || EXEMPT_PREFIXES
                 .iter()
                 .any(|prefix| name.starts_with(prefix))
     };
     match fields
         .keys()
-        .find(|name| !is_exempt(name) && !covered.contains(name))
+        .find(|name| !is_exempt(name) && !covered_fields.contains(name))
     {
-        Some(name) => Err(denied(&format!("Extra input fields: {name}"))),
+        Some(name) => Err(access_denied_error(&format!("Extra input fields: {name}"))),
         None => Ok(min..=max),
     }
 }
@@ -91,32 +93,33 @@ fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
     let encoded: String = encoded.split_ascii_whitespace().collect();
     let json = STANDARD
         .decode(encoded)
-        .map_err(|_| malformed("Invalid base64 encoding."))?;
-    let policy: Value = serde_json::from_slice(&strict_json(&json))
-        .map_err(|error| malformed(&format!("Invalid JSON: {error}.")))?;
+        .map_err(|_| invalid_policy_error("Invalid base64 encoding."))?;
+    let policy: Value = serde_json::from_slice(&to_strict_json(&json))
+        .map_err(|error| invalid_policy_error(&format!("Invalid JSON: {error}.")))?;
     let expiration = policy
         .get("expiration")
         .and_then(Value::as_str)
         .and_then(dates::parse_iso);
-    let expiration =
-        expiration.ok_or_else(|| malformed("'expiration' must be a date in ISO 8601 format."))?;
+    let expiration = expiration
+        .ok_or_else(|| invalid_policy_error("'expiration' must be a date in ISO 8601 format."))?;
     let conditions = policy.get("conditions").and_then(Value::as_array);
     let conditions = conditions
-        .ok_or_else(|| malformed("'conditions' must be a list."))?
+        .ok_or_else(|| invalid_policy_error("'conditions' must be a list."))?
         .iter();
-    let parsed =
-        |raw| condition(raw).ok_or_else(|| malformed(&format!("Invalid condition: {raw}")));
+    let parse_entry = |raw| {
+        condition(raw).ok_or_else(|| invalid_policy_error(&format!("Invalid condition: {raw}")))
+    };
     Ok((
         expiration,
-        conditions.map(parsed).collect::<Result<_, _>>()?,
+        conditions.map(parse_entry).collect::<Result<_, _>>()?,
     ))
 }
 
 /// Converts a policy to strict JSON by removing S3's extensions: trailing commas and the `\$`
 /// escape.
-fn strict_json(json: &[u8]) -> Vec<u8> {
+fn to_strict_json(json: &[u8]) -> Vec<u8> {
     let mut strict = Vec::with_capacity(json.len());
-    let (mut is_string, mut rest) = (false, json);
+    let (mut in_string, mut rest) = (false, json);
     while let [byte, tail @ ..] = rest {
         rest = tail;
         match (*byte, tail) {
@@ -125,9 +128,9 @@ fn strict_json(json: &[u8]) -> Vec<u8> {
                 strict.extend([b'\\', *escaped]);
                 rest = tail;
             }
-            (b',', _) if !is_string && matches!(tail.trim_ascii_start(), [b']' | b'}', ..]) => {}
+            (b',', _) if !in_string && matches!(tail.trim_ascii_start(), [b']' | b'}', ..]) => {}
             (byte, _) => {
-                is_string ^= byte == b'"';
+                in_string ^= byte == b'"';
                 strict.push(byte);
             }
         }
@@ -154,7 +157,7 @@ fn condition(raw: &Value) -> Option<Condition> {
     match operator.as_str()?.to_ascii_lowercase().as_str() {
         "eq" => field(first.as_str()?, second, false),
         "starts-with" => field(first.as_str()?, second, true),
-        "content-length-range" => Some(Condition::Size(size(first)?, size(second)?)),
+        "content-length-range" => Some(Condition::Size(parse_size(first)?, parse_size(second)?)),
         _ => None,
     }
 }
@@ -168,19 +171,19 @@ fn text(value: &Value) -> Option<String> {
 }
 
 /// Parses a non-negative integer, which may be quoted or written as a float.
-fn size(value: &Value) -> Option<u64> {
+fn parse_size(value: &Value) -> Option<u64> {
     let number: f64 = text(value)?.trim().parse().ok()?;
     (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
 }
 
-fn malformed(reason: &str) -> Rejection {
+fn invalid_policy_error(reason: &str) -> Rejection {
     errors::rejection(
         S3ErrorCode::InvalidPolicyDocument,
         format!("Invalid Policy: {reason}"),
     )
 }
 
-fn denied(reason: &str) -> Rejection {
+fn access_denied_error(reason: &str) -> Rejection {
     errors::rejection(
         S3ErrorCode::AccessDenied,
         format!("Invalid according to Policy: {reason}"),

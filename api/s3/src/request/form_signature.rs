@@ -21,17 +21,17 @@ const AGE_MAX: Duration = Duration::days(7);
 /// time.
 pub async fn verify(
     fields: &Fields,
-    users: &impl S3Auth,
+    secret_provider: &impl S3Auth,
     rules: &RequestRules,
 ) -> Result<Requester, Rejection> {
     let has_any = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
     let is_v4 = has_any(&["x-amz-signature", "x-amz-credential"]);
     let (access_key, secret_key, is_valid) = if is_v4 {
         let signature =
-            hex::decode(required(fields, "x-amz-signature")?.trim()).unwrap_or_default();
-        let policy = required(fields, "policy")?;
+            hex::decode(required_field(fields, "x-amz-signature")?.trim()).unwrap_or_default();
+        let policy = required_field(fields, "policy")?;
         let (access_key, scope) = credential(fields, rules)?;
-        let secret_key = secret_key(users, access_key).await?;
+        let secret_key = secret_key(secret_provider, access_key).await?;
         let key = SigningKey::for_scope(secret_key.expose(), &scope.join("/"));
         let is_valid = key.verify(policy.as_bytes(), &signature);
         (access_key, secret_key, is_valid)
@@ -42,13 +42,13 @@ pub async fn verify(
             return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
         }
         let signature = STANDARD
-            .decode(required(fields, "signature")?.trim())
+            .decode(required_field(fields, "signature")?.trim())
             .unwrap_or_default();
         let (access_key, policy) = (
-            required(fields, "AWSAccessKeyId")?.trim(),
-            required(fields, "policy")?,
+            required_field(fields, "AWSAccessKeyId")?.trim(),
+            required_field(fields, "policy")?,
         );
-        let secret_key = secret_key(users, access_key).await?;
+        let secret_key = secret_key(secret_provider, access_key).await?;
         let key = hmac::Key::new(
             hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
             secret_key.expose().as_bytes(),
@@ -69,12 +69,12 @@ pub async fn verify(
 }
 
 /// Returns the value of a required field.
-pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rejection> {
+pub fn required_field<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rejection> {
     fields
         .get(&name.to_ascii_lowercase())
         .map(String::as_str)
         .ok_or_else(|| {
-            invalid(format!(
+            invalid_argument(format!(
                 "Bucket POST must contain a field named '{name}'. If it is specified, please check \
              the order of the fields."
             ))
@@ -86,12 +86,12 @@ fn credential<'a>(
     fields: &'a Fields,
     rules: &RequestRules,
 ) -> Result<(&'a str, [&'a str; 4]), Rejection> {
-    if required(fields, "x-amz-algorithm")?.trim() != ALGORITHM {
-        return Err(invalid(
+    if required_field(fields, "x-amz-algorithm")?.trim() != ALGORITHM {
+        return Err(invalid_argument(
             "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned(),
         ));
     }
-    let credential = required(fields, "x-amz-credential")?
+    let credential = required_field(fields, "x-amz-credential")?
         .trim()
         .trim_end_matches('/');
     let parts: Vec<&str> = credential.rsplitn(5, '/').collect();
@@ -105,18 +105,18 @@ fn credential<'a>(
     else {
         let text = "The x-amz-credential field is malformed; expecting \"<access \
              key>/YYYYMMDD/<region>/s3/aws4_request\".";
-        return Err(invalid(text.to_owned()));
+        return Err(invalid_argument(text.to_owned()));
     };
     if region != rules.region {
         let text = format!(
             "The region '{region}' in x-amz-credential is wrong; expecting '{}'.",
             rules.region
         );
-        return Err(invalid(text).header(errors::REGION, &rules.region));
+        return Err(invalid_argument(text).header(errors::BUCKET_REGION_HEADER, &rules.region));
     }
-    let date = dates::parse(required(fields, "x-amz-date")?);
+    let date = dates::parse(required_field(fields, "x-amz-date")?);
     let date = date.ok_or_else(|| {
-        invalid("The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned())
+        invalid_argument("The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned())
     })?;
     // The signing key is derived for `day`, so that date has to be recent too.
     let key_date = dates::parse(&format!("{day}T120000Z"));
@@ -131,8 +131,11 @@ fn credential<'a>(
     Ok((access_key, [day, region, service, terminator]))
 }
 
-async fn secret_key(users: &impl S3Auth, access_key: &str) -> Result<SecretKey, Rejection> {
-    let secret_key = users.get_secret_key(access_key).await;
+async fn secret_key(
+    secret_provider: &impl S3Auth,
+    access_key: &str,
+) -> Result<SecretKey, Rejection> {
+    let secret_key = secret_provider.get_secret_key(access_key).await;
     secret_key.map_err(|error| {
         errors::rejection(
             error.code().clone(),
@@ -141,6 +144,6 @@ async fn secret_key(users: &impl S3Auth, access_key: &str) -> Result<SecretKey, 
     })
 }
 
-fn invalid(text: String) -> Rejection {
+fn invalid_argument(text: String) -> Rejection {
     errors::rejection(S3ErrorCode::InvalidArgument, text)
 }

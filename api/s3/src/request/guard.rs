@@ -10,7 +10,7 @@
 use super::auth;
 use super::auth::conditions::HttpConditions;
 use super::form::FIELDS_BYTES_MAX;
-use super::host::names_object;
+use super::host::addresses_object;
 use super::normalize::document::XML_BYTES_MAX;
 use super::signature::{RequestRules, SignatureKind, signature_kind};
 use super::{hoisted, host, normalize, unsupported};
@@ -30,7 +30,7 @@ pub const XML_TAGS_MAX: usize = 200_000;
 /// Maximum size of a browser form: its file, and fields before and after it.
 const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
 /// Headers that must not be repeated, because different parsers could pick different values.
-const SINGLE_HEADERS: [&str; 16] = [
+const SINGLE_VALUE_HEADERS: [&str; 16] = [
     "authorization",
     "content-type",
     "date",
@@ -64,7 +64,7 @@ const NON_PAYLOAD_SUBRESOURCES: [&str; 10] = [
 
 /// A request that may be passed to the library.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admitted {
+pub struct AdmittedRequest {
     /// How the request is signed.
     pub signature: SignatureKind,
     /// Set if the body is the data of an object or a part.
@@ -73,7 +73,7 @@ pub struct Admitted {
 
 /// Admits or rejects a request. Also copies headers that were sent as query parameters into
 /// `parts`.
-pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Rejection> {
+pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest, Rejection> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::InvalidURI,
@@ -87,17 +87,17 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(context) = parts.extensions.get::<RequestContext>() {
         // Policies must see the same values as the operation.
-        let canonical = normalize::canonical(&parts.headers).map(|headers| {
+        let canonical = normalize::canonicalize_headers(&parts.headers).map(|headers| {
             let mut canonical = parts.clone();
             canonical.headers = headers;
             canonical
         });
-        let seen = canonical.as_ref().unwrap_or(parts);
+        let effective_parts = canonical.as_ref().unwrap_or(parts);
         context.set_condition_source(HttpConditions::new(
-            seen,
+            effective_parts,
             &signature,
             context.is_tls,
-            is_control(parts, rules),
+            is_rdma_control(parts, rules),
         ));
     }
     let length = content_length(&parts.headers)?;
@@ -122,7 +122,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
         return match length {
             Some(length) if length > max_bytes => Err(too_large(max_bytes)),
             None if signature == SignatureKind::Form => Err(missing_length()),
-            _ => Ok(Admitted {
+            _ => Ok(AdmittedRequest {
                 signature,
                 payload: None,
             }),
@@ -132,7 +132,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
     if payload.size > PUT_BYTES_MAX {
         return Err(too_large(PUT_BYTES_MAX));
     }
-    Ok(Admitted {
+    Ok(AdmittedRequest {
         signature,
         payload: Some(payload),
     })
@@ -166,8 +166,8 @@ fn may_be_anonymous(
     match parts.method {
         Method::GET | Method::HEAD => !has_body,
         Method::PUT => is_object_payload && !query.has("uploadId"),
-        Method::DELETE => !has_body && names_object(parts, rules),
-        Method::POST => query.has("delete") && !names_object(parts, rules),
+        Method::DELETE => !has_body && addresses_object(parts, rules),
+        Method::POST => query.has("delete") && !addresses_object(parts, rules),
         _ => false,
     }
 }
@@ -188,7 +188,7 @@ fn missing_length() -> Rejection {
 }
 
 fn reject_duplicates(headers: &HeaderMap) -> Result<(), Rejection> {
-    match SINGLE_HEADERS
+    match SINGLE_VALUE_HEADERS
         .iter()
         .find(|&&name| headers.get_all(name).iter().count() > 1)
     {
@@ -205,8 +205,8 @@ fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool
     parts.method == Method::PUT
         && !parts.headers.contains_key("x-amz-copy-source")
         && !query.has_any(&NON_PAYLOAD_SUBRESOURCES)
-        && !is_control(parts, rules)
-        && names_object(parts, rules)
+        && !is_rdma_control(parts, rules)
+        && addresses_object(parts, rules)
 }
 
 /// Rejects an invalid bucket name in the path with an explanation, which the library's own error
@@ -221,7 +221,7 @@ pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Reje
 }
 
 /// Whether the request is an S3-over-RDMA control request.
-pub fn is_control(parts: &Parts, rules: &RequestRules) -> bool {
+pub fn is_rdma_control(parts: &Parts, rules: &RequestRules) -> bool {
     CONTROL_PREFIXES
         .iter()
         .any(|prefix| parts.uri.path().starts_with(prefix))
@@ -311,15 +311,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_are_known_and_bounded() {
+    fn body_length_is_required_and_bounded() {
         let signed =
             authorization("host;x-amz-content-sha256;x-amz-decoded-content-length;x-amz-trailer");
         let put = |headers: &[(&str, &str)]| {
-            let all: Vec<_> = [("authorization", signed.as_str())]
+            let all_headers: Vec<_> = [("authorization", signed.as_str())]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            admit(&mut parts("PUT", "/b/k", &all), &rules(SigV2::Off))
+            admit(&mut parts("PUT", "/b/k", &all_headers), &rules(SigV2::Off))
                 .map_err(|error| error.code().to_owned())
         };
         assert_eq!(
@@ -424,11 +424,11 @@ mod tests {
     fn object_payloads_are_distinguished_from_other_bodies() {
         let signed = authorization("host;x-amz-copy-source");
         let is_object_payload = |method: &str, uri: &str, headers: &[(&str, &str)]| {
-            let all: Vec<_> = [("authorization", signed.as_str()), ("content-length", "3")]
+            let all_headers: Vec<_> = [("authorization", signed.as_str()), ("content-length", "3")]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            admit(&mut parts(method, uri, &all), &rules(SigV2::Off))
+            admit(&mut parts(method, uri, &all_headers), &rules(SigV2::Off))
                 .unwrap()
                 .payload
                 .is_some()

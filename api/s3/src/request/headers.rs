@@ -8,7 +8,7 @@ use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use s3s::S3ErrorCode;
 use tenfour_access::acl_request::{AclError, RequestedAcl, is_acl_header};
-use tenfour_ops::headers::{USER_PREFIX, check_size, is_stored};
+use tenfour_ops::headers::{USER_PREFIX, is_stored, validate};
 use tenfour_types::Headers;
 
 /// Returns the headers to store with an object.
@@ -20,13 +20,13 @@ pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
         };
         stored.0.push((name.as_str().to_owned(), value));
     }
-    check_size(&stored)?;
+    validate(&stored)?;
     Ok(stored)
 }
 
 /// Returns a header's values for authorization, joined as they would be stored. Invalid UTF-8 is
 /// replaced, so that the header still counts as present.
-pub fn joined(headers: &HeaderMap, name: &str) -> Option<String> {
+pub fn joined_values(headers: &HeaderMap, name: &str) -> Option<String> {
     let mut values = headers
         .get_all(name)
         .iter()
@@ -43,7 +43,7 @@ pub fn joined(headers: &HeaderMap, name: &str) -> Option<String> {
 
 /// Returns a header's joined values, or `None` if nothing remains to be stored.
 fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
-    let mut joined = String::new();
+    let mut joined_values = String::new();
     for value in headers.get_all(name) {
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
             errors::rejection(
@@ -51,20 +51,23 @@ fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejec
                 format!("The header {name} is not UTF-8."),
             )
         })?;
-        if !joined.is_empty() {
-            joined.push(',');
+        if !joined_values.is_empty() {
+            joined_values.push(',');
         }
         let is_metadata = name.as_str().starts_with(USER_PREFIX);
-        joined.push_str(&if is_metadata {
+        joined_values.push_str(&if is_metadata {
             encoded_words::decode(text)
         } else {
             text.into()
         });
     }
     if name.as_str() == "content-encoding" {
-        joined = without_aws_chunked(&joined);
+        joined_values = without_aws_chunked(&joined_values);
     }
-    Ok((!joined.is_empty() || name.as_str().starts_with(USER_PREFIX)).then_some(joined))
+    Ok(
+        (!joined_values.is_empty() || name.as_str().starts_with(USER_PREFIX))
+            .then_some(joined_values),
+    )
 }
 
 fn without_aws_chunked(encodings: &str) -> String {
@@ -87,7 +90,7 @@ pub fn requested_acl(headers: &HeaderMap) -> Result<RequestedAcl, Rejection> {
     for (name, value) in acl_headers {
         pairs.push((
             name.as_str(),
-            std::str::from_utf8(value.as_bytes()).map_err(|_| AclError::Format)?,
+            std::str::from_utf8(value.as_bytes()).map_err(|_| AclError::InvalidHeader)?,
         ));
     }
     Ok(RequestedAcl::from_headers(pairs.into_iter())?)
@@ -158,10 +161,10 @@ mod tests {
 
     #[test]
     fn expected_owner_is_read_from_query() {
-        let moved = |query: &str| {
+        let owners_from_query = |query: &str| {
             let mut headers = HeaderMap::new();
             merge_amz_parameters(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
-            let owner = |name: &str| joined(&headers, name);
+            let owner = |name: &str| joined_values(&headers, name);
             [
                 "x-amz-expected-bucket-owner",
                 "x-amz-source-expected-bucket-owner",
@@ -169,9 +172,12 @@ mod tests {
             .map(owner)
         };
         let owners = "x-amz-expected-bucket-owner=1&x-amz-source-expected-bucket-owner=2";
-        assert_eq!(moved(owners), [Some("1".to_owned()), Some("2".to_owned())]);
         assert_eq!(
-            moved("X-Amz-Expected-Bucket-Owner=1&x-amz-copy-source=b%2Fk"),
+            owners_from_query(owners),
+            [Some("1".to_owned()), Some("2".to_owned())]
+        );
+        assert_eq!(
+            owners_from_query("X-Amz-Expected-Bucket-Owner=1&x-amz-copy-source=b%2Fk"),
             [None, None]
         );
     }
@@ -192,7 +198,7 @@ mod tests {
             "cache-control",
         ] {
             assert_eq!(
-                joined(&headers, name).as_deref(),
+                joined_values(&headers, name).as_deref(),
                 stored.get(name),
                 "{name}"
             );
@@ -200,7 +206,8 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("x-amz-tagging", HeaderValue::from_bytes(b"a=\xff").unwrap());
         assert!(
-            joined(&headers, "x-amz-tagging").is_some() && joined(&headers, "x-amz-acl").is_none()
+            joined_values(&headers, "x-amz-tagging").is_some()
+                && joined_values(&headers, "x-amz-acl").is_none()
         );
     }
 

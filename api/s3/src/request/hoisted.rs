@@ -4,7 +4,7 @@
 //! They are copied into the headers before anything else reads the request. SigV4 covers them in
 //! the query, and SigV2 as headers.
 
-use super::headers::joined;
+use super::headers::joined_values;
 use super::signature::SignatureKind;
 use crate::errors::{self, Rejection};
 use crate::query::Query;
@@ -15,7 +15,7 @@ use tenfour_ops::headers::is_stored;
 
 /// Parameters that describe the signature or the body framing, and so are not headers. The `x-amz-`
 /// prefix is omitted.
-const NOT_HEADERS: [&str; 12] = [
+const NON_HEADER_PARAMETERS: [&str; 12] = [
     "algorithm",
     "content-sha256",
     "credential",
@@ -40,10 +40,12 @@ pub fn merge(
     match signature {
         SignatureKind::Form => Ok(()),
         // If a header contradicts the query, the signature decides which one is right.
-        SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => fill_in(headers, query, is_amz),
+        SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => {
+            copy_missing_headers(headers, query, is_amz)
+        }
         SignatureKind::PresignedV4 if method == Method::PUT => {
             merge_amz_parameters(headers, query)?;
-            fill_in(headers, query, |name| {
+            copy_missing_headers(headers, query, |name| {
                 name == "content-md5" || is_stored(name)
             })
         }
@@ -56,11 +58,11 @@ pub fn merge(
 pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<(), Rejection> {
     for (name, value) in query
         .pairs()
-        .filter(|(name, value)| is_header(name) && !is_ignored(name, value))
+        .filter(|(name, value)| is_hoisted_header(name) && !is_ignored(name, value))
     {
-        match joined(headers, name).filter(|sent| !sent.is_empty()) {
+        match joined_values(headers, name).filter(|header_value| !header_value.is_empty()) {
             None => insert(headers, name, value)?,
-            Some(sent) if sent.trim() == value.trim() => {}
+            Some(header_value) if header_value.trim() == value.trim() => {}
             Some(_) => {
                 let text = format!(
                     "The header {name} conflicts with the query parameter of the same name."
@@ -77,7 +79,7 @@ fn is_amz(name: &str) -> bool {
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
 }
 
-fn is_header(name: &str) -> bool {
+fn is_hoisted_header(name: &str) -> bool {
     if !is_amz(name) {
         return false;
     }
@@ -87,7 +89,7 @@ fn is_header(name: &str) -> bool {
         "expected-bucket-owner" | "source-expected-bucket-owner" => name == lower,
         "checksum-algorithm" | "checksum-mode" | "checksum-type" => true,
         // The SDK for JavaScript presigns the checksum of an empty body.
-        rest => !rest.starts_with("checksum-") && !NOT_HEADERS.contains(&rest),
+        suffix => !suffix.starts_with("checksum-") && !NON_HEADER_PARAMETERS.contains(&suffix),
     }
 }
 
@@ -99,7 +101,7 @@ fn is_ignored(name: &str, value: &str) -> bool {
 
 /// Copies the parameters whose lower-case name matches `predicate`, unless the request already has
 /// that header.
-fn fill_in(
+fn copy_missing_headers(
     headers: &mut HeaderMap,
     query: &Query,
     predicate: fn(&str) -> bool,

@@ -7,7 +7,7 @@
 //! a bucket's name are therefore rejected ([`MisaddressedRequests`]).
 
 use super::signature::RequestRules;
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::{Query, percent_decode};
 use hyper::http::request::Parts;
 use hyper::http::{Extensions, Uri};
@@ -70,10 +70,10 @@ fn host_name(host: &str) -> Option<&str> {
 fn bucket_from_host(domain: &str, host: &str) -> Option<String> {
     let (domain, host) = (host_name(domain)?, host_name(host)?);
     let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len() + 1)?)?;
-    let is_below = rest
+    let is_subdomain = rest
         .strip_prefix('.')
         .is_some_and(|rest| rest.eq_ignore_ascii_case(domain));
-    (is_below && !bucket.is_empty()).then(|| bucket.to_ascii_lowercase())
+    (is_subdomain && !bucket.is_empty()).then(|| bucket.to_ascii_lowercase())
 }
 
 /// Returns whether `host` is `domain` or a subdomain of it.
@@ -93,7 +93,7 @@ pub fn is_virtual_hosted(headers: &HeaderMap, rules: &RequestRules) -> bool {
 }
 
 /// Returns whether the request addresses an object rather than a bucket.
-pub fn names_object(parts: &Parts, rules: &RequestRules) -> bool {
+pub fn addresses_object(parts: &Parts, rules: &RequestRules) -> bool {
     let path = parts.uri.path().trim_start_matches('/');
     if is_virtual_hosted(&parts.headers, rules) {
         return !path.is_empty();
@@ -131,7 +131,7 @@ impl S3Host for VirtualHostDomain {
 }
 
 /// Returns whether the host has several labels, so that it could start with a bucket name.
-fn may_name_bucket(host: &str) -> bool {
+fn may_have_bucket_prefix(host: &str) -> bool {
     host_name(host).is_some_and(|host| host.contains('.'))
 }
 
@@ -143,7 +143,7 @@ pub fn check_list_buckets(
     uri: &Uri,
 ) -> Result<(), Rejection> {
     if operation != "ListBuckets"
-        || !may_name_bucket(host_header(headers))
+        || !may_have_bucket_prefix(host_header(headers))
         || !Query::parse(uri.query()).is_some_and(|query| query.has_any(&LIST_OBJECTS_PARAMETERS))
     {
         return Ok(());
@@ -189,7 +189,7 @@ pub fn check_host_conflict(
 /// A host name split into a leading bucket name and the rest.
 struct HostBucket {
     bucket: BucketName,
-    rest: String,
+    parent_domain: String,
 }
 
 impl HostBucket {
@@ -200,19 +200,22 @@ impl HostBucket {
             return None;
         }
         let host = host_name(host)?.to_ascii_lowercase();
-        host.match_indices('.').find_map(|(at, _)| {
-            let bucket = BucketName::new(&host[..at]).ok()?;
+        host.match_indices('.').find_map(|(dot_index, _)| {
+            let bucket = BucketName::new(&host[..dot_index]).ok()?;
             let exists = config.buckets.contains_key(&bucket);
             exists.then(|| Self {
                 bucket,
-                rest: host[at + 1..].to_owned(),
+                parent_domain: host[dot_index + 1..].to_owned(),
             })
         })
     }
 
     /// Builds the error for a request to this host.
-    fn rejection(&self, host: &str) -> Rejection {
-        let Self { bucket, rest } = self;
+    fn to_error(&self, host: &str) -> Rejection {
+        let Self {
+            bucket,
+            parent_domain: rest,
+        } = self;
         let text = format!(
             "The host '{host}' begins with the bucket name '{bucket}', but '{rest}' is not the \
              gateway's `domain` for virtual-hosted buckets. Set `domain = \"{rest}\"` in the \
@@ -264,12 +267,12 @@ impl MisaddressedRequests {
         rules: &RequestRules,
     ) -> Result<Option<RequestRules>, Rejection> {
         let host = host_header(&parts.headers);
-        let is_below = self
+        let is_in_domain = self
             .buckets
             .domain
             .as_deref()
             .is_some_and(|domain| is_within_domain(domain, host));
-        if is_below || !may_name_bucket(host) {
+        if is_in_domain || !may_have_bucket_prefix(host) {
             return Ok(None);
         }
         // A newly created bucket may not be cached yet, so refresh the configuration. Object
@@ -277,13 +280,13 @@ impl MisaddressedRequests {
         if self.buckets.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
-        self.refresher.refreshed().await?;
+        self.refresher.refresh().await?;
         let host_bucket = self
             .buckets
             .resolve(host)
             .filter(|host_bucket| !is_delete_bucket(parts, &host_bucket.bucket));
         Ok(host_bucket.map(|host_bucket| RequestRules {
-            domain: Some(host_bucket.rest),
+            domain: Some(host_bucket.parent_domain),
             ..rules.clone()
         }))
     }
@@ -343,7 +346,7 @@ impl S3Route for BucketResolver {
         if request.credentials.is_some() || has_signed_form {
             return Ok(());
         }
-        Err(s3(errors::rejection(
+        Err(to_s3_error(errors::rejection(
             S3ErrorCode::AccessDenied,
             "Access Denied",
         )))
@@ -358,11 +361,12 @@ impl S3Route for BucketResolver {
                 "The specified bucket does not exist",
             )
         };
-        Err(s3(self
-            .resolve(host)
-            .map_or_else(no_such_bucket, |host_bucket| {
-                host_bucket.rejection(host_name(host).unwrap_or(host))
-            })))
+        Err(to_s3_error(
+            self.resolve(host)
+                .map_or_else(no_such_bucket, |host_bucket| {
+                    host_bucket.to_error(host_name(host).unwrap_or(host))
+                }),
+        ))
     }
 }
 
@@ -375,9 +379,9 @@ mod tests {
     #[test]
     fn only_subdomains_name_a_bucket() {
         for domain in ["s3.example:9000", "S3.Example", "s3.example."] {
-            let below = VirtualHostDomain(domain.into());
+            let resolver = VirtualHostDomain(domain.into());
             let bucket = |host: &str| {
-                below
+                resolver
                     .parse_host_header(host)
                     .unwrap()
                     .bucket()
@@ -424,7 +428,7 @@ mod tests {
         }
         let find = |host, domain| {
             HostBucket::find(host, domain, &config)
-                .map(|host_bucket| (host_bucket.bucket.to_string(), host_bucket.rest))
+                .map(|host_bucket| (host_bucket.bucket.to_string(), host_bucket.parent_domain))
         };
         let photos = || Some(("photos".to_owned(), "store.lan".to_owned()));
         for host in [

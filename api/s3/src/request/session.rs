@@ -4,7 +4,7 @@
 //! [`Requester::with_session`](crate::ops::requester::Requester::with_session) accepts the session
 //! only if it belongs to the signer.
 
-use super::signature::signed_by;
+use super::signature::claimed_access_key;
 use crate::errors::{self, Rejection};
 use crate::query::Query;
 use hyper::header::{HeaderName, HeaderValue};
@@ -27,7 +27,7 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
     let Some(query) = Query::parse(parts.uri.query()) else {
         return Ok(());
     };
-    let in_header = parts
+    let header_token = parts
         .headers
         .get(&TOKEN)
         .map(|value| value.to_str().unwrap_or_default().to_owned());
@@ -35,7 +35,7 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
     // headers.
     let v2_token = query.get(TOKEN.as_str()).map(str::to_owned);
     let candidates = [
-        in_header,
+        header_token,
         query.get(TOKEN_V4).map(str::to_owned),
         v2_token.clone(),
     ];
@@ -44,7 +44,7 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
         .flatten()
         .filter(|token| !token.is_empty());
     let token = tokens.next();
-    let access_key = signed_by(parts, &query);
+    let access_key = claimed_access_key(parts, &query);
     let Some(token) = token else {
         return match access_key {
             Some(key)
@@ -56,10 +56,10 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
             _ => Ok(()),
         };
     };
-    if tokens.any(|another| another != token) {
+    if tokens.any(|other_token| other_token != token) {
         return Err(rejection(TokenError::Invalid));
     }
-    let session = open(&token, &access_key.unwrap_or_default(), backend)?;
+    let session = verify_token(&token, &access_key.unwrap_or_default(), backend)?;
     if let Some(token) = v2_token.and_then(|token| HeaderValue::from_str(&token).ok()) {
         parts.headers.insert(TOKEN, token);
     }
@@ -68,7 +68,7 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
 }
 
 /// Verifies a token against its access key, and returns the session.
-pub fn open(
+pub fn verify_token(
     token: &str,
     access_key: &str,
     backend: &dyn Backend,

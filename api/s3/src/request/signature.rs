@@ -99,7 +99,7 @@ pub fn is_signed(headers: &HeaderMap, uri: &Uri) -> bool {
 }
 
 /// Returns the access key claimed in the headers or query. Does not verify it.
-pub fn signed_by(parts: &Parts, query: &Query) -> Option<String> {
+pub fn claimed_access_key(parts: &Parts, query: &Query) -> Option<String> {
     let authorization = parts
         .headers
         .get(header::AUTHORIZATION)
@@ -156,7 +156,7 @@ pub fn signature_kind(
             "The Authorization header is empty.",
         )),
         Some(text) if text.starts_with("AWS ") => {
-            admit_v2(parts, query, rules.sigv2 == SigV2::On, "on")?;
+            check_sigv2(parts, query, rules.sigv2 == SigV2::On, "on")?;
             if !text.contains(':') {
                 let text = "AWS authorization header is invalid. Expected AwsAccessKeyId:signature";
                 return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
@@ -182,9 +182,9 @@ pub fn signature_kind(
             check_all_signed(&parts.headers, &header.signed_headers)?;
             Ok(SignatureKind::Header(header))
         }
-        None if presigned_v4 => presigned(parts, query, rules),
+        None if presigned_v4 => check_presigned_v4(parts, query, rules),
         None if presigned_v2 => {
-            admit_v2(parts, query, rules.sigv2 != SigV2::Off, "presigned")?;
+            check_sigv2(parts, query, rules.sigv2 != SigV2::Off, "presigned")?;
             if query
                 .get("Expires")
                 .is_none_or(|expires| expires.parse::<u64>().is_err())
@@ -200,7 +200,7 @@ pub fn signature_kind(
 }
 
 /// `setting` is the value of the option `sigv2` that enables this kind of signature.
-fn admit_v2(
+fn check_sigv2(
     parts: &Parts,
     query: &Query,
     is_enabled: bool,
@@ -247,7 +247,7 @@ fn check_expiry(query: &Query) -> Result<(), Rejection> {
     }
 }
 
-fn presigned(
+fn check_presigned_v4(
     parts: &Parts,
     query: &Query,
     rules: &RequestRules,
@@ -376,17 +376,17 @@ fn check_scope(
                  expecting '{}'",
                 rules.region
             );
-            Err(errors::rejection(code, text).header(errors::REGION, &rules.region))
+            Err(errors::rejection(code, text).header(errors::BUCKET_REGION_HEADER, &rules.region))
         }
     }
 }
 
 /// Checks that `host` and every `x-amz-*` header are signed. `x-amz-content-sha256` is exempt:
 /// either the signature covers it implicitly, or it only adds a check on the body.
-fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Rejection> {
+fn check_all_signed(headers: &HeaderMap, signed_headers: &[String]) -> Result<(), Rejection> {
     // Use a set, because there may be thousands of headers and signed names.
-    let signed: HashSet<&str> = signed.iter().map(String::as_str).collect();
-    let is_signed = |name: &str| signed.contains(name);
+    let signed_headers: HashSet<&str> = signed_headers.iter().map(String::as_str).collect();
+    let is_signed = |name: &str| signed_headers.contains(name);
     let unsigned_header = headers
         .keys()
         .map(header::HeaderName::as_str)
@@ -397,7 +397,7 @@ fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Reject
             format!("There were headers present in the request which were not signed: {name}");
         return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
-    if !signed.is_empty() && !is_signed("host") {
+    if !signed_headers.is_empty() && !is_signed("host") {
         let text = "The Host header must be among the signed headers.";
         return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
@@ -466,7 +466,7 @@ mod tests {
     const SHA: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn an_unsigned_amz_header_is_rejected_in_headers_and_in_presigned_urls() {
+    fn unsigned_amz_headers_are_rejected() {
         let signed = authorization("host;x-amz-content-sha256;x-amz-date");
         let base = [
             ("host", "a"),
@@ -583,16 +583,19 @@ mod tests {
 
     #[test]
     fn sigv2_is_accepted_only_where_enabled() {
-        let presigned = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
-        assert_eq!(rejection_code(&presigned, SigV2::Off), "InvalidRequest");
+        let check_presigned_v4 = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
         assert_eq!(
-            admit(&mut presigned.clone(), &rules(SigV2::Presigned))
+            rejection_code(&check_presigned_v4, SigV2::Off),
+            "InvalidRequest"
+        );
+        assert_eq!(
+            admit(&mut check_presigned_v4.clone(), &rules(SigV2::Presigned))
                 .unwrap()
                 .signature,
             SignatureKind::PresignedV2
         );
         let now = crate::response::headers::http_date(tenfour_ops::now_ms());
-        let dated = |date: &str| {
+        let request_with_date = |date: &str| {
             parts(
                 "GET",
                 "/b/k",
@@ -600,21 +603,24 @@ mod tests {
             )
         };
         assert_eq!(
-            rejection_code(&dated(&now), SigV2::Presigned),
+            rejection_code(&request_with_date(&now), SigV2::Presigned),
             "InvalidRequest"
         );
         assert_eq!(
-            admit(&mut dated(&now), &rules(SigV2::On))
+            admit(&mut request_with_date(&now), &rules(SigV2::On))
                 .unwrap()
                 .signature,
             SignatureKind::HeaderV2
         );
         assert_eq!(
-            rejection_code(&dated("Sun, 06 Nov 1994 08:49:37 GMT"), SigV2::On),
+            rejection_code(
+                &request_with_date("Sun, 06 Nov 1994 08:49:37 GMT"),
+                SigV2::On
+            ),
             "RequestTimeTooSkewed"
         );
         assert_eq!(
-            rejection_code(&dated("yesterday"), SigV2::On),
+            rejection_code(&request_with_date("yesterday"), SigV2::On),
             "AccessDenied"
         );
         let duplicated = "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
@@ -641,11 +647,11 @@ mod tests {
     fn date_is_accepted_in_either_header() {
         let v4 = authorization("host;date");
         let timestamp = |headers: &[(&str, &str)]| {
-            let all: Vec<_> = [("authorization", v4.as_str())]
+            let all_headers: Vec<_> = [("authorization", v4.as_str())]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            let mut parts = parts("GET", "/b/k", &all);
+            let mut parts = parts("GET", "/b/k", &all_headers);
             let signature =
                 signature_kind(&parts, &Query::parse(None).unwrap(), &rules(SigV2::Off)).unwrap();
             copy_date_header(&mut parts.headers, &signature);
@@ -674,9 +680,12 @@ mod tests {
     #[test]
     fn form_needs_exact_content_type_and_no_other_signature() {
         let v4 = authorization("host");
-        let post = |kind: &str, uri: &str, more: &[(&str, &str)]| {
-            let base = [("content-type", kind), ("content-length", "9")];
-            let headers: Vec<_> = base.into_iter().chain(more.iter().copied()).collect();
+        let post = |content_type: &str, uri: &str, extra_headers: &[(&str, &str)]| {
+            let base = [("content-type", content_type), ("content-length", "9")];
+            let headers: Vec<_> = base
+                .into_iter()
+                .chain(extra_headers.iter().copied())
+                .collect();
             parts("POST", uri, &headers)
         };
         let form = admit(
@@ -684,18 +693,21 @@ mod tests {
             &rules(SigV2::On),
         );
         assert_eq!(form.unwrap().signature, SignatureKind::Form);
-        for kind in [
+        for content_type in [
             "multipart/form-datax",
             "multipart/form-data+xml",
             "multipart/mixed",
         ] {
-            let rejected = rejection_code(&post(kind, "/b", &[("authorization", &v4)]), SigV2::On);
-            assert_eq!(rejected, "InvalidRequest", "{kind}");
+            let code = rejection_code(
+                &post(content_type, "/b", &[("authorization", &v4)]),
+                SigV2::On,
+            );
+            assert_eq!(code, "InvalidRequest", "{content_type}");
         }
         // In CreateMultipartUpload, `Content-Type` describes the future object.
-        let upload = |kind: &str| {
+        let upload = |content_type: &str| {
             admit(
-                &mut post(kind, "/b/k?uploads", &[("authorization", &v4)]),
+                &mut post(content_type, "/b/k?uploads", &[("authorization", &v4)]),
                 &rules(SigV2::On),
             )
         };
@@ -703,28 +715,31 @@ mod tests {
             upload("multipart/related; boundary=x").unwrap().signature,
             SignatureKind::Header(_)
         ));
-        for kind in [
+        for content_type in [
             "multipart/form-data",
             "multipart/form-data+xml",
             "Multipart/Form-Data;a=b",
         ] {
-            assert!(upload(kind).is_err(), "{kind}");
+            assert!(upload(content_type).is_err(), "{content_type}");
         }
         let signed = post("multipart/form-data", "/b", &[("authorization", &v4)]);
         assert_eq!(rejection_code(&signed, SigV2::On), "InvalidArgument");
         let mut accented = signed;
-        let kind = "multipart/form-data; boundary=x; a=\"é\"".as_bytes();
+        let content_type = "multipart/form-data; boundary=x; a=\"é\"".as_bytes();
         accented.headers.insert(
             header::CONTENT_TYPE,
-            header::HeaderValue::from_bytes(kind).unwrap(),
+            header::HeaderValue::from_bytes(content_type).unwrap(),
         );
         assert_eq!(rejection_code(&accented, SigV2::On), "InvalidArgument");
-        let presigned = post(
+        let check_presigned_v4 = post(
             "multipart/form-data",
             "/b?Signature=s&AWSAccessKeyId=k&Expires=1",
             &[],
         );
-        assert_eq!(rejection_code(&presigned, SigV2::On), "InvalidArgument");
+        assert_eq!(
+            rejection_code(&check_presigned_v4, SigV2::On),
+            "InvalidArgument"
+        );
     }
 
     #[test]

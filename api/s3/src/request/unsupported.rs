@@ -39,7 +39,7 @@ const ELEMENTS: [Feature; 3] = [
 
 /// Prefixes of headers that protect data, with their implemented members. Other members, including
 /// future ones, are rejected.
-const FAMILIES: [(&str, &[&str]); 3] = [
+const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     ("x-amz-object-lock-", &[LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]),
     (
         "x-amz-server-side-encryption-",
@@ -63,7 +63,7 @@ const FAMILIES: [(&str, &[&str]); 3] = [
 ];
 
 /// Checks a name and value against `table`. Returns `None` if the table does not list `name`.
-fn look_up(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Rejection>> {
+fn check_feature(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Rejection>> {
     let (_, neutral, feature) = table.iter().find(|(known, ..)| *known == name)?;
     let is_neutral = neutral.is_some_and(|neutral| neutral.as_bytes() == value);
     Some(if is_neutral {
@@ -77,17 +77,17 @@ fn look_up(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Rej
 pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
     for (name, value) in headers {
         let name = name.as_str();
-        if let Some(result) = look_up(&HEADERS, name, value.as_bytes()) {
+        if let Some(result) = check_feature(&HEADERS, name, value.as_bytes()) {
             result?;
-        } else if is_unknown_protection(name) || is_foreign_copy_source(name) {
+        } else if is_unknown_protection_header(name) || is_foreign_copy_source(name) {
             return Err(not_implemented(&format!("The header {name}")));
         }
     }
     Ok(())
 }
 
-fn is_unknown_protection(name: &str) -> bool {
-    FAMILIES
+fn is_unknown_protection_header(name: &str) -> bool {
+    PROTECTION_HEADER_PREFIXES
         .iter()
         .any(|(prefix, known)| name.starts_with(prefix) && !known.contains(&name))
 }
@@ -100,7 +100,7 @@ fn is_foreign_copy_source(name: &str) -> bool {
 
 /// Rejects an XML element that requests an unsupported feature.
 pub fn check_element(name: &str, text: &str) -> Result<(), Rejection> {
-    look_up(&ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
+    check_feature(&ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
 }
 
 /// Rejects HTTP preconditions that writes do not evaluate.

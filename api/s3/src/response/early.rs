@@ -22,23 +22,23 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the copy's response if it is ready within `early_after`, and otherwise a streaming 200
 /// response.
-pub async fn answer<F>(early_after: Duration, copying: F) -> Result<HttpResponse, HttpError>
+pub async fn answer<F>(early_after: Duration, copy_future: F) -> Result<HttpResponse, HttpError>
 where
     F: Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
 {
-    let mut copying = Box::pin(copying);
-    if let Ok(reply) = timeout(early_after, &mut copying).await {
+    let mut copy_future = Box::pin(copy_future);
+    if let Ok(reply) = timeout(early_after, &mut copy_future).await {
         return reply;
     }
-    let rest = stream::unfold(Some(copying), |copying| async move {
-        let mut copying = copying?;
-        Some(match timeout(KEEPALIVE_INTERVAL, &mut copying).await {
+    let rest = stream::unfold(Some(copy_future), |copy_future| async move {
+        let mut copy_future = copy_future?;
+        Some(match timeout(KEEPALIVE_INTERVAL, &mut copy_future).await {
             Ok(reply) => (reply.map(|reply| late_body(&reply)), None),
-            Err(_) => (Ok(Bytes::from_static(b" ")), Some(copying)),
+            Err(_) => (Ok(Bytes::from_static(b" ")), Some(copy_future)),
         })
     });
-    let beginning = stream::iter([Ok(Bytes::from_static(DECLARATION))]);
-    let frames = beginning
+    let declaration = stream::iter([Ok(Bytes::from_static(DECLARATION))]);
+    let frames = declaration
         .chain(rest)
         .map(|bytes: Result<Bytes, HttpError>| bytes.map(Frame::data));
     let mut response = HttpResponse::new(Body::http_body_unsync(StreamBody::new(frames)));
@@ -66,7 +66,7 @@ fn late_body(response: &HttpResponse) -> Bytes {
 mod tests {
     use super::super::xml::remove_second_declaration;
     use super::*;
-    use crate::errors::s3;
+    use crate::errors::to_s3_error;
     use http_body_util::BodyExt as _;
     use hyper::Request;
     use s3s::dto::{CopyObjectInput, CopyObjectOutput, CopyObjectResult};
@@ -98,13 +98,13 @@ mod tests {
         let service = S3ServiceBuilder::new(SlowCopy(Mutex::new(receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
         let request = request.body(Body::empty()).unwrap();
-        let responding = answer(early_after, async move { service.call(request).await });
+        let response_future = answer(early_after, async move { service.call(request).await });
         let mut received = Vec::new();
         let mut response = if early_after.is_zero() {
-            let mut started = responding.await.unwrap();
-            remove_second_declaration(&mut started);
+            let mut early_response = response_future.await.unwrap();
+            remove_second_declaration(&mut early_response);
             while !received.ends_with(b" ") {
-                let frame = started
+                let frame = early_response
                     .body_mut()
                     .frame()
                     .await
@@ -112,10 +112,10 @@ mod tests {
                 received.extend(frame.unwrap().into_data().unwrap());
             }
             sender.send(outcome).unwrap();
-            started
+            early_response
         } else {
             sender.send(outcome).unwrap();
-            responding.await.unwrap()
+            response_future.await.unwrap()
         };
         let status = response.status().as_u16();
         received.extend(response.body_mut().store_all_limited(10_000).await.unwrap());
@@ -124,10 +124,10 @@ mod tests {
 
     #[tokio::test]
     async fn long_copy_responds_before_completion() {
-        let failure = || Err(s3(OpError::NoSuchKey));
+        let failure = || Err(to_s3_error(OpError::NoSuchKey));
         let check = async |early_after, outcome, status, expected: &str| {
-            let copied = timeout(Duration::from_secs(60), run_copy(early_after, outcome));
-            let (status_code, text) = copied
+            let copy_future = timeout(Duration::from_secs(60), run_copy(early_after, outcome));
+            let (status_code, text) = copy_future
                 .await
                 .expect("keep-alive bytes should arrive before the copy is done");
             assert_eq!(status_code, status, "{text}");

@@ -1,7 +1,7 @@
 //! Adds the fields of S3's error responses that s3s leaves out.
 
 use super::xml::echoable;
-use crate::errors::REGION;
+use crate::errors::BUCKET_REGION_HEADER;
 use crate::query::{Query, percent_decode};
 use crate::request::host;
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue};
@@ -10,9 +10,9 @@ use hyper::{HeaderMap, Uri};
 use quick_xml::escape::minimal_escape;
 use s3s::{Body, HttpResponse};
 
-const END: &str = "</Error>";
+const ERROR_END_TAG: &str = "</Error>";
 /// Messages for the errors that s3s returns without one. Clients would show "Unknown".
-const MESSAGES: [(&str, &str); 2] = [
+const DEFAULT_MESSAGES: [(&str, &str); 2] = [
     (
         "SignatureDoesNotMatch",
         "The request signature does not match. Check your secret key, and that no proxy modifies \
@@ -72,18 +72,18 @@ impl<'a> RequestSummary<'a> {
 }
 
 /// Completes the body of an S3 error.
-pub fn explain(response: &mut HttpResponse, request: &RequestSummary<'_>) {
+pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     if !response.status().is_client_error() && !response.status().is_server_error() {
         return;
     }
     let body = response.body().bytes().unwrap_or_default();
-    let Some(start) = std::str::from_utf8(&body)
+    let Some(body_prefix) = std::str::from_utf8(&body)
         .ok()
-        .and_then(|text| text.strip_suffix(END))
+        .and_then(|text| text.strip_suffix(ERROR_END_TAG))
     else {
         return;
     };
-    let code = start
+    let code = body_prefix
         .split_once("<Code>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .map_or("", |(code, _)| code);
@@ -93,26 +93,26 @@ pub fn explain(response: &mut HttpResponse, request: &RequestSummary<'_>) {
             .get(name)
             .and_then(|value| value.to_str().ok())
     };
-    let message = MESSAGES
+    let message = DEFAULT_MESSAGES
         .iter()
-        .find(|(known, _)| *known == code && !start.contains("<Message>"));
+        .find(|(known, _)| *known == code && !body_prefix.contains("<Message>"));
     // Clients re-sign for `Region`. AWS's CRT starts every read with a range, and learns from
     // `ActualObjectSize` that an object is empty.
     let size = header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [
         ("Message", message.map(|(_, text)| *text)),
-        ("Region", header(REGION)),
+        ("Region", header(BUCKET_REGION_HEADER)),
         ("ActualObjectSize", size),
     ];
     let extra_fields = extra_fields
         .into_iter()
         .map(|(name, value)| (name, value.map(str::to_owned)));
-    let mut text = start.to_owned();
+    let mut text = body_prefix.to_owned();
     for (name, value) in extra_fields.chain(request.fields(code)) {
         if let Some(value) = value.as_deref().and_then(echoable) {
             text.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }
     }
     response.headers_mut().remove(CONTENT_LENGTH);
-    *response.body_mut() = Body::from(text + END);
+    *response.body_mut() = Body::from(text + ERROR_END_TAG);
 }

@@ -22,7 +22,7 @@ pub const TRANSPORT: HeaderName = HeaderName::from_static("x-tenfour-transport")
 
 /// Returns the transport header for an HTTP request. The map is empty if no shards were
 /// transferred.
-pub fn transport(transports: Transports) -> HeaderMap {
+pub fn transport_headers(transports: Transports) -> HeaderMap {
     let mut headers = HeaderMap::new();
     if let Some(value) = transport_value(transports) {
         headers.insert(TRANSPORT, value);
@@ -32,7 +32,7 @@ pub fn transport(transports: Transports) -> HeaderMap {
 
 /// Returns the header value for a body that was not transferred over HTTP, such as `http+verbs` or
 /// `http+verbs; fabric=shm`.
-pub fn transport_over(front_end: &'static str, transports: Transports) -> HeaderValue {
+pub fn transport_value_for(front_end: &'static str, transports: Transports) -> HeaderValue {
     let text = (!transports.is_empty()).then(|| format!("{front_end}; fabric={transports}"));
     let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
     value.unwrap_or(HeaderValue::from_static(front_end))
@@ -55,21 +55,21 @@ pub struct ObjectResponse<'a> {
     /// The version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
     /// The number of parts, if requested.
-    pub parts: Option<u32>,
+    pub part_count: Option<u32>,
     /// The range, unless the whole object is returned.
     pub range: Option<(u64, u64)>,
     /// Whether the client requested checksums.
-    pub checksums: bool,
+    pub include_checksums: bool,
     /// Header overrides from the `response-…` query parameters.
     pub overrides: &'a [(&'static str, String)],
     /// The client's SSE-C key.
-    pub customer: Option<&'a CustomerKey>,
+    pub customer_key: Option<&'a CustomerKey>,
 }
 
 impl ObjectResponse<'_> {
     pub fn headers(&self) -> HeaderMap {
         let manifest = self.manifest;
-        let is_replaced = |name: &str| self.overrides.iter().any(|(known, _)| *known == name);
+        let is_overridden = |name: &str| self.overrides.iter().any(|(known, _)| *known == name);
         let mut out = HeaderMap::with_capacity(16);
         let mut put = |name: &str, value: &str| {
             if let (Ok(name), Ok(value)) = (
@@ -82,18 +82,18 @@ impl ObjectResponse<'_> {
         put("accept-ranges", "bytes");
         put("etag", &format!("\"{}\"", manifest.etag));
         put("last-modified", &http_date(manifest.modified_ms));
-        if !is_replaced("content-type") {
+        if !is_overridden("content-type") {
             put(
                 "content-type",
                 manifest.headers.get("content-type").unwrap_or(DEFAULT_TYPE),
             );
         }
-        let others = manifest
+        let other_headers = manifest
             .headers
             .0
             .iter()
             .filter(|(name, _)| name != "content-type");
-        for (name, value) in others.filter(|(name, _)| !is_replaced(name)) {
+        for (name, value) in other_headers.filter(|(name, _)| !is_overridden(name)) {
             // S3 uses encoded words only for user metadata. Browsers could not read the file name
             // from an encoded Content-Disposition.
             let is_metadata = name.starts_with(USER_PREFIX);
@@ -109,26 +109,26 @@ impl ObjectResponse<'_> {
         for (name, value) in self.overrides {
             put(name, value);
         }
-        let (first, end) = self.range.unwrap_or((0, manifest.size));
-        put("content-length", &(end - first).to_string());
+        let (start, end) = self.range.unwrap_or((0, manifest.size));
+        put("content-length", &(end - start).to_string());
         if self.range.is_some() {
             put(
                 "content-range",
-                &format!("bytes {first}-{}/{}", end.saturating_sub(1), manifest.size),
+                &format!("bytes {start}-{}/{}", end.saturating_sub(1), manifest.size),
             );
         }
         for (name, value) in attributes::response_headers(self.attributes, self.version_id) {
             put(name, &value);
         }
         for (name, value) in
-            response_headers::for_object(self.attributes.encryption.as_deref(), self.customer)
+            response_headers::for_object(self.attributes.encryption.as_deref(), self.customer_key)
         {
             put(name, &value);
         }
-        if let Some(parts) = self.parts {
+        if let Some(parts) = self.part_count {
             put("x-amz-mp-parts-count", &parts.to_string());
         }
-        if self.checksums && (first, end) == (0, manifest.size) {
+        if self.include_checksums && (start, end) == (0, manifest.size) {
             for checksum in &manifest.checksums {
                 put(checksum_header(checksum.kind), &to_header_value(checksum));
                 put(
@@ -185,11 +185,11 @@ mod tests {
             manifest: &manifest,
             attributes,
             version_id,
-            parts: None,
+            part_count: None,
             range: None,
-            checksums: true,
+            include_checksums: true,
             overrides: &[],
-            customer: None,
+            customer_key: None,
         };
         let headers = base.headers();
         assert_eq!(headers["last-modified"], "Sun, 06 Nov 1994 08:49:37 GMT");

@@ -12,9 +12,9 @@ use hyper::StatusCode;
 use s3s::{Body, HttpResponse};
 
 /// Adjusts a response from s3s to match S3.
-pub fn complete(response: &mut HttpResponse, request: &RequestSummary<'_>) {
+pub fn postprocess(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     posted::apply_success_action(response);
-    explain::explain(response, request);
+    explain::add_error_details(response, request);
     xml::answer(response);
     xml::remove_second_declaration(response);
     if response.status() == StatusCode::NOT_MODIFIED {

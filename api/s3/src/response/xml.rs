@@ -52,15 +52,15 @@ pub fn escape_references(xml: Bytes) -> Bytes {
     if !text.contains(needs_reference) {
         return xml;
     }
-    let mut written = String::with_capacity(text.len() + 64);
+    let mut escaped = String::with_capacity(text.len() + 64);
     for character in text.chars() {
         if needs_reference(character) {
-            written.push_str(&format!("&#x{:X};", u32::from(character)));
+            escaped.push_str(&format!("&#x{:X};", u32::from(character)));
         } else {
-            written.push(character);
+            escaped.push(character);
         }
     }
-    written.into()
+    escaped.into()
 }
 
 /// Post-processes an XML response from s3s. Object data may be XML too, but it is streamed and left
@@ -82,21 +82,21 @@ pub fn answer(response: &mut HttpResponse) {
     let Some(original) = response.body().bytes() else {
         return;
     };
-    let mut written = escape_references(original.clone());
+    let mut output = escape_references(original.clone());
     if response.extensions().get::<BareETag>().is_some() {
-        written = bare_etag(written);
+        output = unquote_etag(output);
     }
     if let Some(VersionOrder(are_markers)) = response.extensions().get() {
-        written = interleave_versions(written, are_markers);
+        output = interleave_versions(output, are_markers);
     }
     if let Some(Insertion { before, xml }) = response.extensions().get() {
-        written = String::from_utf8_lossy(&written)
+        output = String::from_utf8_lossy(&output)
             .replacen(before, &format!("{xml}{before}"), 1)
             .into();
     }
-    if written != original {
+    if output != original {
         response.headers_mut().remove(CONTENT_LENGTH);
-        *response.body_mut() = Body::from(written);
+        *response.body_mut() = Body::from(output);
     }
 }
 
@@ -113,7 +113,7 @@ pub struct Insertion {
 #[derive(Clone, Copy)]
 pub struct BareETag;
 
-fn bare_etag(xml: Bytes) -> Bytes {
+fn unquote_etag(xml: Bytes) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else {
         return xml;
     };
@@ -132,39 +132,44 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else {
         return xml;
     };
-    let (versions, markers) = (elements(text, "Version"), elements(text, "DeleteMarker"));
+    let (versions, markers) = (
+        element_ranges(text, "Version"),
+        element_ranges(text, "DeleteMarker"),
+    );
     let mut positions: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
     positions.sort_unstable_by_key(|span| span.start);
     let Some(first) = positions.first().map(|span| span.start) else {
         return xml;
     };
     let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
-    let mut written = String::with_capacity(text.len());
-    written.push_str(text.get(..first).unwrap_or_default());
+    let mut output = String::with_capacity(text.len());
+    output.push_str(text.get(..first).unwrap_or_default());
     for is_marker in are_markers {
         let next = if *is_marker {
             markers.next()
         } else {
             versions.next()
         };
-        written.push_str(next.and_then(|span| text.get(span)).unwrap_or_default());
+        output.push_str(next.and_then(|span| text.get(span)).unwrap_or_default());
     }
     // Append whatever was between and after those elements.
-    let mut rest = first;
+    let mut cursor = first;
     for span in positions {
-        written.push_str(text.get(rest..span.start).unwrap_or_default());
-        rest = span.end;
+        output.push_str(text.get(cursor..span.start).unwrap_or_default());
+        cursor = span.end;
     }
-    written.push_str(text.get(rest..).unwrap_or_default());
-    written.into()
+    output.push_str(text.get(cursor..).unwrap_or_default());
+    output.into()
 }
 
 /// Returns the byte ranges of all elements with this name, which must not be nested.
-fn elements(text: &str, name: &str) -> Vec<Range<usize>> {
-    let (begin, end) = (format!("<{name}>"), format!("</{name}>"));
-    let ends = text.match_indices(&end).map(|(at, _)| at + end.len());
-    text.match_indices(&begin)
-        .map(|(at, _)| at)
+fn element_ranges(text: &str, name: &str) -> Vec<Range<usize>> {
+    let (start_tag, end) = (format!("<{name}>"), format!("</{name}>"));
+    let ends = text
+        .match_indices(&end)
+        .map(|(offset, _)| offset + end.len());
+    text.match_indices(&start_tag)
+        .map(|(offset, _)| offset)
         .zip(ends)
         .map(|(start, end)| start..end)
         .collect()
@@ -201,7 +206,7 @@ pub fn remove_second_declaration(response: &mut HttpResponse) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::errors::s3;
+    use crate::errors::to_s3_error;
     use hyper::Request;
     use s3s::dto::{CompleteMultipartUploadInput, CompleteMultipartUploadOutput};
     use s3s::service::S3ServiceBuilder;
@@ -221,7 +226,7 @@ mod tests {
 
     #[test]
     fn only_etag_quotes_are_stripped() {
-        let bare = bare_etag(Bytes::from_static(b"<ETag>\"a-1\"</ETag><Size>\"</Size>"));
+        let bare = unquote_etag(Bytes::from_static(b"<ETag>\"a-1\"</ETag><Size>\"</Size>"));
         assert_eq!(bare, "<ETag>a-1</ETag><Size>\"</Size>");
     }
 
@@ -272,7 +277,7 @@ mod tests {
             &self,
             _: S3Request<CompleteMultipartUploadInput>,
         ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
-            let failing = async { Err(s3(OpError::PartTooSmall(1))) };
+            let failing = async { Err(to_s3_error(OpError::PartTooSmall(1))) };
             let output = CompleteMultipartUploadOutput {
                 future: Some(Box::pin(failing)),
                 ..Default::default()
@@ -283,9 +288,10 @@ mod tests {
 
     #[tokio::test]
     async fn late_error_is_well_formed() {
-        let list = "<CompleteMultipartUpload></CompleteMultipartUpload>".to_owned();
-        let request = Request::post("/bucket/key?uploadId=u").header(CONTENT_LENGTH, list.len());
-        let request = request.body(Body::from(list)).unwrap();
+        let request_xml = "<CompleteMultipartUpload></CompleteMultipartUpload>".to_owned();
+        let request =
+            Request::post("/bucket/key?uploadId=u").header(CONTENT_LENGTH, request_xml.len());
+        let request = request.body(Body::from(request_xml)).unwrap();
         let mut response = S3ServiceBuilder::new(LateFailure)
             .build()
             .call(request)

@@ -110,7 +110,7 @@ impl Server {
 
     /// Returns the service that transfers bodies by RDMA. The handle stays valid while the server
     /// runs.
-    pub fn tokens(&self) -> Arc<TokenService> {
+    pub fn token_service(&self) -> Arc<TokenService> {
         self.handler.tokens().clone()
     }
 
@@ -139,24 +139,30 @@ impl Server {
     }
 
     async fn run_until(self, shutdown: BoxFuture<'static, ()>) {
-        let (ended, end) = oneshot::channel::<()>();
+        let (stopped_tx, stopped_rx) = oneshot::channel::<()>();
         let handler = self.handler.clone();
-        let logs = handler.store_logs(self.config.bucket_log_interval, async { drop(end.await) });
-        tokio::join!(logs, self.serve(shutdown, ended));
+        let log_delivery = handler.store_logs(self.config.bucket_log_interval, async {
+            drop(stopped_rx.await)
+        });
+        tokio::join!(log_delivery, self.serve(shutdown, stopped_tx));
     }
 
-    async fn serve(self, shutdown: impl Future<Output = ()> + Send, _ended: oneshot::Sender<()>) {
+    async fn serve(
+        self,
+        shutdown: impl Future<Output = ()> + Send,
+        _stopped_tx: oneshot::Sender<()>,
+    ) {
         let limiter = ConnectionLimiter::new(self.config.connections_max);
         let (mut regular, mut draining) = (ConnectionSet::new(true), ConnectionSet::new(false));
         self.accept(&limiter, &mut regular, shutdown).await;
-        let stop_within = self.config.shutdown_timeout.scaled();
-        let deadline = Instant::now() + stop_within;
-        let finished = timeout_at(deadline - stop_within / 4, regular.finish());
+        let shutdown_timeout = self.config.shutdown_timeout.scaled();
+        let deadline = Instant::now() + shutdown_timeout;
+        let finished = timeout_at(deadline - shutdown_timeout / 4, regular.finish());
         self.accept(&limiter, &mut draining, async { drop(finished.await) })
             .await;
         drop(self.socket);
-        let all = async { tokio::join!(regular.finish(), draining.finish()) };
-        if timeout_at(deadline, all).await.is_err() {
+        let all_finished = async { tokio::join!(regular.finish(), draining.finish()) };
+        if timeout_at(deadline, all_finished).await.is_err() {
             warn!("shutdown timed out; aborting the requests still in progress");
         }
     }
@@ -166,7 +172,7 @@ impl Server {
         &self,
         limiter: &Arc<ConnectionLimiter>,
         connection_set: &mut ConnectionSet,
-        until: impl Future<Output = ()> + Send,
+        stop_signal: impl Future<Output = ()> + Send,
     ) {
         let Self {
             socket: ListenSocket { listener, tls, .. },
@@ -175,7 +181,7 @@ impl Server {
             ..
         } = self;
         let mut timeout = SHORTAGE_AFTER.scaled();
-        let mut until = pin!(until);
+        let mut stop_signal = pin!(stop_signal);
         let mut reload_certificates = pin!(async {
             match tls {
                 Some(tls) => tls.watch_files().await,
@@ -198,7 +204,7 @@ impl Server {
                 Ok::<_, io::Error>((stream, peer, permit))
             };
             tokio::select! {
-                () = &mut until => return,
+                () = &mut stop_signal => return,
                 () = &mut reload_certificates => unreachable!("the TLS file watcher never returns"),
                 accepted = accepted => match accepted {
                     Ok((stream, peer, permit)) => {
@@ -241,20 +247,20 @@ async fn serve(
     keep_alive: bool,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let (own_permit, client) = (permit.clone(), peer.clone());
+    let (service_permit, client) = (permit.clone(), peer.clone());
     let peer = peer.address;
     let header_case_map = header_case::extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
-        let (handler, progress, busy) = (
+        let (handler, progress, active_request) = (
             handler.clone(),
-            own_permit.body_progress(),
-            own_permit.start_request(),
+            service_permit.body_progress(),
+            service_permit.start_request(),
         );
         let peer = client.clone();
         Box::pin(async move {
             let (mut response, tracker) = handler.answer(request, &peer, progress).await?;
             *response.extensions_mut() = header_case_map.clone();
-            Ok::<_, HttpError>(response.map(|body| busy.wrap_body(body, tracker)))
+            Ok::<_, HttpError>(response.map(|body| active_request.wrap_body(body, tracker)))
         })
     });
     let mut connection = http1::Builder::new()
@@ -264,32 +270,32 @@ async fn serve(
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(socket), service);
-    let ended = tokio::select! {
+    let result = tokio::select! {
         // Poll the connection first, so that a request that has already arrived is served.
         biased;
-        ended = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(ended),
+        result = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(result),
         _ = stopped.wait_for(|&stop| stop) => None,
         () = permit.evicted() => None,
     };
-    let was_interrupted = ended.is_none();
-    let ended = match ended {
-        Some(ended) => ended,
+    let was_interrupted = result.is_none();
+    let result = match result {
+        Some(result) => result,
         None => finish(&mut connection).await,
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         debug!(%peer, %error, "S3 connection failed");
         return;
     }
-    let mut lingering = pin!(linger(connection.into_parts().io.into_inner()));
+    let mut linger_future = pin!(linger(connection.into_parts().io.into_inner()));
     if !was_interrupted {
         tokio::select! {
-            () = &mut lingering => return,
+            () = &mut linger_future => return,
             () = permit.evicted() => {}
         }
     }
     // Release the permit before lingering, so that a waiting connection is not delayed.
     drop(permit);
-    lingering.await;
+    linger_future.await;
 }
 
 /// Finishes the request in progress, and sends its whole response. `poll_without_shutdown` would
@@ -325,10 +331,10 @@ mod tests {
         );
         let limiter = ConnectionLimiter::new(1);
         let permit = limiter.acquire().await;
-        let busy = Cell::new(Some(permit.start_request()));
+        let active_request = Cell::new(Some(permit.start_request()));
         let service = service_fn(|_: Request<Incoming>| {
             let body = s3s::Body::from(Bytes::from(vec![7; BYTES]));
-            let response = busy.take().unwrap().wrap_body(body, None);
+            let response = active_request.take().unwrap().wrap_body(body, None);
             std::future::ready(Ok::<_, HttpError>(Response::new(response)))
         });
         let mut connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
@@ -338,14 +344,14 @@ mod tests {
             () = permit.evicted() => {}
             _ = limiter.acquire() => panic!("acquired a second permit despite a limit of one"),
         }
-        let reading = tokio::spawn(async move {
+        let reader = tokio::spawn(async move {
             let mut response = Vec::new();
             client.read_to_end(&mut response).await.unwrap();
             response
         });
         finish(&mut connection).await.unwrap();
         drop(connection);
-        let response = reading.await.unwrap();
+        let response = reader.await.unwrap();
         assert!(
             response.ends_with(&[7; BYTES]),
             "received only {} bytes",

@@ -26,7 +26,7 @@ const IDLE_SENDER_GRACE: Duration = Duration::from_secs(5);
 
 /// Limits a server's concurrent connections.
 pub struct ConnectionLimiter {
-    free: Arc<Semaphore>,
+    semaphore: Arc<Semaphore>,
     /// Connections with no request in progress.
     idle: Mutex<IdleConnections>,
     idle_senders: Arc<IdleSenders>,
@@ -38,7 +38,7 @@ pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     evicted: Arc<Notify>,
     /// The connection's key in the idle set, while it is idle.
-    idle: Mutex<Option<IdleKey>>,
+    idle_key: Mutex<Option<IdleKey>>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -57,7 +57,7 @@ impl ConnectionLimiter {
     pub fn new(count: usize) -> Arc<Self> {
         let free = Arc::new(Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS)));
         Arc::new(Self {
-            free,
+            semaphore: free,
             idle: Mutex::default(),
             idle_senders: Arc::new(IdleSenders::new(IDLE_SENDER_GRACE.scaled())),
             first_request_grace: FIRST_REQUEST_GRACE.scaled(),
@@ -78,7 +78,7 @@ impl ConnectionLimiter {
     /// Waits for a permit, evicting other connections if necessary.
     pub async fn acquire(self: &Arc<Self>) -> Arc<ConnectionPermit> {
         let semaphore_permit = loop {
-            if let Ok(semaphore_permit) = self.free.clone().try_acquire_owned() {
+            if let Ok(semaphore_permit) = self.semaphore.clone().try_acquire_owned() {
                 break semaphore_permit;
             }
             let longest_idle = self.idle.lock().pop_longest_idle();
@@ -86,7 +86,7 @@ impl ConnectionLimiter {
                 eviction.notify_one();
             }
             if let Ok(Ok(semaphore_permit)) =
-                timeout(EVICTION_INTERVAL, self.free.clone().acquire_owned()).await
+                timeout(EVICTION_INTERVAL, self.semaphore.clone().acquire_owned()).await
             {
                 break semaphore_permit;
             }
@@ -95,7 +95,7 @@ impl ConnectionLimiter {
         let permit = Arc::new(ConnectionPermit {
             limiter,
             evicted: eviction,
-            idle: Mutex::default(),
+            idle_key: Mutex::default(),
             _permit: semaphore_permit,
         });
         permit.mark_idle(Instant::now() + self.first_request_grace);
@@ -120,13 +120,17 @@ impl ConnectionPermit {
         ActiveRequest(self.clone())
     }
 
-    fn mark_idle(&self, since: Instant) {
-        let since = self.limiter.idle.lock().insert(since, self.evicted.clone());
-        *self.idle.lock() = Some(since);
+    fn mark_idle(&self, idle_since: Instant) {
+        let idle_since = self
+            .limiter
+            .idle
+            .lock()
+            .insert(idle_since, self.evicted.clone());
+        *self.idle_key.lock() = Some(idle_since);
     }
 
     fn leave_idle(&self) {
-        let key = self.idle.lock().take();
+        let key = self.idle_key.lock().take();
         if let Some(key) = key {
             self.limiter.idle.lock().remove(key);
         }

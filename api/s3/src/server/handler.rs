@@ -14,11 +14,11 @@ use crate::body::memory::MemoryBudget;
 use crate::body::payload::RawBody;
 use crate::body::progress::BodyProgress;
 use crate::cors::Cors;
-use crate::errors::{self, Rejection, s3};
-use crate::request::credentials::Users;
-use crate::request::guard::{self, Admitted, XML_TAGS_MAX};
+use crate::errors::{self, Rejection, to_s3_error};
+use crate::request::credentials::SecretKeyProvider;
+use crate::request::guard::{self, AdmittedRequest, XML_TAGS_MAX};
 use crate::request::host::{self, DomainError, MisaddressedRequests};
-use crate::request::normalize::{self, Normalized, document};
+use crate::request::normalize::{self, NormalizingRoute, document};
 use crate::request::signature::{self, HeaderV4, RequestRules, SignatureKind};
 use crate::request::{form, form_signature, session};
 use crate::response::headers::TRANSPORT;
@@ -40,7 +40,7 @@ use tenfour_api_rdma::token::TokenService;
 use tenfour_ops::Backend;
 use tenfour_ops::NotReady;
 use tenfour_ops::audit::UNAVAILABLE_MESSAGE;
-use tenfour_ops::audit::buckets::deliver;
+use tenfour_ops::audit::buckets::run_delivery_loop;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_ops::rejection::slow_down;
 use tenfour_ops::requester::RequestContext;
@@ -71,25 +71,25 @@ const SERVER: HeaderName = HeaderName::from_static("server");
 pub struct Handler {
     service: S3Service,
     /// Serves S3-over-RDMA control requests.
-    control: S3Service,
+    control_service: S3Service,
     /// Only verifies signatures.
-    verifier: S3Service,
+    verify_service: S3Service,
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
     misaddressed: MisaddressedRequests,
-    users: Users,
+    users: SecretKeyProvider,
     api: Box<dyn ApiRoutes>,
     cors: Cors,
     /// Set if this handler serves the console's listener.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: Logs,
-    metrics: Telemetry,
+    telemetry: Telemetry,
     tokens: Arc<TokenService>,
     proxies: Proxies,
     rules: RequestRules,
-    anonymous_documents: MemoryBudget,
+    anonymous_body_budget: MemoryBudget,
     form_senders: Arc<UnauthenticatedPeers>,
-    documents: MemoryBudget,
-    ids: AtomicU64,
+    body_budget: MemoryBudget,
+    request_counter: AtomicU64,
     backend: Arc<dyn Backend>,
 }
 
@@ -111,21 +111,21 @@ impl Handler {
         let domain = rules.domain.as_ref();
         let key_usage = KeyUsageRecorder::new(backend.clone(), &config.region);
         let normalized_service = builder(&key_usage, &operations, &limits, domain).build();
-        let rejecting = builder(&key_usage, &operations, &limits, None);
-        let misaddressed = MisaddressedRequests::new(backend.clone(), domain, rejecting);
+        let misaddressed_builder = builder(&key_usage, &operations, &limits, None);
+        let misaddressed = MisaddressedRequests::new(backend.clone(), domain, misaddressed_builder);
         let mut control = builder(&key_usage, &operations, &limits, None);
         control.set_validation(AnyBucketName);
         control.set_route(ControlRoute::new(backend.clone(), tokens.clone()));
         let mut verifier = builder(&key_usage, &operations, &limits, domain);
         verifier.set_route(VerifyOnly);
         let mut builder = builder(&key_usage, &operations, &limits, domain);
-        builder.set_route(Normalized(normalized_service));
+        builder.set_route(NormalizingRoute(normalized_service));
         Ok(Self {
             service: builder.build(),
-            control: control.build(),
-            verifier: verifier.build(),
+            control_service: control.build(),
+            verify_service: verifier.build(),
             misaddressed,
-            users: Users::new(backend.clone()),
+            users: SecretKeyProvider::new(backend.clone()),
             api: routes.api(key_usage, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console(config),
@@ -133,19 +133,19 @@ impl Handler {
                 audit: config.audit.clone(),
                 buckets: config.audit.bucket_logs(),
             },
-            metrics: Telemetry {
+            telemetry: Telemetry {
                 requests: config.requests.clone(),
                 tracer: config.tracer.clone(),
             },
             tokens,
             proxies: config.proxies.clone(),
             rules,
-            anonymous_documents: MemoryBudget::new(ANONYMOUS_DOCUMENTS_BYTES),
+            anonymous_body_budget: MemoryBudget::new(ANONYMOUS_DOCUMENTS_BYTES),
             form_senders: UnauthenticatedPeers::new(
                 config.connections_max / FORM_CONNECTIONS_DIVISOR,
             ),
-            documents: MemoryBudget::new(DOCUMENTS_BYTES),
-            ids: AtomicU64::new(rand::random()),
+            body_budget: MemoryBudget::new(DOCUMENTS_BYTES),
+            request_counter: AtomicU64::new(rand::random()),
             backend,
         })
     }
@@ -158,15 +158,21 @@ impl Handler {
     /// Stores bucket access logs every `interval` until `end` resolves, and then flushes the rest.
     pub async fn store_logs(&self, interval: Duration, shutdown: impl Future<Output = ()>) {
         let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
-        let stopping = Notify::new();
-        let mut delivering = pin!(deliver(backend, logs, region, interval, &stopping));
+        let stop_signal = Notify::new();
+        let mut delivery = pin!(run_delivery_loop(
+            backend,
+            logs,
+            region,
+            interval,
+            &stop_signal
+        ));
         tokio::select! {
-            () = &mut delivering => return,
-            () = shutdown => stopping.notify_one(),
+            () = &mut delivery => return,
+            () = shutdown => stop_signal.notify_one(),
         }
         // A delivery in progress finishes before the final flush.
-        let ended = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivering).await;
-        if ended.is_err() || !logs.is_empty() {
+        let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivery).await;
+        if flush_result.is_err() || !logs.is_empty() {
             warn!(
                 "timed out storing bucket access logs at shutdown; the last requests are missing \
                  from them"
@@ -196,9 +202,9 @@ impl Handler {
         let started = Instant::now();
         let id = self.request_id();
         let (mut parts, body) = request.into_parts();
-        let client = self
-            .proxies
-            .client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
+        let client =
+            self.proxies
+                .resolve_client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
         let request_context = RequestContext::new(client.address, &id).with_tls(client.is_tls);
         let request_context = request_context.with_endpoint(
             &self.rules.region,
@@ -213,7 +219,7 @@ impl Handler {
         let log_record = self
             .logs
             .start_record(&parts, &request_context, peer, &progress, context);
-        let mut tracker = self.metrics.track(
+        let mut tracker = self.telemetry.track(
             &parts,
             &request_context.id,
             log_record,
@@ -224,7 +230,7 @@ impl Handler {
         let method = parts.method.clone();
         let summary = RequestSummary::new(&parts, &id, self.rules.domain.as_deref());
         let reads_bucket = matches!(method, Method::GET | Method::HEAD)
-            && !host::names_object(&parts, &self.rules)
+            && !host::addresses_object(&parts, &self.rules)
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
                 .is_some();
         let page = self.cors.capture_request(&parts);
@@ -258,7 +264,7 @@ impl Handler {
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        response::complete(&mut response, &summary);
+        response::postprocess(&mut response, &summary);
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let reply = response.body().bytes().unwrap_or_default();
@@ -283,11 +289,11 @@ impl Handler {
             && status != 404
             && let Ok(region) = HeaderValue::from_str(&self.rules.region)
         {
-            headers.insert(errors::REGION, region);
+            headers.insert(errors::BUCKET_REGION_HEADER, region);
         }
         headers.insert(SERVER, HeaderValue::from_static("tenfour"));
         if let Some(console) = &self.console {
-            console.sandbox(headers);
+            console.add_sandbox_headers(headers);
         }
         let transport = headers
             .entry(TRANSPORT)
@@ -331,7 +337,7 @@ impl Handler {
     }
 
     /// Validates a request, and selects the s3s service that handles it.
-    async fn admit(&self, parts: &mut Parts) -> Result<(Admitted, &S3Service), Rejection> {
+    async fn admit(&self, parts: &mut Parts) -> Result<(AdmittedRequest, &S3Service), Rejection> {
         // The console's host name never names a bucket.
         let misaddressed_rules = match self.console {
             Some(_) => None,
@@ -340,7 +346,7 @@ impl Handler {
         let rules = misaddressed_rules.as_ref().unwrap_or(&self.rules);
         session::admit(parts, &*self.backend)?;
         let admitted = guard::admit(parts, rules)?;
-        let is_control = guard::is_control(parts, rules);
+        let is_control = guard::is_rdma_control(parts, rules);
         if !is_control {
             guard::check_bucket_name(parts, rules)?;
         }
@@ -354,7 +360,7 @@ impl Handler {
         }
         let service = match admitted.signature {
             _ if misaddressed_rules.is_some() => &self.misaddressed.service,
-            _ if is_control => &self.control,
+            _ if is_control => &self.control_service,
             _ => &self.service,
         };
         Ok((admitted, service))
@@ -364,7 +370,7 @@ impl Handler {
     /// signs `/bucket/`, as S3 expects; other clients sign the path that they send.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
-        if path.ends_with('/') || host::names_object(parts, &self.rules) {
+        if path.ends_with('/') || host::addresses_object(parts, &self.rules) {
             return;
         }
         let Ok(uri) = format!("{path}/?{}", parts.uri.query().unwrap_or_default()).parse::<Uri>()
@@ -373,18 +379,18 @@ impl Handler {
         };
         let mut with_slash = parts.clone();
         with_slash.uri = uri.clone();
-        let verified = self
-            .verifier
+        let result = self
+            .verify_service
             .call(Request::from_parts(with_slash, Body::empty()))
             .await;
-        if verified.is_ok_and(|response| response.status().is_success()) {
+        if result.is_ok_and(|response| response.status().is_success()) {
             parts.uri = uri;
         }
     }
 
     /// Receives and authenticates the fields of a POST form. Until then its sender is
     /// unauthenticated, and may be evicted.
-    async fn form(
+    async fn receive_form(
         &self,
         mut parts: Parts,
         body: Incoming,
@@ -401,9 +407,11 @@ impl Handler {
             .get("x-amz-security-token")
             .filter(|token| !token.is_empty())
         {
-            parts
-                .extensions
-                .insert(session::open(token, &requester.access_key, &*self.backend)?);
+            parts.extensions.insert(session::verify_token(
+                token,
+                &requester.access_key,
+                &*self.backend,
+            )?);
         }
         parts.extensions.insert(requester);
         Ok(form::placeholder(parts, upload))
@@ -413,13 +421,13 @@ impl Handler {
         &self,
         mut parts: Parts,
         body: Incoming,
-        admitted: Admitted,
+        admitted: AdmittedRequest,
         service: &S3Service,
         progress: &BodyProgress,
     ) -> Result<HttpResponse, HttpError> {
-        let Admitted { signature, payload } = admitted;
+        let AdmittedRequest { signature, payload } = admitted;
         if signature == SignatureKind::Form {
-            return match Box::pin(self.form(parts, body, progress)).await {
+            return match Box::pin(self.receive_form(parts, body, progress)).await {
                 Ok(request) => service.call(request).await,
                 Err(rejection) => reject(rejection),
             };
@@ -442,9 +450,9 @@ impl Handler {
                 .await;
         }
         let budget = if signature == SignatureKind::Anonymous {
-            &self.anonymous_documents
+            &self.anonymous_body_budget
         } else {
-            &self.documents
+            &self.body_budget
         };
         let limits = Limits {
             max_bytes: document::XML_BYTES_MAX,
@@ -477,7 +485,7 @@ impl Handler {
         // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones
         // look unrelated.
         let number = self
-            .ids
+            .request_counter
             .fetch_add(1, Ordering::Relaxed)
             .wrapping_mul(0x9E37_79B9_7F4A_7C15);
         format!("{number:016X}")
@@ -515,7 +523,7 @@ fn verified_body(
 }
 
 fn reject(rejection: impl Into<Rejection>) -> Result<HttpResponse, HttpError> {
-    let error: S3Error = s3(rejection);
+    let error: S3Error = to_s3_error(rejection);
     error
         .to_http_response()
         .map_err(|error| HttpError::new(Box::new(error)))

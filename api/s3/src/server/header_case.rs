@@ -17,7 +17,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::sync::OnceCell;
 
 /// Header names that S3 capitalizes. All others, such as `x-amz-*`, are in lower case.
-const NAMES: [&str; 24] = [
+const CAPITALIZED_HEADERS: [&str; 24] = [
     "Accept-Ranges",
     "Access-Control-Allow-Credentials",
     "Access-Control-Allow-Headers",
@@ -47,11 +47,16 @@ const NAMES: [&str; 24] = [
 /// Returns the extensions that make hyper capitalize response headers as S3 does.
 pub async fn extensions() -> &'static Extensions {
     static EXTENSIONS: OnceCell<Extensions> = OnceCell::const_new();
-    EXTENSIONS.get_or_init(|| Box::pin(parse())).await
+    EXTENSIONS
+        .get_or_init(|| Box::pin(build_header_case_map()))
+        .await
 }
 
-async fn parse() -> Extensions {
-    let headers: String = NAMES.iter().map(|name| format!("{name}: 0\r\n")).collect();
+async fn build_header_case_map() -> Extensions {
+    let headers: String = CAPITALIZED_HEADERS
+        .iter()
+        .map(|name| format!("{name}: 0\r\n"))
+        .collect();
     let request =
         format!("POST / HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
     let (mut client, server) = tokio::io::duplex(2 * request.len());

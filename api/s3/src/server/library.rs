@@ -1,7 +1,7 @@
 //! Configures s3s: its limits, and its authentication and access check hooks.
 
 use crate::request::auth::AccessCheck;
-use crate::request::credentials::Users;
+use crate::request::credentials::SecretKeyProvider;
 use crate::request::host::VirtualHostDomain;
 use crate::request::normalize::document;
 use crate::request::signature::CLOCK_SKEW_MAX_SECONDS;
@@ -33,7 +33,7 @@ pub fn builder(
 ) -> S3ServiceBuilder {
     let mut builder = S3ServiceBuilder::new(operations.clone());
     builder.set_config(Arc::new(StaticConfigProvider::new(limits.clone())));
-    builder.set_auth(Users::new(key_usage.backend().clone()));
+    builder.set_auth(SecretKeyProvider::new(key_usage.backend().clone()));
     builder.set_access(AccessCheck::new(
         key_usage.backend().clone(),
         key_usage.clone(),

@@ -38,7 +38,7 @@ pub enum ServeError {
     /// Binding the address failed.
     #[error(
         "failed to listen for S3 clients on {address}: {source}{}",
-        advice(source)
+        bind_error_hint(source)
     )]
     Bind {
         address: SocketAddr,
@@ -52,7 +52,7 @@ pub enum ServeError {
     Tls(#[from] TlsError),
 }
 
-fn advice(error: &io::Error) -> &'static str {
+fn bind_error_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
             ". Another process is using the port: stop it, or choose another address"

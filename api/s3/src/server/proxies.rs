@@ -54,7 +54,7 @@ impl Proxies {
     }
 
     /// Determines the original client of a request received from `peer`.
-    pub(super) fn client(&self, peer: IpAddr, is_tls: bool, headers: &HeaderMap) -> Client {
+    pub(super) fn resolve_client(&self, peer: IpAddr, is_tls: bool, headers: &HeaderMap) -> Client {
         if !self.is_trusted(peer) {
             return Client {
                 address: Some(peer),
@@ -92,10 +92,10 @@ fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterat
 
 /// Parses an IP address, with or without a port, which some proxies add.
 fn parse_address(text: &str) -> Option<IpAddr> {
-    let in_brackets = text
+    let unbracketed = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'));
-    let address = in_brackets.unwrap_or(text).parse().ok();
+    let address = unbracketed.unwrap_or(text).parse().ok();
     address.or_else(|| text.parse().ok().map(|address: SocketAddr| address.ip()))
 }
 
@@ -107,7 +107,7 @@ mod tests {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        proxies.client(peer.parse().unwrap(), false, &headers.collect())
+        proxies.resolve_client(peer.parse().unwrap(), false, &headers.collect())
     }
 
     fn client_address(peer: &str, forwarded: &[&str]) -> String {
@@ -116,8 +116,8 @@ mod tests {
         for line in forwarded {
             headers.append(FORWARDED_FOR, line.parse().unwrap());
         }
-        let found = proxies.client(peer.parse().unwrap(), false, &headers);
-        found
+        let client = proxies.resolve_client(peer.parse().unwrap(), false, &headers);
+        client
             .address
             .map_or("nobody".to_owned(), |address| address.to_string())
     }

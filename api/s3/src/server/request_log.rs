@@ -87,7 +87,7 @@ pub struct RequestRecord {
     progress: BodyProgress,
     request: LoggedRequest,
     response: Option<LoggedResponse>,
-    sent: u64,
+    bytes_sent: u64,
 }
 
 struct LoggedRequest {
@@ -96,7 +96,7 @@ struct LoggedRequest {
     version: Version,
     has_bucket_in_host: bool,
     is_copy: bool,
-    bytes: Option<u64>,
+    content_length: Option<u64>,
     object_bytes: Option<u64>,
     authorization: Option<HeaderValue>,
     host: Option<HeaderValue>,
@@ -120,7 +120,7 @@ fn header_u64(headers: &HeaderMap, name: &str) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-fn text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
+fn header_text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
     value.map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
 
@@ -153,7 +153,7 @@ impl Logs {
             has_bucket_in_host: bucket_and_path()
                 .is_some_and(|(_, key)| key.len() + 1 == path.len()),
             is_copy: headers.contains_key("x-amz-copy-source"),
-            bytes,
+            content_length: bytes,
             object_bytes: header_u64(headers, "x-amz-decoded-content-length").or(bytes),
             authorization: headers.get(AUTHORIZATION).cloned(),
             host: headers.get(HOST).cloned(),
@@ -170,7 +170,7 @@ impl Logs {
             progress: progress.clone(),
             request,
             response: None,
-            sent: 0,
+            bytes_sent: 0,
         }))
     }
 }
@@ -202,8 +202,8 @@ impl RequestRecord {
             error: is_error.then(|| error_code(response)).flatten(),
             access_key: self
                 .request
-                .claimed_key()
-                .filter(|key| is_public(key, config)),
+                .claimed_access_key()
+                .filter(|key| is_safe_to_log(key, config)),
             transport: headers.get(TRANSPORT).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
             object_size: total_size.or(size).filter(|_| status.is_success()),
@@ -212,8 +212,8 @@ impl RequestRecord {
     }
 
     /// Counts response body bytes as sent.
-    pub fn sent(&mut self, bytes: usize) {
-        self.sent += bytes as u64;
+    pub fn bytes_sent(&mut self, bytes: usize) {
+        self.bytes_sent += bytes as u64;
     }
 
     fn elapsed_ms(&self) -> u64 {
@@ -222,13 +222,13 @@ impl RequestRecord {
 
     fn audit(&self) {
         let response = self.response.as_ref();
-        let transport =
-            text(response.and_then(|response| response.transport.as_ref())).unwrap_or_default();
+        let transport = header_text(response.and_then(|response| response.transport.as_ref()))
+            .unwrap_or_default();
         let transport = transport.split(';').next().unwrap_or_default();
-        let version_id = text(response.and_then(|response| response.version_id.as_ref()));
-        let user_agent = text(self.request.user_agent.as_ref());
+        let version_id = header_text(response.and_then(|response| response.version_id.as_ref()));
+        let user_agent = header_text(self.request.user_agent.as_ref());
         let record = Record {
-            entry: 0,
+            entry_index: 0,
             time_ms: self.time_ms,
             request_id: &self.context.id,
             source: self.context.address,
@@ -244,8 +244,11 @@ impl RequestRecord {
             path: self.request.uri.path(),
             status: response.map(|response| response.status),
             error: response.and_then(|response| response.error.as_deref()),
-            bytes_in: self.request.bytes.filter(|_| self.progress.is_drained()),
-            bytes_out: self.sent,
+            bytes_in: self
+                .request
+                .content_length
+                .filter(|_| self.progress.is_drained()),
+            bytes_out: self.bytes_sent,
             duration: self.started.elapsed(),
             user_agent: user_agent.as_deref(),
             is_shed: response.is_some_and(|response| response.audit_unavailable),
@@ -269,35 +272,36 @@ impl RequestRecord {
         let object_size = response
             .and_then(|response| response.object_size)
             .filter(|_| !key.is_empty());
-        let public_key = response.and_then(|response| response.access_key.as_deref());
-        let url = redact_secrets(&request.uri.to_string(), public_key);
+        let loggable_key = response.and_then(|response| response.access_key.as_deref());
+        let url = redact_secrets(&request.uri.to_string(), loggable_key);
         log.write(&buckets::AccessLogEntry {
             time_ms: self.time_ms,
-            source: self.context.address,
-            requester: principal.or(public_key),
+            client_ip: self.context.address,
+            requester: principal.or(loggable_key),
             request_id: &self.context.id,
             operation: &buckets::operation(method, !key.is_empty(), query, request.is_copy),
             key: Some(key),
-            request: (method, &url, &format!("{:?}", request.version)),
+            request_line: (method, &url, &format!("{:?}", request.version)),
             status: response.map(|response| response.status),
-            error: response.and_then(|response| response.error.as_deref()),
-            bytes_sent: self.sent,
+            error_code: response.and_then(|response| response.error.as_deref()),
+            bytes_sent: self.bytes_sent,
             object_size,
             total_ms: self.elapsed_ms(),
             // Omitted for requests with a body, since the arrival time of its last byte is unknown.
             turn_around_ms: response
                 .map(|response| response.first_byte_ms)
-                .filter(|_| request.bytes.unwrap_or(0) == 0),
-            referer: text(request.referer.as_ref())
-                .map(|text| redact_secrets(&text, public_key))
+                .filter(|_| request.content_length.unwrap_or(0) == 0),
+            referer: header_text(request.referer.as_ref())
+                .map(|text| redact_secrets(&text, loggable_key))
                 .as_deref(),
-            user_agent: text(request.user_agent.as_ref()).as_deref(),
-            version_id: text(response.and_then(|response| response.version_id.as_ref())).as_deref(),
-            signature,
+            user_agent: header_text(request.user_agent.as_ref()).as_deref(),
+            version_id: header_text(response.and_then(|response| response.version_id.as_ref()))
+                .as_deref(),
+            signature_version: signature,
             cipher: self.tls.as_ref().map(|(_, cipher)| cipher.as_str()),
             authentication,
-            host: text(request.host.as_ref()).as_deref(),
-            tls: self.tls.as_ref().map(|(version, _)| *version),
+            host: header_text(request.host.as_ref()).as_deref(),
+            tls_version: self.tls.as_ref().map(|(version, _)| *version),
         });
     }
 }
@@ -315,18 +319,22 @@ impl Drop for RequestRecord {
 
 impl LoggedRequest {
     /// Returns the access key that the request claims, whether or not its signature is valid.
-    fn claimed_key(&self) -> Option<String> {
+    fn claimed_access_key(&self) -> Option<String> {
         let authorization = self
             .authorization
             .as_ref()
             .and_then(|value| value.to_str().ok());
         match authorization {
-            Some(text) if text.starts_with("AWS ") => {
-                Some(text[4..].rsplit_once(':')?.0.to_owned())
+            Some(header_text) if header_text.starts_with("AWS ") => {
+                Some(header_text[4..].rsplit_once(':')?.0.to_owned())
             }
-            Some(text) => {
-                key_from_credential(text.split_once("Credential=")?.1.split([',', ' ']).next()?)
-            }
+            Some(header_text) => key_from_credential(
+                header_text
+                    .split_once("Credential=")?
+                    .1
+                    .split([',', ' '])
+                    .next()?,
+            ),
             None => query_pairs(self.uri.query()?)
                 .find_map(|(name, value)| key_from_parameter(&name, value)),
         }
@@ -341,8 +349,9 @@ impl LoggedRequest {
             );
         }
         let mut names = query_pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
-        let found = names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
-        found.map_or((None, None), |name| {
+        let signature_param =
+            names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
+        signature_param.map_or((None, None), |name| {
             (version(name == "Signature"), Some("QueryString"))
         })
     }
@@ -366,11 +375,11 @@ fn key_from_parameter(name: &str, value: &str) -> Option<String> {
 
 /// Returns whether a key is safe to log: a known or temporary access key. Any other value could be
 /// a secret key sent by mistake.
-fn is_public(key: &str, config: &Config) -> bool {
+fn is_safe_to_log(key: &str, config: &Config) -> bool {
     let is_temporary = || {
         key.len() == 20
             && key.starts_with("ASIA")
-            && key.bytes().all(|next| next.is_ascii_alphanumeric())
+            && key.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
     config.users.contains_key(key) || is_temporary()
 }
@@ -387,13 +396,13 @@ fn query_pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
 }
 
 /// Redacts signatures, tokens and all access keys other than `public_key` from a URL's query.
-fn redact_secrets(url: &str, public_key: Option<&str>) -> String {
+fn redact_secrets(url: &str, loggable_key: Option<&str>) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
     };
     let is_secret = |name: &str, value: &str| {
         let key = key_from_parameter(name, value);
-        if key.is_some() && key.as_deref() == public_key {
+        if key.is_some() && key.as_deref() == loggable_key {
             return false;
         }
         let name = name.to_ascii_lowercase();
@@ -425,11 +434,11 @@ fn redact_secrets(url: &str, public_key: Option<&str>) -> String {
 /// Extracts the error code from an XML or JSON error body.
 pub fn error_code(response: &HttpResponse) -> Option<String> {
     let body = response.body().bytes()?;
-    let text = std::str::from_utf8(&body).ok()?;
+    let header_text = std::str::from_utf8(&body).ok()?;
     // Check for JSON first, because its message may echo client input that contains `<Code>`.
-    let code = match text.strip_prefix("{\"code\":\"") {
+    let code = match header_text.strip_prefix("{\"code\":\"") {
         Some(rest) => rest.split_once('"')?,
-        None => text.split_once("<Code>")?.1.split_once("</Code>")?,
+        None => header_text.split_once("<Code>")?.1.split_once("</Code>")?,
     };
     Some(code.0.to_owned())
 }
@@ -472,14 +481,14 @@ mod tests {
         for url in [v4("ALICE"), v2("ALICE")] {
             assert_eq!(redact_secrets(&url, Some("ALICE")), url);
         }
-        let scope = "/b/k?X-Amz-Credential=alice-secret".to_owned();
-        for (url, public) in [
+        let url_without_scope = "/b/k?X-Amz-Credential=alice-secret".to_owned();
+        for (url, loggable_key) in [
             (v4("ALICE"), None),
             (v4("se%2Fcret"), Some("ALICE")),
             (v2("secret"), None),
-            (scope, None),
+            (url_without_scope, None),
         ] {
-            let redacted = redact_secrets(&url, public);
+            let redacted = redact_secrets(&url, loggable_key);
             assert!(redacted.ends_with("=HIDDEN"), "{redacted}");
         }
     }

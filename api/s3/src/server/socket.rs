@@ -49,7 +49,7 @@ pub struct Socket {
     pause_max: Duration,
     timer: Pin<Box<Sleep>>,
     blocked_since: Option<Instant>,
-    blocked: Duration,
+    blocked_time: Duration,
     window_bytes: usize,
 }
 
@@ -63,35 +63,35 @@ impl Socket {
             pause_max: PAUSE_MAX.scaled(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             blocked_since: None,
-            blocked: Duration::ZERO,
+            blocked_time: Duration::ZERO,
             window_bytes: 0,
         }
     }
 
     fn record_write(&mut self, bytes: usize) {
-        if let Some(since) = self.blocked_since.take() {
-            self.blocked += since.elapsed();
+        if let Some(blocked_since) = self.blocked_since.take() {
+            self.blocked_time += blocked_since.elapsed();
         }
         self.window_bytes += bytes;
         if self.window_bytes >= WINDOW_BYTES_MIN {
-            (self.window_bytes, self.blocked) = (0, Duration::ZERO);
+            (self.window_bytes, self.blocked_time) = (0, Duration::ZERO);
         }
     }
 
     /// Called when a write would block. Fails if writes have been blocked for too long.
     fn check_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let now = Instant::now();
-        let since = *self.blocked_since.get_or_insert(now);
-        let waited = self.blocked + now.duration_since(since);
-        let is_stalled = waited >= self.window;
-        if is_stalled && (self.shortage.is_active() || waited >= self.pause_max) {
+        let blocked_since = *self.blocked_since.get_or_insert(now);
+        let total_blocked = self.blocked_time + now.duration_since(blocked_since);
+        let is_stalled = total_blocked >= self.window;
+        if is_stalled && (self.shortage.is_active() || total_blocked >= self.pause_max) {
             let text = "the client stopped reading the response";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
         }
         let next_check = if is_stalled {
             self.window / CHECKS_PER_WINDOW
         } else {
-            self.window - waited
+            self.window - total_blocked
         };
         self.timer.as_mut().reset(now + next_check);
         ready!(self.timer.as_mut().poll(context));
@@ -128,9 +128,9 @@ impl AsyncRead for Socket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, into)
+        Pin::new(&mut self.stream).poll_read(context, buf)
     }
 }
 
@@ -213,7 +213,7 @@ mod tests {
     #[tokio::test]
     async fn only_stalled_readers_are_dropped_under_shortage() {
         let shortage = Shortage::default();
-        let waiting = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
+        let waiter = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         let test = async {
             while !shortage.is_active() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -222,9 +222,9 @@ mod tests {
             let window = std::mem::replace(&mut socket.window, WINDOW);
             let reader = tokio::spawn(async move {
                 let mut buffer = vec![0; 1 << 20];
-                let mut all = 0;
-                while all < 32 << 20 {
-                    all += client.read(&mut buffer).await.unwrap();
+                let mut total_read = 0;
+                while total_read < 32 << 20 {
+                    total_read += client.read(&mut buffer).await.unwrap();
                 }
                 client
             });
@@ -237,7 +237,7 @@ mod tests {
             assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
         };
         tokio::select! {
-            () = waiting => {}
+            () = waiter => {}
             () = test => {}
         }
     }
@@ -246,15 +246,15 @@ mod tests {
     async fn reader_may_pause_until_connections_run_short() {
         let shortage = Shortage::default();
         let (socket, _client) = pair(&shortage).await;
-        let mut writing = tokio::spawn(write_until_error(socket));
+        let mut writer = tokio::spawn(write_until_error(socket));
         assert!(
-            timeout(Duration::from_secs(1), &mut writing).await.is_err(),
+            timeout(Duration::from_secs(1), &mut writer).await.is_err(),
             "the client was disconnected without a shortage"
         );
-        let waiting = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
+        let waiter = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         tokio::select! {
-            () = waiting => {}
-            error = writing => assert_eq!(error.unwrap(), io::ErrorKind::TimedOut),
+            () = waiter => {}
+            error = writer => assert_eq!(error.unwrap(), io::ErrorKind::TimedOut),
         }
     }
 

@@ -25,7 +25,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The record type with which every TLS connection starts.
 const HANDSHAKE_RECORD: u8 = 22;
 /// The response to clients that send plain HTTP.
-const PLAIN_HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: 38\r\n\r\n\
+const PLAIN_HTTP_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: 38\r\n\r\n\
     This port requires TLS: use https://.\n";
 
 /// Paths of the PEM files for TLS.
@@ -105,9 +105,9 @@ impl Tls {
     /// that a hung network file system stalls only this task.
     async fn reload(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
-        let reading = tokio::task::spawn_blocking(move || files.read());
+        let read_task = tokio::task::spawn_blocking(move || files.read());
         // The runtime is shutting down.
-        let Ok(pem) = reading.await else {
+        let Ok(pem) = read_task.await else {
             return Ok(false);
         };
         let pem = pem?;
@@ -121,8 +121,8 @@ impl Tls {
     /// Performs the TLS handshake. A plain HTTP client gets an error response.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let handshake = async {
-            let mut first = [0];
-            if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE_RECORD {
+            let mut first_byte = [0];
+            if stream.peek(&mut first_byte).await? == 1 && first_byte[0] != HANDSHAKE_RECORD {
                 return reject_plain_http(stream).await;
             }
             TlsAcceptor::from(self.current.load().config.clone())
@@ -146,7 +146,7 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 }
 
 async fn reject_plain_http<T>(mut stream: TcpStream) -> io::Result<T> {
-    stream.write_all(PLAIN_HTTP).await?;
+    stream.write_all(PLAIN_HTTP_RESPONSE).await?;
     linger(stream).await;
     Err(io::Error::new(
         io::ErrorKind::InvalidData,
@@ -277,7 +277,7 @@ pub mod tests {
     }
 
     /// Returns whether a client that trusts only this certificate is served.
-    async fn serves(tls: &Tls, trusted: &CertificateDer<'static>) -> bool {
+    async fn can_connect(tls: &Tls, trusted: &CertificateDer<'static>) -> bool {
         let client = async |stream: TcpStream| {
             let name = stream.peer_addr().unwrap().ip().into();
             let mut stream = connector_trusting(trusted)
@@ -296,7 +296,7 @@ pub mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, old) = write_certificate(dir.path());
         let tls = Tls::open(files.clone()).unwrap();
-        assert!(serves(&tls, &old).await);
+        assert!(can_connect(&tls, &old).await);
         assert!(!tls.reload().await.unwrap());
 
         let old_key = std::fs::read(&files.key).unwrap();
@@ -310,11 +310,11 @@ pub mod tests {
                 .to_string()
                 .contains("cannot be used with the key")
         );
-        assert!(serves(&tls, &old).await && !serves(&tls, &new).await);
+        assert!(can_connect(&tls, &old).await && !can_connect(&tls, &new).await);
 
         std::fs::write(&files.key, new_key).unwrap();
         assert!(tls.reload().await.unwrap());
-        assert!(serves(&tls, &new).await && !serves(&tls, &old).await);
+        assert!(can_connect(&tls, &new).await && !can_connect(&tls, &old).await);
     }
 
     #[tokio::test]
@@ -338,7 +338,7 @@ pub mod tests {
             was_served
         });
         let client = async {
-            assert!(serves(&tls, &certificate).await);
+            assert!(can_connect(&tls, &certificate).await);
             let _ = sender.send(());
         };
         let (reloaded, ()) = tokio::join!(tls.reload(), client);

@@ -42,7 +42,7 @@ pub struct RequestTracker {
     path: String,
     id: Arc<str>,
     started: Instant,
-    length: u64,
+    content_length: u64,
     response: Option<ResponseSummary>,
     sent: u64,
     log_record: Option<Box<RequestRecord>>,
@@ -53,8 +53,8 @@ struct ResponseSummary {
     status: u16,
     transport: RequestTransport,
     error: Option<String>,
-    first_byte: Duration,
-    received: u64,
+    time_to_first_byte: Duration,
+    bytes_received: u64,
 }
 
 impl Telemetry {
@@ -75,7 +75,7 @@ impl Telemetry {
                 BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name))
             };
             exists(name.as_str())
-                .then(|| self.requests.bucket(name.as_str(), exists))
+                .then(|| self.requests.bucket_counters(name.as_str(), exists))
                 .flatten()
         };
         let length = parts
@@ -100,11 +100,11 @@ impl Telemetry {
             path: parts.uri.path().to_owned(),
             id: id.clone(),
             started,
-            length: length.unwrap_or(0),
+            content_length: length.unwrap_or(0),
             response: None,
             sent: 0,
             log_record,
-            trace: self.tracer.begin(parent),
+            trace: self.tracer.start_trace(parent),
         }
     }
 }
@@ -164,9 +164,9 @@ impl RequestTracker {
                 RequestTransport::Http
             },
             error: is_error.then(|| error_code(response)).flatten(),
-            first_byte: self.started.elapsed(),
-            received: if progress.is_drained() {
-                self.length
+            time_to_first_byte: self.started.elapsed(),
+            bytes_received: if progress.is_drained() {
+                self.content_length
             } else {
                 0
             },
@@ -185,7 +185,7 @@ impl RequestTracker {
     pub fn sent(&mut self, bytes: usize) {
         self.sent += bytes as u64;
         if let Some(log_record) = &mut self.log_record {
-            log_record.sent(bytes);
+            log_record.bytes_sent(bytes);
         }
     }
 }
@@ -198,10 +198,10 @@ impl Drop for RequestTracker {
             transport: response.map_or(RequestTransport::Http, |response| response.transport),
             status: response.map(|response| response.status),
             error: response.and_then(|response| response.error.as_deref()),
-            first_byte: response.map(|response| response.first_byte),
+            time_to_first_byte: response.map(|response| response.time_to_first_byte),
             duration: elapsed,
-            received: response.map_or(0, |response| response.received),
-            sent: self.sent,
+            bytes_received: response.map_or(0, |response| response.bytes_received),
+            bytes_sent: self.sent,
             bucket: self.bucket.as_deref(),
         };
         self.telemetry
@@ -221,7 +221,7 @@ impl Drop for RequestTracker {
                 status: completed.status,
                 duration: elapsed,
             };
-            self.telemetry.tracer.end(trace, &finished);
+            self.telemetry.tracer.finish_trace(trace, &finished);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::operations::{Operations, access_request, owner};
 use super::translate;
-use crate::errors::{self, Rejection, custom, s3};
+use crate::errors::{self, Rejection, custom, to_s3_error};
 use crate::request::headers::requested_acl;
 use hyper::HeaderMap;
 use s3s::dto::{
@@ -29,8 +29,8 @@ impl Operations {
         request: S3Request<GetBucketAclInput>,
     ) -> S3Result<S3Response<GetBucketAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let config = self.backend.refresh_config().await.map_err(s3)?;
-        let bucket = access.check(&config).map_err(s3)?;
+        let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
+        let bucket = access.check(&config).map_err(to_s3_error)?;
         let acl = bucket_acl(&bucket, &config.settings_of(bucket.id));
         let (owner, grants) = self.acl_to_dto(&acl);
         Ok(S3Response::new(GetBucketAclOutput {
@@ -46,18 +46,18 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let (requested, named_owner) =
             requested_acl_and_owner(&request.headers, request.input.access_control_policy)
-                .map_err(s3)?;
-        let acl = acls::for_bucket(&*self.backend, &access, &requested)
+                .map_err(to_s3_error)?;
+        let acl = acls::resolve_bucket_acl(&*self.backend, &access, &requested)
             .await
-            .map_err(s3)?;
-        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(s3)?;
+            .map_err(to_s3_error)?;
+        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(to_s3_error)?;
         let change = BucketChange::Document {
             name: ACL.to_owned(),
             text: acl.to_text(),
         };
         buckets::change(&*self.backend, &access, change)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
     }
 
@@ -66,12 +66,16 @@ impl Operations {
         request: S3Request<GetObjectAclInput>,
     ) -> S3Result<S3Response<GetObjectAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(s3)?;
-        let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
+        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let version = translate::parse_version_id(request.input.version_id.as_deref())
+            .map_err(to_s3_error)?;
         let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
-            .map_err(s3)?;
-        let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
+            .map_err(to_s3_error)?;
+        let bucket = access
+            .resolve_bucket(&*self.backend)
+            .await
+            .map_err(to_s3_error)?;
         let settings = self.backend.config().settings_of(bucket.id);
         let (owner, grants) = self.acl_to_dto(&object_acl(&bucket, &settings, &object.attributes));
         Ok(S3Response::new(GetObjectAclOutput {
@@ -86,22 +90,23 @@ impl Operations {
         request: S3Request<PutObjectAclInput>,
     ) -> S3Result<S3Response<PutObjectAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(s3)?;
-        let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
+        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let version = translate::parse_version_id(request.input.version_id.as_deref())
+            .map_err(to_s3_error)?;
         let (requested, named_owner) =
             requested_acl_and_owner(&request.headers, request.input.access_control_policy)
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
         let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
-            .map_err(s3)?;
-        let acl = acls::for_object(&*self.backend, &access, &requested, &object.attributes)
+            .map_err(to_s3_error)?;
+        let acl = acls::resolve_object_acl(&*self.backend, &access, &requested, &object.attributes)
             .await
-            .map_err(s3)?;
-        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(s3)?;
+            .map_err(to_s3_error)?;
+        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(to_s3_error)?;
         let change = AttributeChange::Grants(acl.to_text());
         amend::change_attributes(&*self.backend, &access, &key, version, change)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 
@@ -112,10 +117,10 @@ impl Operations {
         request_headers: &HeaderMap,
         headers: &mut Headers,
     ) -> S3Result<()> {
-        let requested = requested_acl(request_headers).map_err(s3)?;
-        acls::admit(&*self.backend, access, &requested, headers)
+        let requested = requested_acl(request_headers).map_err(to_s3_error)?;
+        acls::apply_new_object_acl(&*self.backend, access, &requested, headers)
             .await
-            .map_err(s3)
+            .map_err(to_s3_error)
     }
 
     /// Converts an ACL to the owner and grants of a response.

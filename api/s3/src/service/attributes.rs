@@ -2,7 +2,7 @@
 
 use super::operations::{Operations, access_request, header};
 use super::translate::{self, ChecksumFields, etag, timestamp};
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::response::xml::BareETag;
 use s3s::dto::{
     Checksum, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts,
@@ -18,7 +18,7 @@ use tenfour_ops::transfer::{OpenObject, ReadRange};
 use tenfour_types::{Manifest, ObjectKey, VersionId};
 
 const HEADER: &str = "x-amz-object-attributes";
-const NAMES: [&str; 5] = [
+const ATTRIBUTE_NAMES: [&str; 5] = [
     ObjectAttributes::ETAG,
     ObjectAttributes::CHECKSUM,
     ObjectAttributes::OBJECT_PARTS,
@@ -29,7 +29,7 @@ const NAMES: [&str; 5] = [
 /// The requested page of an object's parts.
 #[derive(Clone, Copy)]
 struct PartsPage {
-    after: u32,
+    part_number_marker: u32,
     limit: u32,
 }
 
@@ -40,22 +40,24 @@ impl Operations {
     ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let requested = requested_attributes(&request)?;
-        let has = |name: &str| requested.contains(&name);
+        let is_requested = |name: &str| requested.contains(&name);
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
-        let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let version =
+            translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         let parts_page = PartsPage {
-            after: input
+            part_number_marker: input
                 .part_number_marker
                 .map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
-            limit: translate::list_limit(input.max_parts, "max-parts").map_err(s3)?,
+            limit: translate::list_limit(input.max_parts, "max-parts").map_err(to_s3_error)?,
         };
-        let customer = self.customer_key_for_read(&request)?;
+        let customer_key = self.customer_key_for_read(&request)?;
         let mut object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         // The part list includes checksums.
-        let has_checksums = has(ObjectAttributes::CHECKSUM) || has(ObjectAttributes::OBJECT_PARTS);
+        let has_checksums = is_requested(ObjectAttributes::CHECKSUM)
+            || is_requested(ObjectAttributes::OBJECT_PARTS);
         let scope = if has_checksums {
             ReadScope::Checksums
         } else {
@@ -65,11 +67,11 @@ impl Operations {
             &*self.backend,
             &access,
             &mut object,
-            customer.as_ref(),
+            customer_key.as_ref(),
             scope,
         )
         .await
-        .map_err(s3)?;
+        .map_err(to_s3_error)?;
         let OpenObject {
             manifest,
             attributes,
@@ -77,27 +79,28 @@ impl Operations {
             parts,
             ..
         } = object;
-        let object_parts = match parts.filter(|_| has(ObjectAttributes::OBJECT_PARTS)) {
+        let object_parts = match parts.filter(|_| is_requested(ObjectAttributes::OBJECT_PARTS)) {
             Some(total) => Some(
                 self.object_parts(&access, &key, (&manifest, attributes.id), total, parts_page)
                     .await?,
             ),
             None => None,
         };
-        let class = attributes
+        let storage_class = attributes
             .storage_class
             .unwrap_or_else(|| STANDARD.to_owned());
         let output = GetObjectAttributesOutput {
-            checksum: has(ObjectAttributes::CHECKSUM)
+            checksum: is_requested(ObjectAttributes::CHECKSUM)
                 .then(|| checksum(&manifest))
                 .flatten(),
-            e_tag: has(ObjectAttributes::ETAG).then(|| etag(manifest.etag)),
+            e_tag: is_requested(ObjectAttributes::ETAG).then(|| etag(manifest.etag)),
             last_modified: Some(timestamp(manifest.modified_ms)),
             object_parts,
             object_size: i64::try_from(manifest.size)
                 .ok()
-                .filter(|_| has(ObjectAttributes::OBJECT_SIZE)),
-            storage_class: has(ObjectAttributes::STORAGE_CLASS).then(|| StorageClass::from(class)),
+                .filter(|_| is_requested(ObjectAttributes::OBJECT_SIZE)),
+            storage_class: is_requested(ObjectAttributes::STORAGE_CLASS)
+                .then(|| StorageClass::from(storage_class)),
             version_id: version_id.map(|id| id.to_string()),
             ..GetObjectAttributesOutput::default()
         };
@@ -112,9 +115,12 @@ impl Operations {
         key: &ObjectKey,
         (manifest, id): (&Manifest, VersionId),
         total: u32,
-        PartsPage { after, limit }: PartsPage,
+        PartsPage {
+            part_number_marker: after,
+            limit,
+        }: PartsPage,
     ) -> S3Result<GetObjectAttributesParts> {
-        let page = reading::parts(
+        let page = reading::list_parts(
             &*self.backend,
             access,
             key,
@@ -122,18 +128,18 @@ impl Operations {
             after,
             limit,
         );
-        let page = page.await.map_err(s3)?;
+        let page = page.await.map_err(to_s3_error)?;
         let last = page.parts.last().map_or(after, |part| part.number);
         let parts = page.parts.iter().map(|part| {
-            let sums = ChecksumFields::new(&part.checksums);
+            let checksums = ChecksumFields::new(&part.checksums);
             ObjectPart {
                 part_number: i32::try_from(part.number).ok(),
                 size: i64::try_from(part.size).ok(),
-                checksum_crc32: sums.crc32,
-                checksum_crc32c: sums.crc32c,
-                checksum_crc64nvme: sums.crc64nvme,
-                checksum_sha1: sums.sha1,
-                checksum_sha256: sums.sha256,
+                checksum_crc32: checksums.crc32,
+                checksum_crc32c: checksums.crc32c,
+                checksum_crc64nvme: checksums.crc64nvme,
+                checksum_sha1: checksums.sha1,
+                checksum_sha256: checksums.sha256,
             }
         });
         Ok(GetObjectAttributesParts {
@@ -158,24 +164,29 @@ fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Resu
         .flat_map(|list| list.split(','))
         .map(str::trim)
         .collect();
-    if header(request, HEADER).is_none() || requested.iter().any(|name| !NAMES.contains(name)) {
+    if header(request, HEADER).is_none()
+        || requested.iter().any(|name| !ATTRIBUTE_NAMES.contains(name))
+    {
         let text = format!(
             "Invalid attribute name specified: {HEADER} must list one or more of {}.",
-            NAMES.join(", ")
+            ATTRIBUTE_NAMES.join(", ")
         );
-        return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
+        return Err(to_s3_error(errors::rejection(
+            S3ErrorCode::InvalidArgument,
+            text,
+        )));
     }
     Ok(requested)
 }
 
 fn checksum(manifest: &Manifest) -> Option<Checksum> {
-    let sums = ChecksumFields::new(&manifest.checksums);
-    sums.checksum_type.is_some().then_some(Checksum {
-        checksum_crc32: sums.crc32,
-        checksum_crc32c: sums.crc32c,
-        checksum_crc64nvme: sums.crc64nvme,
-        checksum_sha1: sums.sha1,
-        checksum_sha256: sums.sha256,
-        checksum_type: sums.checksum_type,
+    let checksums = ChecksumFields::new(&manifest.checksums);
+    checksums.checksum_type.is_some().then_some(Checksum {
+        checksum_crc32: checksums.crc32,
+        checksum_crc32c: checksums.crc32c,
+        checksum_crc64nvme: checksums.crc64nvme,
+        checksum_sha1: checksums.sha1,
+        checksum_sha256: checksums.sha256,
+        checksum_type: checksums.checksum_type,
     })
 }

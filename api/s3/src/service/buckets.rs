@@ -4,9 +4,9 @@ use super::encryption::to_header_map;
 use super::operations::{Operations, access_request, header, owner, requester};
 use super::ownership::parse_ownership;
 use super::settings::parse_document;
-use super::tagging::{TAGGING, bucket_tags, tags};
+use super::tagging::{TAGGING, serialize_bucket_tags, tags};
 use super::translate::timestamp;
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::auth::bucket_name;
 use crate::request::headers::{refuse_unsupported, requested_acl};
 use crate::request::host::check_host_conflict;
@@ -38,7 +38,7 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
         settings.object_lock = Some(ObjectLock::default());
     }
     if let Some(BucketTags(document)) = request.extensions.get() {
-        let tags = bucket_tags(parse_document(document)?)?;
+        let tags = serialize_bucket_tags(parse_document(document)?)?;
         settings
             .documents
             .extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
@@ -77,12 +77,12 @@ impl Operations {
         &self,
         request: S3Request<ListBucketsInput>,
     ) -> S3Result<S3Response<ListBucketsOutput>> {
-        let (user, all) = buckets::list(&*self.backend, &requester(&request)?)
+        let (user, all_buckets) = buckets::list(&*self.backend, &requester(&request)?)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
-        let after = input.continuation_token.unwrap_or_default();
+        let start_after = input.continuation_token.unwrap_or_default();
         let limit = input
             .max_buckets
             .and_then(|limit| usize::try_from(limit).ok())
@@ -91,29 +91,29 @@ impl Operations {
         let is_other_region = input
             .bucket_region
             .is_some_and(|region| *region != *self.region);
-        let mut listed: Vec<_> = all
+        let mut page: Vec<_> = all_buckets
             .into_iter()
             .filter(|bucket| {
                 !is_other_region
                     && bucket.name.as_str().starts_with(&prefix)
-                    && bucket.name.as_str() > after.as_str()
+                    && bucket.name.as_str() > start_after.as_str()
             })
             .collect();
-        let is_truncated = listed.len() > limit;
-        listed.truncate(limit);
+        let is_truncated = page.len() > limit;
+        page.truncate(limit);
         let continuation_token = if is_truncated {
-            listed.last().map(|bucket| bucket.name.to_string())
+            page.last().map(|bucket| bucket.name.to_string())
         } else {
             None
         };
-        let entry = |bucket: tenfour_metadata_client::api::Bucket| Bucket {
+        let to_dto = |bucket: tenfour_metadata_client::api::Bucket| Bucket {
             name: Some(bucket.name.to_string()),
             creation_date: Some(timestamp(bucket.created_ms)),
             bucket_region: Some(self.region.to_string()),
         };
         Ok(S3Response::new(ListBucketsOutput {
             owner: Some(owner(&user.access_key, &user.display_name)),
-            buckets: Some(listed.into_iter().map(entry).collect()),
+            buckets: Some(page.into_iter().map(to_dto).collect()),
             continuation_token,
             prefix: input.prefix,
         }))
@@ -123,10 +123,12 @@ impl Operations {
         &self,
         request: S3Request<CreateBucketInput>,
     ) -> S3Result<S3Response<CreateBucketOutput>> {
-        refuse_unsupported(&request.headers).map_err(s3)?;
+        refuse_unsupported(&request.headers).map_err(to_s3_error)?;
         let configuration = request.input.create_bucket_configuration.as_ref();
-        if configuration.is_some_and(|given| given.location.is_some() || given.bucket.is_some()) {
-            return Err(s3(errors::not_implemented(
+        if configuration.is_some_and(|bucket_config| {
+            bucket_config.location.is_some() || bucket_config.bucket.is_some()
+        }) {
+            return Err(to_s3_error(errors::not_implemented(
                 "A directory bucket (<Location> or <Bucket>)",
             )));
         }
@@ -138,16 +140,18 @@ impl Operations {
         {
             self.check_region(constraint)?;
         }
-        let name = bucket_name(&request.input.bucket).map_err(s3)?;
-        check_host_conflict(&name, &request.headers, self.domain.as_deref()).map_err(s3)?;
+        let name = bucket_name(&request.input.bucket).map_err(to_s3_error)?;
+        check_host_conflict(&name, &request.headers, self.domain.as_deref())
+            .map_err(to_s3_error)?;
         let location = Some(format!("/{name}"));
-        let mut settings = initial_settings(&request).map_err(s3)?;
+        let mut settings = initial_settings(&request).map_err(to_s3_error)?;
         let without_object_lock = settings.object_lock.is_none();
-        let caller =
-            requester(&request)?.with_condition_keys(condition_keys(&request).map_err(s3)?);
-        let acl_request = requested_acl(&request.headers).map_err(s3)?;
-        let ownership = parse_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
-        let initialized = acls::init_bucket(
+        let caller = requester(&request)?
+            .with_condition_keys(condition_keys(&request).map_err(to_s3_error)?);
+        let acl_request = requested_acl(&request.headers).map_err(to_s3_error)?;
+        let ownership =
+            parse_ownership(header(&request, "x-amz-object-ownership")).map_err(to_s3_error)?;
+        let init_result = acls::init_bucket(
             &*self.backend,
             (&caller, &name),
             ownership,
@@ -155,12 +159,12 @@ impl Operations {
             &mut settings,
         )
         .await;
-        initialized.map_err(s3)?;
+        init_result.map_err(to_s3_error)?;
         if settings.documents.contains_key(TAGGING) {
-            let config = self.backend.refresh_config().await.map_err(s3)?;
+            let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
             caller
                 .authorize(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}"))
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
         }
         match buckets::create(&*self.backend, &caller, name.clone(), settings).await {
             Ok(_) => {}
@@ -174,7 +178,7 @@ impl Operations {
                     .for_actions(&["s3:CreateBucket"], None);
                 self.check_not_deleting(&access).await?;
             }
-            Err(error) => return Err(s3(error)),
+            Err(error) => return Err(to_s3_error(error)),
         }
         Ok(S3Response::with_headers(
             CreateBucketOutput { location },
@@ -186,11 +190,11 @@ impl Operations {
     async fn check_not_deleting(&self, access: &AccessRequest) -> S3Result<()> {
         match buckets::find(&*self.backend, access)
             .await
-            .map_err(s3)?
+            .map_err(to_s3_error)?
             .state
         {
             BucketState::Open => Ok(()),
-            BucketState::Closing => Err(s3(OpError::BucketClosing)),
+            BucketState::Closing => Err(to_s3_error(OpError::BucketClosing)),
         }
     }
 
@@ -203,7 +207,7 @@ impl Operations {
              sent to: it is {}.",
             self.region
         );
-        Err(s3(errors::rejection(
+        Err(to_s3_error(errors::rejection(
             S3ErrorCode::IllegalLocationConstraintException,
             text,
         )))
@@ -214,7 +218,9 @@ impl Operations {
         request: S3Request<HeadBucketInput>,
     ) -> S3Result<S3Response<HeadBucketOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &access).await.map_err(s3)?;
+        buckets::find(&*self.backend, &access)
+            .await
+            .map_err(to_s3_error)?;
         let output = HeadBucketOutput {
             access_point_alias: Some(false),
             ..Default::default()
@@ -230,7 +236,9 @@ impl Operations {
         request: S3Request<DeleteBucketInput>,
     ) -> S3Result<S3Response<DeleteBucketOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        buckets::remove(&*self.backend, &access).await.map_err(s3)?;
+        buckets::remove(&*self.backend, &access)
+            .await
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteBucketOutput::default()))
     }
 
@@ -239,7 +247,9 @@ impl Operations {
         request: S3Request<GetBucketLocationInput>,
     ) -> S3Result<S3Response<GetBucketLocationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &access).await.map_err(s3)?;
+        buckets::find(&*self.backend, &access)
+            .await
+            .map_err(to_s3_error)?;
         let constraint = (&*self.region != DEFAULT_REGION)
             .then(|| BucketLocationConstraint::from(self.region.to_string()));
         Ok(S3Response::new(GetBucketLocationOutput {

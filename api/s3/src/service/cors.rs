@@ -3,7 +3,7 @@
 use super::operations::{Operations, access_request};
 use super::settings::{parse_document, serialize_document};
 use crate::cors::{self, DOCUMENT};
-use crate::errors::{custom, s3};
+use crate::errors::{custom, to_s3_error};
 use s3s::dto::{
     CORSConfiguration, DeleteBucketCorsInput, DeleteBucketCorsOutput, GetBucketCorsInput,
     GetBucketCorsOutput, PutBucketCorsInput, PutBucketCorsOutput,
@@ -21,11 +21,11 @@ impl Operations {
         request: S3Request<GetBucketCorsInput>,
     ) -> S3Result<S3Response<GetBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let Some(text) = self.setting(&access, DOCUMENT).await? else {
+        let Some(text) = self.get_setting(&access, DOCUMENT).await? else {
             let text = "The CORS configuration does not exist";
-            return Err(s3(custom("NoSuchCORSConfiguration", 404, text)));
+            return Err(to_s3_error(custom("NoSuchCORSConfiguration", 404, text)));
         };
-        let CORSConfiguration { cors_rules } = parse_document(&text).map_err(s3)?;
+        let CORSConfiguration { cors_rules } = parse_document(&text).map_err(to_s3_error)?;
         Ok(S3Response::new(GetBucketCorsOutput {
             cors_rules: Some(cors_rules),
         }))
@@ -37,11 +37,11 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let configuration = &request.input.cors_configuration;
-        cors::check(configuration).map_err(s3)?;
-        let text = serialize_document(configuration).map_err(s3)?;
+        cors::validate(configuration).map_err(to_s3_error)?;
+        let text = serialize_document(configuration).map_err(to_s3_error)?;
         if text.len() > BYTES_MAX {
             let text = "The CORS configuration is larger than 64 KiB.";
-            return Err(s3(custom("InvalidRequest", 400, text)));
+            return Err(to_s3_error(custom("InvalidRequest", 400, text)));
         }
         self.set_setting(&access, DOCUMENT, text).await?;
         self.refresh_config().await;
@@ -53,14 +53,14 @@ impl Operations {
         request: S3Request<DeleteBucketCorsInput>,
     ) -> S3Result<S3Response<DeleteBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.setting(&access, DOCUMENT).await?.is_some() {
+        if self.get_setting(&access, DOCUMENT).await?.is_some() {
             let change = BucketChange::Document {
                 name: DOCUMENT.to_owned(),
                 text: None,
             };
             buckets::change(&*self.backend, &access, change)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
             self.refresh_config().await;
         }
         Ok(S3Response::new(DeleteBucketCorsOutput {}))

@@ -2,10 +2,10 @@
 
 use super::operations::{Operations, access_request};
 use super::settings::malformed;
-use crate::errors::{self, Rejection, custom, s3};
-use crate::request::headers::joined;
-use crate::request::normalize::as_sent;
+use crate::errors::{self, Rejection, custom, to_s3_error};
+use crate::request::headers::joined_values;
 use crate::request::normalize::document::BlockedEncryptionTypes;
+use crate::request::normalize::original_headers;
 use crate::response::xml::Insertion;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -20,7 +20,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
-use tenfour_ops::encryption::bucket_default::{BLOCKED_TYPES_LEVEL, DOCUMENT, Rule};
+use tenfour_ops::encryption::bucket_default::{BLOCKED_TYPES_LEVEL, DOCUMENT_NAME, Rule};
 use tenfour_ops::encryption::request_headers::{
     self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OBJECT_KEY_HEADERS,
 };
@@ -39,7 +39,7 @@ impl Operations {
         let is_tls = extensions
             .get::<RequestContext>()
             .is_some_and(|context| context.is_tls);
-        is_tls || self.backend.encryption_rules().allow_sse_c_over_http
+        is_tls || self.backend.encryption_settings().allow_sse_c_over_http
     }
 
     /// Parses the encryption that the headers request for a new object.
@@ -49,10 +49,10 @@ impl Operations {
         headers: &HeaderMap,
     ) -> S3Result<Option<EncryptionRequest>> {
         let requested = request_headers::parse_for_write(
-            |name| joined(headers, name),
+            |name| joined_values(headers, name),
             self.may_accept_customer_keys(extensions),
         );
-        let mut requested = requested.map_err(s3)?;
+        let mut requested = requested.map_err(to_s3_error)?;
         if let Some(EncryptionRequest::Kms { bucket_key, .. }) = &mut requested
             && !headers.contains_key(BUCKET_KEY)
             && let Some(access) = extensions.get::<AccessRequest>()
@@ -70,10 +70,11 @@ impl Operations {
         names: CustomerHeaders,
     ) -> S3Result<Option<CustomerKey>> {
         let (headers, is_secure) = (
-            as_sent(request),
+            original_headers(request),
             self.may_accept_customer_keys(&request.extensions),
         );
-        request_headers::customer_key(|name| joined(headers, name), names, is_secure).map_err(s3)
+        request_headers::customer_key(|name| joined_values(headers, name), names, is_secure)
+            .map_err(to_s3_error)
     }
 
     /// Like `customer_key`, for a read. Rejects a request that tries to choose an encryption
@@ -82,9 +83,12 @@ impl Operations {
         &self,
         request: &S3Request<T>,
     ) -> S3Result<Option<CustomerKey>> {
-        if as_sent(request).contains_key(METHOD) {
+        if original_headers(request).contains_key(METHOD) {
             let text = format!("{METHOD} header is not supported for this operation.");
-            return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::InvalidArgument,
+                text,
+            )));
         }
         self.customer_key(request, OBJECT_KEY_HEADERS)
     }
@@ -96,17 +100,17 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let Some(rule) = Rule::from_settings(&settings).or_else(|| cluster_default(&*self.backend))
         else {
             let text = "The server side encryption configuration was not found";
-            return Err(s3(custom(
+            return Err(to_s3_error(custom(
                 "ServerSideEncryptionConfigurationNotFoundError",
                 404,
                 text,
             )));
         };
-        let blocked = rule
+        let blocked_type = rule
             .blocks_customer_keys
             .map(|blocks| if blocks { SSE_C } else { NONE });
         let configuration = Some(ServerSideEncryptionConfiguration {
@@ -115,9 +119,9 @@ impl Operations {
         let mut response = S3Response::new(GetBucketEncryptionOutput {
             server_side_encryption_configuration: configuration,
         });
-        if let Some(blocked) = blocked {
+        if let Some(blocked_type) = blocked_type {
             let xml = format!(
-                "<BlockedEncryptionTypes><EncryptionType>{blocked}</EncryptionType></BlockedEncryptionTypes>"
+                "<BlockedEncryptionTypes><EncryptionType>{blocked_type}</EncryptionType></BlockedEncryptionTypes>"
             );
             response.extensions.insert(Insertion {
                 before: "</Rule>",
@@ -133,24 +137,30 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketEncryptionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let mut rule =
-            parse_rule(request.input.server_side_encryption_configuration).map_err(s3)?;
-        let blocks = request
+            parse_rule(request.input.server_side_encryption_configuration).map_err(to_s3_error)?;
+        let blocks_sse_c = request
             .extensions
             .get()
             .map(blocks_customer_keys)
             .transpose()
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         if self.backend.level() >= BLOCKED_TYPES_LEVEL {
-            rule.blocks_customer_keys = blocks;
-        } else if blocks == Some(true) {
+            rule.blocks_customer_keys = blocks_sse_c;
+        } else if blocks_sse_c == Some(true) {
             let text = format!(
                 "Blocking SSE-C needs cluster level {BLOCKED_TYPES_LEVEL}: finish the upgrade \
                  first."
             );
-            return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::NotImplemented,
+                text,
+            )));
         }
-        validate_default(&*self.backend, &rule).await.map_err(s3)?;
-        self.set_setting(&access, DOCUMENT, rule.to_text()).await?;
+        validate_default(&*self.backend, &rule)
+            .await
+            .map_err(to_s3_error)?;
+        self.set_setting(&access, DOCUMENT_NAME, rule.to_text())
+            .await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
     }
 
@@ -159,14 +169,14 @@ impl Operations {
         request: S3Request<DeleteBucketEncryptionInput>,
     ) -> S3Result<S3Response<DeleteBucketEncryptionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.setting(&access, DOCUMENT).await?.is_some() {
+        if self.get_setting(&access, DOCUMENT_NAME).await?.is_some() {
             let change = BucketChange::Document {
-                name: DOCUMENT.to_owned(),
+                name: DOCUMENT_NAME.to_owned(),
                 text: None,
             };
             buckets::change(&*self.backend, &access, change)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
         }
         Ok(S3Response::new(DeleteBucketEncryptionOutput::default()))
     }
@@ -219,8 +229,8 @@ fn rule_to_dto(
     }
 }
 
-fn parse_rule(value: ServerSideEncryptionConfiguration) -> Result<Rule, Rejection> {
-    let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(value.rules) else {
+fn parse_rule(configuration: ServerSideEncryptionConfiguration) -> Result<Rule, Rejection> {
+    let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(configuration.rules) else {
         return Err(malformed(
             "the encryption configuration must have exactly one rule",
         ));

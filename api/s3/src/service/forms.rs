@@ -7,13 +7,13 @@ use super::tagging::tags;
 use super::translate;
 use crate::body::expected::{ExpectedDigests, to_header_value};
 use crate::body::payload::BodySource;
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::form::{self, Fields, FormUpload, PendingUpload};
 use crate::request::form_policy;
-use crate::request::form_signature::required;
-use crate::request::headers::{joined, refuse_unsupported, stored_headers};
+use crate::request::form_signature::required_field;
+use crate::request::headers::{joined_values, refuse_unsupported, stored_headers};
 use crate::request::hoisted::parse_header;
-use crate::request::normalize::canonical;
+use crate::request::normalize::canonicalize_headers;
 use crate::request::normalize::xml::normalize;
 use crate::response::headers;
 use crate::response::posted::PostedObject;
@@ -44,38 +44,42 @@ impl Operations {
             .extensions
             .get::<PendingUpload>()
             .and_then(PendingUpload::take);
-        let FormUpload { fields, file } = upload.ok_or_else(|| s3(form::malformed()))?;
-        let key = required(&fields, "key").map_err(s3)?;
+        let FormUpload { fields, file } =
+            upload.ok_or_else(|| to_s3_error(form::malformed_form_error()))?;
+        let key = required_field(&fields, "key").map_err(to_s3_error)?;
         if key.is_empty() {
-            return Err(s3(errors::rejection(
+            return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
                 "The key must not be empty.",
             )));
         }
-        let sizes = form_policy::admit(&fields, bucket).map_err(s3)?;
-        let request_headers = form_headers(&fields).map_err(s3)?;
+        let allowed_sizes = form_policy::enforce(&fields, bucket).map_err(to_s3_error)?;
+        let request_headers = form_headers(&fields).map_err(to_s3_error)?;
         let access = upload_access(&access_request(&request, bucket)?, key, &request_headers)
             .with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
             // Authorize from the cache, so that anonymous forms cannot put load on the metadata
             // service.
-            access.resolve_bucket(&*self.backend).await.map_err(s3)?;
+            access
+                .resolve_bucket(&*self.backend)
+                .await
+                .map_err(to_s3_error)?;
         }
-        let _permit = self.upload_permit(&access)?;
-        let expected = ExpectedDigests::from_headers(&request_headers).map_err(s3)?;
-        let mut headers = stored_headers(&request_headers).map_err(s3)?;
-        retention::admit(&*self.backend, &access, &headers)
+        let _permit = self.acquire_upload_permit(&access)?;
+        let expected = ExpectedDigests::from_headers(&request_headers).map_err(to_s3_error)?;
+        let mut headers = stored_headers(&request_headers).map_err(to_s3_error)?;
+        retention::validate_lock_headers(&*self.backend, &access, &headers)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         self.apply_acl(&access, &request_headers, &mut headers)
             .await?;
         let requested_encryption =
             self.requested_encryption(&request.extensions, &request_headers)?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut headers);
-        let object_key = translate::key(key).map_err(s3)?;
+        let object_key = translate::key(key).map_err(to_s3_error)?;
         let destination = Destination::Object {
             key: object_key.clone(),
             headers,
@@ -86,11 +90,12 @@ impl Operations {
         } else {
             &[DEFAULT_CHECKSUM]
         };
-        let mut source = BodySource::from_form(file, &sizes, expected, checksum_kinds);
+        let mut source = BodySource::from_form(file, &allowed_sizes, expected, checksum_kinds);
         let stored = encryption
             .store(&*self.backend, &access, destination, &mut source)
             .await;
-        let stored = stored.map_err(|error| s3(upload_error(error, &source, &sizes)))?;
+        let stored = stored
+            .map_err(|error| to_s3_error(map_upload_error(error, &source, &allowed_sizes)))?;
 
         let mut response_headers = encryption.response_headers();
         response_headers.extend(
@@ -98,18 +103,21 @@ impl Operations {
                 .version_id
                 .map(|id| ("x-amz-version-id", id.to_string())),
         );
-        for sum in &stored.summary.checksums {
+        for stored_checksum in &stored.summary.checksums {
             response_headers.extend([
-                (checksum::header(sum.kind), to_header_value(sum)),
+                (
+                    checksum::header(stored_checksum.kind),
+                    to_header_value(stored_checksum),
+                ),
                 ("x-amz-checksum-type", "FULL_OBJECT".into()),
             ]);
         }
-        let mut headers = headers::transport(stored.transports);
+        let mut headers = headers::transport_headers(stored.transports);
         headers.extend(to_header_map(response_headers));
         headers.extend(self.expiration_headers(&access, &object_key).await);
         let mut response = S3Response::with_headers(PostObjectOutput::default(), headers);
         response.extensions.insert(PostedObject {
-            url: self.url(&request),
+            url: self.request_url(&request),
             bucket: bucket.clone(),
             key: key.to_owned(),
             etag: format!("\"{}\"", stored.summary.etag),
@@ -125,8 +133,12 @@ impl Operations {
 
 /// Maps a write error to an S3 error. The source reports a file size outside `sizes` as too long or
 /// truncated.
-fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u64>) -> Rejection {
-    let (min, max) = (sizes.start(), sizes.end());
+fn map_upload_error(
+    error: WriteError,
+    source: &dyn Source,
+    allowed_sizes: &RangeInclusive<u64>,
+) -> Rejection {
+    let (min, max) = (allowed_sizes.start(), allowed_sizes.end());
     match error {
         WriteError::Source(SourceError::TooLong) => {
             let text =
@@ -139,14 +151,14 @@ fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u
             );
             errors::rejection(S3ErrorCode::EntityTooSmall, text)
         }
-        WriteError::Source(SourceError::Malformed(_)) => form::malformed(),
+        WriteError::Source(SourceError::Malformed(_)) => form::malformed_form_error(),
         error => error.into(),
     }
 }
 
 /// Builds the access request for a form, treating its fields like the headers of a PUT.
 fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> AccessRequest {
-    let field = |name: &str| joined(fields, name);
+    let field = |name: &str| joined_values(fields, name);
     let actions = [&[actions::PUT_OBJECT][..], &actions::for_put_headers(field)].concat();
     access.for_actions(&actions, Some(key)).with_condition_keys(
         [
@@ -163,12 +175,12 @@ fn tagging_header(document: &str) -> Result<String, Rejection> {
     let tagging = parse_document(std::str::from_utf8(&xml).unwrap_or_default());
     let tagging =
         tagging.map_err(|_| super::settings::malformed("the field 'tagging' is not a tag set"))?;
-    Ok(attributes::tag_query(&tags(tagging, OBJECT_TAGS_MAX)?))
+    Ok(attributes::encode_tags(&tags(tagging, OBJECT_TAGS_MAX)?))
 }
 
 /// Converts form fields to the headers of the equivalent PUT.
 fn form_headers(fields: &Fields) -> Result<HeaderMap, Rejection> {
-    let (mut headers, mut others) = (HeaderMap::new(), HeaderMap::new());
+    let (mut headers, mut other_headers) = (HeaderMap::new(), HeaderMap::new());
     for (name, value) in fields {
         let (name, value) = match name.as_str() {
             "acl" | "content-md5" | "tagging" if value.is_empty() => continue,
@@ -182,13 +194,13 @@ fn form_headers(fields: &Fields) -> Result<HeaderMap, Rejection> {
                 parse_header(name, value)?
             }
             name => {
-                others.extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
+                other_headers.extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
                 continue;
             }
         };
         headers.insert(name, value);
     }
-    let headers = canonical(&headers).unwrap_or(headers);
-    refuse_unsupported(&headers).and_then(|()| refuse_unsupported(&others))?;
+    let headers = canonicalize_headers(&headers).unwrap_or(headers);
+    refuse_unsupported(&headers).and_then(|()| refuse_unsupported(&other_headers))?;
     Ok(headers)
 }

@@ -5,10 +5,10 @@ use super::operations::{Operations, access_request};
 use super::rdma_body::{BodyTransport, body_transport};
 use super::translate::timestamp;
 use crate::body::payload::RawBody;
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
 use crate::request::headers::stored_headers;
-use crate::request::normalize::as_sent;
+use crate::request::normalize::original_headers;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use s3s::dto::{
@@ -21,7 +21,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::http_date;
-use tenfour_ops::lifecycle::{DOCUMENT, Expiry, Lifecycle, Subject};
+use tenfour_ops::lifecycle::{DOCUMENT, Expiry, Lifecycle, LifecycleObject};
 use tenfour_ops::requester::{AccessRequest, LookupAccess};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{attributes, buckets};
@@ -44,25 +44,25 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let stored = settings
             .documents
             .get(DOCUMENT)
             .and_then(|text| Lifecycle::from_text(text));
         let Some(stored) = stored else {
             let text = "The lifecycle configuration does not exist";
-            return Err(s3(errors::rejection(
+            return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::NoSuchLifecycleConfiguration,
                 text,
             )));
         };
-        let minimum = stored
+        let minimum_size = stored
             .transition_minimum
             .clone()
             .unwrap_or_else(|| DEFAULT_MINIMUM_SIZE.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
             rules: Some(lifecycle_rules::rules_to_dto(&stored)),
-            transition_default_minimum_object_size: Some(minimum.into()),
+            transition_default_minimum_object_size: Some(minimum_size.into()),
         }))
     }
 
@@ -73,27 +73,30 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let Some(configuration) = request.input.lifecycle_configuration else {
             let text = "The request body must contain a LifecycleConfiguration.";
-            return Err(s3(errors::rejection(
+            return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::MissingRequestBodyError,
                 text,
             )));
         };
-        let minimum = request.input.transition_default_minimum_object_size;
-        let minimum = minimum
+        let minimum_size = request.input.transition_default_minimum_object_size;
+        let minimum_size = minimum_size
             .as_ref()
             .map_or(
                 DEFAULT_MINIMUM_SIZE,
                 TransitionDefaultMinimumObjectSize::as_str,
             )
             .to_owned();
-        if !VALID_MINIMUM_SIZES.contains(&minimum.as_str()) {
-            let text = format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum}");
-            return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
+        if !VALID_MINIMUM_SIZES.contains(&minimum_size.as_str()) {
+            let text = format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum_size}");
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::InvalidRequest,
+                text,
+            )));
         }
-        let rules = lifecycle_rules::parse_rules(configuration).map_err(s3)?;
+        let rules = lifecycle_rules::parse_rules(configuration).map_err(to_s3_error)?;
         let lifecycle = Lifecycle {
             rules,
-            transition_minimum: Some(minimum.clone()),
+            transition_minimum: Some(minimum_size.clone()),
         };
         let change = BucketChange::Document {
             name: DOCUMENT.to_owned(),
@@ -101,9 +104,9 @@ impl Operations {
         };
         buckets::change(&*self.backend, &access, change)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
-            transition_default_minimum_object_size: Some(minimum.into()),
+            transition_default_minimum_object_size: Some(minimum_size.into()),
         }))
     }
 
@@ -114,7 +117,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         if buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?
+            .map_err(to_s3_error)?
             .documents
             .contains_key(DOCUMENT)
         {
@@ -124,7 +127,7 @@ impl Operations {
             };
             buckets::change(&*self.backend, &access, change)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
         }
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))
     }
@@ -136,7 +139,8 @@ impl Operations {
             return None;
         }
         let bucket = config.buckets.get(access.bucket())?.id;
-        self.lifecycle.get(bucket, config.settings.get(&bucket)?)
+        self.lifecycle_cache
+            .get(bucket, config.settings.get(&bucket)?)
     }
 
     /// Adds `x-amz-expiration` for the current version. Omits it if a version was requested by id.
@@ -145,7 +149,7 @@ impl Operations {
         headers: &mut HeaderMap,
         access: &AccessRequest,
         version: Option<VersionRef>,
-        subject: &Subject<'_>,
+        object: &LifecycleObject<'_>,
     ) {
         let rules = if version.is_none() {
             self.lifecycle_rules(access)
@@ -154,8 +158,8 @@ impl Operations {
         };
         let expiry = rules
             .as_ref()
-            .and_then(|rules| rules.object_expiry(subject, self.backend.lifecycle_day()));
-        if let Some(value) = expiry.and_then(expiration) {
+            .and_then(|rules| rules.object_expiry(object, self.backend.lifecycle_day()));
+        if let Some(value) = expiry.and_then(expiration_header_value) {
             headers.insert(EXPIRATION, value);
         }
     }
@@ -179,11 +183,11 @@ impl Operations {
             Ok(BodyTransport::Rdma(memory)) if body_size == 0 => memory.bytes,
             _ => body_size,
         };
-        let attributes = stored_headers(as_sent(request))
+        let attributes = stored_headers(original_headers(request))
             .map(|headers| attributes::split(headers).1)
             .unwrap_or_default();
-        let subject = Subject::new(&request.input.key, size, &attributes, modified_ms);
-        self.add_expiration_header(headers, access, None, &subject);
+        let object = LifecycleObject::new(&request.input.key, size, &attributes, modified_ms);
+        self.add_expiration_header(headers, access, None, &object);
     }
 
     /// Returns the expiration header for the object just stored under `key`. Looks the object up
@@ -195,18 +199,18 @@ impl Operations {
     ) -> HeaderMap {
         let mut headers = HeaderMap::new();
         if self.lifecycle_rules(access).is_some()
-            && let Ok(found) = self
+            && let Ok(open_object) = self
                 .backend
                 .get(&LookupAccess(access), key, None, ReadRange::Head)
                 .await
         {
-            let subject = Subject::new(
+            let object = LifecycleObject::new(
                 key.as_str(),
-                found.manifest.size,
-                &found.attributes,
-                found.manifest.modified_ms,
+                open_object.manifest.size,
+                &open_object.attributes,
+                open_object.manifest.modified_ms,
             );
-            self.add_expiration_header(&mut headers, access, None, &subject);
+            self.add_expiration_header(&mut headers, access, None, &object);
         }
         headers
     }
@@ -229,7 +233,7 @@ impl Operations {
 }
 
 /// Formats the `x-amz-expiration` value, with the rule id percent-encoded as in S3.
-fn expiration(expiry: Expiry<'_>) -> Option<HeaderValue> {
+fn expiration_header_value(expiry: Expiry<'_>) -> Option<HeaderValue> {
     let (date, rule) = (http_date(expiry.at_ms), percent_encode(expiry.rule));
     HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule}\"")).ok()
 }

@@ -25,10 +25,10 @@ const DAY_SECONDS: i64 = 86_400;
 /// Tests whether a rule has a particular action.
 type HasAction = fn(&Rule) -> bool;
 
-fn malformed(what: &str) -> Rejection {
+fn malformed(reason: &str) -> Rejection {
     let text = format!(
         "The XML you provided was not well-formed or did not validate against our published \
-         schema: {what}."
+         schema: {reason}."
     );
     errors::rejection(S3ErrorCode::MalformedXML, text)
 }
@@ -59,7 +59,7 @@ pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rul
             "Rule ID must be unique. Found same ID for more than one rule",
         ));
     }
-    check_forms(&rules)?;
+    check_legacy_rules(&rules)?;
     Ok(rules)
 }
 
@@ -157,14 +157,14 @@ fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
         Some(input) if condition_count(&filter) == 0 => {
             let LifecycleRuleAndOperator {
                 prefix,
-                tags: all,
+                tags: tag_list,
                 object_size_greater_than,
                 object_size_less_than,
             } = input;
             let filter = Filter {
                 form: FilterForm::And,
                 prefix,
-                tags: tags(all.into_iter().flatten())?,
+                tags: tags(tag_list.into_iter().flatten())?,
                 larger_than: size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
                 smaller_than: size(object_size_less_than, "ObjectSizeLessThan", 1)?,
             };
@@ -266,16 +266,18 @@ fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration
     let LifecycleExpiration {
         date,
         days,
-        expired_object_delete_marker: marker,
+        expired_object_delete_marker: expire_delete_markers,
     } = input;
-    if usize::from(date.is_some()) + usize::from(days.is_some()) + usize::from(marker.is_some())
+    if usize::from(date.is_some())
+        + usize::from(days.is_some())
+        + usize::from(expire_delete_markers.is_some())
         != 1
     {
         return Err(malformed(
             "Expiration must have exactly one of Days, Date and ExpiredObjectDeleteMarker",
         ));
     }
-    if marker.is_some() {
+    if expire_delete_markers.is_some() {
         require_prefix_only(filter, "ExpiredObjectDeleteMarker")?;
     }
     let days = days
@@ -284,7 +286,7 @@ fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration
     Ok(Expiration {
         days,
         date_ms: date.clone().map(parse_midnight_ms).transpose()?,
-        marker: *marker,
+        marker: *expire_delete_markers,
     })
 }
 
@@ -309,11 +311,11 @@ fn noncurrent(
             "NewerNoncurrentVersions element can only be used in Lifecycle V2.",
         ));
     }
-    let newer = input.newer_noncurrent_versions;
+    let newer_versions = input.newer_noncurrent_versions;
     Ok(Noncurrent {
         days: parse_positive(days, "NoncurrentDays", ACTION)?,
-        newer: newer
-            .map(|newer| parse_positive(newer, "NewerNoncurrentVersions", ACTION))
+        newer: newer_versions
+            .map(|newer_versions| parse_positive(newer_versions, "NewerNoncurrentVersions", ACTION))
             .transpose()?,
     })
 }
@@ -332,7 +334,7 @@ fn parse_abort_days(
 
 /// Checks that legacy (V1) rules are not mixed with filter rules, and that no two legacy rules
 /// apply the same action to overlapping prefixes.
-fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
+fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     let is_legacy = |rule: &Rule| rule.filter.form == FilterForm::Rule;
     let first_is_legacy = rules.first().is_some_and(is_legacy);
     if rules.iter().any(|rule| is_legacy(rule) != first_is_legacy) {
@@ -364,12 +366,12 @@ fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
             .collect();
         prefixes.sort_unstable();
         // After sorting, any overlap shows up between adjacent prefixes.
-        if let Some([one, other]) = prefixes
+        if let Some([shorter, longer]) = prefixes
             .array_windows()
-            .find(|[one, other]| other.starts_with(one))
+            .find(|[shorter, longer]| longer.starts_with(shorter))
         {
             let text = format!(
-                "Found overlapping prefixes '{one}' and '{other}' for same action type '{action}'"
+                "Found overlapping prefixes '{shorter}' and '{longer}' for same action type '{action}'"
             );
             return Err(invalid(text));
         }
@@ -388,7 +390,7 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
     } else {
         ExpirationStatus::DISABLED
     };
-    let number = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
+    let to_i32 = |to_i32: u32| i32::try_from(to_i32).unwrap_or(i32::MAX);
     let bytes = |bytes: Option<u64>| bytes.and_then(|bytes| i64::try_from(bytes).ok());
     let Filter {
         form,
@@ -444,18 +446,18 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
             .as_ref()
             .map(|expiration| LifecycleExpiration {
                 date: expiration.date_ms.map(timestamp),
-                days: expiration.days.map(number),
+                days: expiration.days.map(to_i32),
                 expired_object_delete_marker: expiration.marker,
             }),
         noncurrent_version_expiration: rule.noncurrent.as_ref().map(|noncurrent| {
             NoncurrentVersionExpiration {
-                newer_noncurrent_versions: noncurrent.newer.map(number),
-                noncurrent_days: Some(number(noncurrent.days)),
+                newer_noncurrent_versions: noncurrent.newer.map(to_i32),
+                noncurrent_days: Some(to_i32(noncurrent.days)),
             }
         }),
         abort_incomplete_multipart_upload: rule.abort_days.map(|days| {
             AbortIncompleteMultipartUpload {
-                days_after_initiation: Some(number(days)),
+                days_after_initiation: Some(to_i32(days)),
             }
         }),
         noncurrent_version_transitions: None,
@@ -475,8 +477,8 @@ mod tests {
     }
 
     /// Wraps `rest` in a rule with an id and a status.
-    fn rule(rest: &str) -> String {
-        format!("<Rule><ID>a</ID><Status>Enabled</Status>{rest}</Rule>")
+    fn rule(elements: &str) -> String {
+        format!("<Rule><ID>a</ID><Status>Enabled</Status>{elements}</Rule>")
     }
 
     const DAYS: &str = "<Expiration><Days>1</Days></Expiration>";
@@ -484,7 +486,7 @@ mod tests {
 
     #[test]
     fn rules_round_trip() {
-        for rest in [
+        for elements in [
             format!("<Prefix>logs/</Prefix>{DAYS}"),
             format!("{ALL}{DAYS}"),
             format!("<Filter><Prefix/></Filter>{DAYS}"),
@@ -501,9 +503,9 @@ mod tests {
                 "{ALL}<NoncurrentVersionExpiration><NewerNoncurrentVersions>500</NewerNoncurrentVersions><NoncurrentDays>2</NoncurrentDays></NoncurrentVersionExpiration><AbortIncompleteMultipartUpload><DaysAfterInitiation>7</DaysAfterInitiation></AbortIncompleteMultipartUpload>"
             ),
         ] {
-            let given = given(&rule(&rest));
+            let given = given(&rule(&elements));
             let rules = parse_rules(given.clone())
-                .unwrap_or_else(|error| panic!("{rest}: {}", error.message()));
+                .unwrap_or_else(|error| panic!("{elements}: {}", error.message()));
             let rules = rules_to_dto(&Lifecycle {
                 rules,
                 transition_minimum: None,
@@ -524,29 +526,33 @@ mod tests {
         let filter = |inner: &str| rule(&format!("<Filter>{inner}</Filter>{DAYS}"));
         let action = |inner: &str| rule(&format!("{ALL}{inner}"));
         let tag = "<Tag><Key>k</Key><Value>v</Value></Tag>";
-        let larger = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
+        let size_filter = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
         let abort = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
         let marker =
             "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
-        let old = |id: &str, prefix: &str| {
+        let legacy_rule = |id: &str, prefix: &str| {
             format!(
                 "<Rule><ID>{id}</ID><Status>Enabled</Status><Prefix>{prefix}</Prefix>{DAYS}</Rule>"
             )
         };
-        let new = format!("<Rule><ID>new</ID><Status>Enabled</Status>{ALL}{DAYS}</Rule>");
-        let many: String = (0..1001)
-            .map(|id| old(&id.to_string(), &format!("{id:04}")))
+        let filter_rule = format!("<Rule><ID>new</ID><Status>Enabled</Status>{ALL}{DAYS}</Rule>");
+        let too_many_rules: String = (0..1001)
+            .map(|id| legacy_rule(&id.to_string(), &format!("{id:04}")))
             .collect();
         let (malformed, invalid, invalid_argument) =
             ("MalformedXML", "InvalidRequest", "InvalidArgument");
         for (rules, code, text) in [
-            (many, malformed, "1000 rules"),
+            (too_many_rules, malformed, "1000 rules"),
             (
                 action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
                 invalid_argument,
                 "ID length should not exceed",
             ),
-            (new.repeat(2), invalid_argument, "Rule ID must be unique"),
+            (
+                filter_rule.repeat(2),
+                invalid_argument,
+                "Rule ID must be unique",
+            ),
             (
                 rule(&format!("{ALL}{DAYS}")).replace("Enabled", "enabled"),
                 malformed,
@@ -569,7 +575,7 @@ mod tests {
                 "two conditions",
             ),
             (
-                filter(&format!("{tag}<And>{tag}{larger}</And>")),
+                filter(&format!("{tag}<And>{tag}{size_filter}</And>")),
                 malformed,
                 "combine several with And",
             ),
@@ -595,7 +601,7 @@ mod tests {
             ),
             (
                 filter(&format!(
-                    "<And>{larger}<ObjectSizeLessThan>5</ObjectSizeLessThan></And>"
+                    "<And>{size_filter}<ObjectSizeLessThan>5</ObjectSizeLessThan></And>"
                 )),
                 invalid,
                 "has to be a value greater than",
@@ -632,7 +638,7 @@ mod tests {
                 "ExpiredObjectDeleteMarker cannot be specified with Tags.",
             ),
             (
-                rule(&format!("<Filter>{larger}</Filter>{marker}")),
+                rule(&format!("<Filter>{size_filter}</Filter>{marker}")),
                 invalid,
                 "with Object Size.",
             ),
@@ -669,17 +675,17 @@ mod tests {
                 "transition to GLACIER",
             ),
             (
-                format!("{}{new}", old("a", "")),
+                format!("{}{filter_rule}", legacy_rule("a", "")),
                 invalid,
                 "Filter element can only be used in Lifecycle V2.",
             ),
             (
-                format!("{new}{}", old("a", "")),
+                format!("{filter_rule}{}", legacy_rule("a", "")),
                 invalid,
                 "Base level prefix cannot be used",
             ),
             (
-                format!("{}{}", old("a", "a/b"), old("b", "a/")),
+                format!("{}{}", legacy_rule("a", "a/b"), legacy_rule("b", "a/")),
                 invalid,
                 "overlapping prefixes 'a/' and 'a/b'",
             ),

@@ -2,7 +2,7 @@
 
 use super::operations::{Operations, access_request};
 use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, timestamp};
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
 use crate::response::xml::echoable;
 use s3s::dto::{
@@ -20,23 +20,30 @@ use tenfour_ops::{upload, upload_listing};
 /// Whether keys are URL-encoded in a response.
 #[derive(Clone, Copy)]
 pub(super) struct KeyEncoding {
-    encoded: bool,
+    is_url_encoded: bool,
 }
 
 impl KeyEncoding {
     pub(super) fn new(encoding: Option<&EncodingType>) -> S3Result<Self> {
         match encoding.map(EncodingType::as_str) {
-            None => Ok(Self { encoded: false }),
-            Some(EncodingType::URL) => Ok(Self { encoded: true }),
+            None => Ok(Self {
+                is_url_encoded: false,
+            }),
+            Some(EncodingType::URL) => Ok(Self {
+                is_url_encoded: true,
+            }),
             Some(_) => {
                 let text = "Invalid Encoding Method specified in Request";
-                Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)))
+                Err(to_s3_error(errors::rejection(
+                    S3ErrorCode::InvalidArgument,
+                    text,
+                )))
             }
         }
     }
 
     pub(super) fn encode(self, text: &str) -> String {
-        if self.encoded {
+        if self.is_url_encoded {
             percent_encode(text)
         } else {
             text.to_owned()
@@ -53,18 +60,18 @@ struct RenderedPage {
     contents: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
     /// The marker for the next page, if the listing is truncated.
-    next: Option<String>,
+    next_marker: Option<String>,
 }
 
 fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>) -> RenderedPage {
-    let last = page.entries.last().map(|entry| entry.sort_key().to_owned());
+    let last_key = page.entries.last().map(|entry| entry.sort_key().to_owned());
     let mut rendered = RenderedPage {
         contents: Vec::new(),
         prefixes: Vec::new(),
-        next: if page.has_more { last } else { None },
+        next_marker: if page.has_more { last_key } else { None },
     };
     for entry in page.entries {
-        let (key, size, tag, modified_ms, checksums, class) = match entry {
+        let (key, size, object_etag, modified_ms, checksums, class) = match entry {
             ListEntry::Object {
                 key,
                 size,
@@ -90,12 +97,12 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
         rendered.contents.push(Object {
             key: Some(key_encoding.encode(&key)),
             size: i64::try_from(size).ok(),
-            e_tag: Some(etag(tag)),
+            e_tag: Some(etag(object_etag)),
             last_modified: Some(timestamp(modified_ms)),
             storage_class: Some(ObjectStorageClass::from(
                 class.unwrap_or_else(|| STANDARD.to_owned()),
             )),
-            checksum_type: translate::listed_checksum_type(tag, &checksums),
+            checksum_type: translate::listed_checksum_type(object_etag, &checksums),
             checksum_algorithm: non_empty(checksums.into_iter().map(algorithm).collect()),
             owner: owner.cloned(),
             ..Object::default()
@@ -120,25 +127,25 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
-        let page = PageRequest {
+        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
+        let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
             after: non_empty_string(input.marker.as_ref()),
             limit,
         };
-        let found = listing::page(&*self.backend, &access, &page)
+        let results = listing::page(&*self.backend, &access, &page_request)
             .await
-            .map_err(s3)?;
-        let owner = self.owner(&access).await?;
-        let rendered = render_page(found, key_encoding, Some(&owner));
+            .map_err(to_s3_error)?;
+        let owner = self.bucket_owner(&access).await?;
+        let rendered = render_page(results, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket),
-            prefix: Some(key_encoding.encode(&page.prefix)),
+            prefix: Some(key_encoding.encode(&page_request.prefix)),
             marker: Some(key_encoding.encode(input.marker.as_deref().unwrap_or_default())),
             max_keys: i32::try_from(limit).ok(),
-            is_truncated: Some(rendered.next.is_some()),
-            next_marker: key_encoding.encode_optional(rendered.next.as_ref()),
+            is_truncated: Some(rendered.next_marker.is_some()),
+            next_marker: key_encoding.encode_optional(rendered.next_marker.as_ref()),
             contents: non_empty(rendered.contents),
             common_prefixes: non_empty(rendered.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
@@ -154,39 +161,39 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
+        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
         let after = match input.continuation_token.as_deref() {
             Some(token) => Some(listing::parse_token(token).ok_or_else(|| {
-                s3(errors::rejection(
+                to_s3_error(errors::rejection(
                     S3ErrorCode::InvalidArgument,
                     "The continuation token provided is incorrect",
                 ))
             })?),
             None => non_empty_string(input.start_after.as_ref()),
         };
-        let page = PageRequest {
+        let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
             after,
             limit,
         };
-        let found = listing::page(&*self.backend, &access, &page)
+        let results = listing::page(&*self.backend, &access, &page_request)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let owner = if input.fetch_owner == Some(true) {
-            Some(self.owner(&access).await?)
+            Some(self.bucket_owner(&access).await?)
         } else {
             None
         };
-        let rendered = render_page(found, key_encoding, owner.as_ref());
+        let rendered = render_page(results, key_encoding, owner.as_ref());
         Ok(S3Response::new(ListObjectsV2Output {
             name: Some(input.bucket),
-            prefix: Some(key_encoding.encode(&page.prefix)),
+            prefix: Some(key_encoding.encode(&page_request.prefix)),
             max_keys: i32::try_from(limit).ok(),
             key_count: i32::try_from(rendered.contents.len() + rendered.prefixes.len()).ok(),
             continuation_token: input.continuation_token,
-            is_truncated: Some(rendered.next.is_some()),
-            next_continuation_token: rendered.next.as_deref().map(listing::token),
+            is_truncated: Some(rendered.next_marker.is_some()),
+            next_continuation_token: rendered.next_marker.as_deref().map(listing::encode_token),
             contents: non_empty(rendered.contents),
             common_prefixes: non_empty(rendered.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
@@ -196,9 +203,15 @@ impl Operations {
         }))
     }
 
-    async fn owner(&self, access: &tenfour_ops::requester::AccessRequest) -> S3Result<Owner> {
-        let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
-        Ok(self.owner_of(&bucket))
+    async fn bucket_owner(
+        &self,
+        access: &tenfour_ops::requester::AccessRequest,
+    ) -> S3Result<Owner> {
+        let bucket = access
+            .resolve_bucket(&*self.backend)
+            .await
+            .map_err(to_s3_error)?;
+        Ok(self.bucket_owner_dto(&bucket))
     }
 
     /// Returns the user who will own the uploaded object. With ACLs disabled, that is the bucket's
@@ -218,14 +231,14 @@ impl Operations {
         attributes
             .owner()
             .filter(|_| has_acls)
-            .map_or_else(|| bucket_owner.clone(), |id| self.user(id))
+            .map_or_else(|| bucket_owner.clone(), |id| self.user_dto(id))
     }
 
     /// Returns the user who started an upload. That user is recorded only if different from the
     /// upload's owner.
-    fn initiator(&self, upload: &tenfour_types::Headers, owner: &Owner) -> Initiator {
-        let Owner { id, display_name } =
-            upload::initiator(upload).map_or_else(|| owner.clone(), |id| self.user(&id));
+    fn initiator(&self, upload_headers: &tenfour_types::Headers, owner: &Owner) -> Initiator {
+        let Owner { id, display_name } = upload::initiator(upload_headers)
+            .map_or_else(|| owner.clone(), |id| self.user_dto(&id));
         Initiator { id, display_name }
     }
 
@@ -236,23 +249,23 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_uploads, "max-uploads").map_err(s3)?;
+        let limit = translate::list_limit(input.max_uploads, "max-uploads").map_err(to_s3_error)?;
         let upload_marker = non_empty_string(input.upload_id_marker.as_ref());
         let marker = upload_marker
-            .map(|text| translate::upload(&text))
+            .map(|text| translate::parse_upload_id(&text))
             .transpose()
-            .map_err(s3)?;
-        let page = upload_listing::UploadsRequest {
+            .map_err(to_s3_error)?;
+        let page_request = upload_listing::UploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
             after: non_empty_string(input.key_marker.as_ref()).map(|key| (key, marker)),
             limit,
         };
-        let found = upload_listing::list(&*self.backend, &access, &page)
+        let results = upload_listing::list(&*self.backend, &access, &page_request)
             .await
-            .map_err(s3)?;
-        let owner = self.owner(&access).await?;
-        let uploads = found
+            .map_err(to_s3_error)?;
+        let owner = self.bucket_owner(&access).await?;
+        let uploads = results
             .uploads
             .into_iter()
             .map(|upload| (self.uploader(&access, &upload, &owner), upload));
@@ -274,10 +287,10 @@ impl Operations {
                 .checksum
                 .map(|(_, full_object)| checksum_type(full_object)),
         });
-        let prefixes = found.prefixes.iter().map(|prefix| CommonPrefix {
+        let prefixes = results.prefixes.iter().map(|prefix| CommonPrefix {
             prefix: Some(key_encoding.encode(prefix)),
         });
-        let next = found.next.as_ref();
+        let next = results.next.as_ref();
         Ok(S3Response::new(ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
             uploads: non_empty(uploads.collect()),
@@ -302,25 +315,25 @@ impl Operations {
     ) -> S3Result<S3Response<ListPartsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
-        let id = translate::upload(&input.upload_id).map_err(s3)?;
-        let limit = translate::list_limit(input.max_parts, "max-parts").map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
+        let limit = translate::list_limit(input.max_parts, "max-parts").map_err(to_s3_error)?;
         let after = input
             .part_number_marker
             .map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
-        let view = upload::parts(&*self.backend, &access, &key, id, after, limit)
+        let view = upload::list_parts(&*self.backend, &access, &key, id, after, limit)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         if let Some(encryption) = encryption(&view.upload.headers) {
             check_checksum_access(&*self.backend, &access, &encryption)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
         }
-        let owner = self.uploader(&access, &view.upload, &self.owner(&access).await?);
+        let owner = self.uploader(&access, &view.upload, &self.bucket_owner(&access).await?);
         let (abort_date, abort_rule_id) = self
             .abort_date_and_rule(&access, &key, view.upload.created_ms)
             .unzip();
-        let last = view
+        let last_part_number = view
             .parts
             .last()
             .and_then(|part| i32::try_from(part.number).ok());
@@ -331,17 +344,17 @@ impl Operations {
             .unwrap_or(STANDARD)
             .to_owned();
         let parts = view.parts.into_iter().map(|part| {
-            let sums = ChecksumFields::new(&part.checksums);
+            let checksums = ChecksumFields::new(&part.checksums);
             Part {
                 part_number: i32::try_from(part.number).ok(),
                 size: i64::try_from(part.size).ok(),
                 e_tag: Some(etag(part.etag)),
                 last_modified: Some(timestamp(part.modified_ms)),
-                checksum_crc32: sums.crc32,
-                checksum_crc32c: sums.crc32c,
-                checksum_crc64nvme: sums.crc64nvme,
-                checksum_sha1: sums.sha1,
-                checksum_sha256: sums.sha256,
+                checksum_crc32: checksums.crc32,
+                checksum_crc32c: checksums.crc32c,
+                checksum_crc64nvme: checksums.crc64nvme,
+                checksum_sha1: checksums.sha1,
+                checksum_sha256: checksums.sha256,
             }
         });
         Ok(S3Response::new(ListPartsOutput {
@@ -350,7 +363,7 @@ impl Operations {
             upload_id: Some(input.upload_id),
             parts: non_empty(parts.collect()),
             is_truncated: Some(view.has_more),
-            next_part_number_marker: last,
+            next_part_number_marker: last_part_number,
             part_number_marker: input.part_number_marker.or(Some(0)),
             max_parts: i32::try_from(limit).ok(),
             initiator: Some(self.initiator(&view.upload.headers, &owner)),

@@ -2,7 +2,7 @@
 
 use super::operations::{Operations, access_request};
 use super::settings::malformed;
-use crate::errors::{Rejection, custom, not_implemented, s3};
+use crate::errors::{Rejection, custom, not_implemented, to_s3_error};
 use crate::request::auth::bucket_name;
 use s3s::dto::{
     GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource,
@@ -30,7 +30,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let target = LogTarget::from_settings(&settings).and_then(|target| (*target).clone());
         Ok(S3Response::new(GetBucketLoggingOutput {
             logging_enabled: target.map(target_to_dto),
@@ -45,16 +45,16 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let text = match request.input.bucket_logging_status.logging_enabled {
             Some(logging) => {
-                let target = parse_target(logging).map_err(s3)?;
-                let config = self.backend.refresh_config().await.map_err(s3)?;
-                check_target(&config, &access, &target, &self.region).map_err(s3)?;
+                let target = parse_target(logging).map_err(to_s3_error)?;
+                let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
+                check_target(&config, &access, &target, &self.region).map_err(to_s3_error)?;
                 Some(serde_json::to_string(&target).unwrap_or_default())
             }
             None => None,
         };
         let existing = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         if text.is_some() || existing.documents.contains_key(DOCUMENT) {
             let change = BucketChange::Document {
                 name: DOCUMENT.to_owned(),
@@ -62,7 +62,7 @@ impl Operations {
             };
             buckets::change(&*self.backend, &access, change)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
             self.refresh_config().await;
         }
         Ok(S3Response::new(PutBucketLoggingOutput::default()))
@@ -95,12 +95,12 @@ fn check_target(
     }
     let key = target.key(&source.name, region, now_ms());
     let key = key.ok_or_else(|| invalid("TargetPrefix does not produce valid object keys."))?;
-    let write = access
+    let write_access = access
         .requester()
         .access_request(bucket.name.clone(), None)
         .for_actions(&[PUT_OBJECT], Some(key.as_str()));
     // This request's headers do not apply to the log objects.
-    let write = write.replacing_condition_keys(
+    let write_access = write_access.replacing_condition_keys(
         &[
             "s3:x-amz-",
             "s3:requestobjecttag",
@@ -113,7 +113,7 @@ fn check_target(
         LogDelivery::Denied => Err(invalid(
             "The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com.",
         )),
-        LogDelivery::Unspecified if write.check(config).is_err() => Err(invalid(
+        LogDelivery::Unspecified if write_access.check(config).is_err() => Err(invalid(
             "You must have s3:PutObject permission for the target prefix, or the target bucket \
              must grant it to logging.s3.amazonaws.com.",
         )),
@@ -137,7 +137,7 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
             "The TargetPrefix is longer than 800 bytes.",
         ));
     }
-    let keys = match logging.target_object_key_format {
+    let key_format = match logging.target_object_key_format {
         None => LogKeyFormat::Unsaid,
         Some(TargetObjectKeyFormat {
             simple_prefix: Some(_),
@@ -170,7 +170,7 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
     Ok(LogTarget {
         bucket: logging.target_bucket,
         prefix: logging.target_prefix,
-        keys,
+        keys: key_format,
     })
 }
 

@@ -1,7 +1,7 @@
 //! Handlers for a bucket's event notification configuration.
 
 use super::operations::{Operations, access_request};
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use s3s::dto::{
     Event, FilterRule, FilterRuleName, GetBucketNotificationConfigurationInput,
     GetBucketNotificationConfigurationOutput, NotificationConfiguration,
@@ -26,7 +26,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let notification_rules = settings
             .documents
             .get(DOCUMENT)
@@ -47,22 +47,27 @@ impl Operations {
         request: S3Request<PutBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketNotificationConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &access).await.map_err(s3)?;
+        buckets::find(&*self.backend, &access)
+            .await
+            .map_err(to_s3_error)?;
         let input = request.input;
-        let notification_rules = parse_rules(input.notification_configuration).map_err(s3)?;
+        let notification_rules =
+            parse_rules(input.notification_configuration).map_err(to_s3_error)?;
         notification_rules
             .check()
-            .map_err(|error| s3(invalid(error.to_string())))?;
-        let names = self.targets(&notification_rules).map_err(s3)?;
+            .map_err(|error| to_s3_error(invalid(error.to_string())))?;
+        let target_names = self
+            .resolve_targets(&notification_rules)
+            .map_err(to_s3_error)?;
         if input.skip_destination_validation != Some(true) {
             let request_id = request
                 .extensions
                 .get::<RequestContext>()
                 .map_or("", |context| &*context.id);
-            for name in &names {
+            for name in &target_names {
                 self.send_test_event(name, &input.bucket, request_id)
                     .await
-                    .map_err(s3)?;
+                    .map_err(to_s3_error)?;
             }
         }
         let text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
@@ -72,20 +77,20 @@ impl Operations {
         };
         buckets::change(&*self.backend, &access, change)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(
             PutBucketNotificationConfigurationOutput::default(),
         ))
     }
 
     /// Returns the distinct targets that the rules name. Fails if one is not configured.
-    fn targets(
+    fn resolve_targets(
         &self,
         notification_rules: &NotificationRules,
     ) -> Result<BTreeSet<String>, Rejection> {
-        let known = self.backend.event_targets();
+        let configured_targets = self.backend.event_targets();
         let target = |rule: &Rule| match parse_arn(&rule.arn) {
-            Some((name, kind)) if known.has_kind(name, kind) => Ok(name.to_owned()),
+            Some((name, kind)) if configured_targets.has_kind(name, kind) => Ok(name.to_owned()),
             Some((name, kind)) => {
                 let text =
                     format!("the gateway's configuration has no target {name:?} of type {kind:?}");
@@ -113,12 +118,12 @@ impl Operations {
             "RequestId": request_id,
             "HostId": "",
         });
-        let sent = self
+        let send_result = self
             .backend
             .event_targets()
             .send(target, bucket, event.to_string().into())
             .await;
-        sent.map_err(|error| {
+        send_result.map_err(|error| {
             destination_error(target, &format!("failed to deliver a test event: {error}"))
         })
     }

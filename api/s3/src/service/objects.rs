@@ -5,11 +5,11 @@ use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, header, re
 use super::retention::require_checksum;
 use super::translate::{self, ChecksumFields, etag, timestamp};
 use crate::body::expected::{ExpectedDigests, reject_transient};
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::percent_encode;
 use crate::request::auth::bucket_name;
 use crate::request::headers::stored_headers;
-use crate::request::normalize::as_sent;
+use crate::request::normalize::original_headers;
 use crate::response::headers;
 use crate::response::xml::echoable;
 use hyper::HeaderMap;
@@ -22,7 +22,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::Conditions;
 use tenfour_ops::copy::{CopyOrigin, CopyTarget, with_source_tags};
-use tenfour_ops::delete::{self, Deleted, Deletion};
+use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
 use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
 use tenfour_ops::encryption::{WriteEncryption, bucket_default};
 use tenfour_ops::requester::AccessRequest;
@@ -37,29 +37,29 @@ impl Operations {
         request: S3Request<PutObjectInput>,
     ) -> S3Result<S3Response<PutObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let _permit = self.upload_permit(&access)?;
-        let mut headers = stored_headers(as_sent(&request)).map_err(s3)?;
+        let _permit = self.acquire_upload_permit(&access)?;
+        let mut headers = stored_headers(original_headers(&request)).map_err(to_s3_error)?;
         if attributes::requests_lock(&headers) {
-            require_checksum(&request.headers).map_err(s3)?;
+            require_checksum(&request.headers).map_err(to_s3_error)?;
         }
-        retention::admit(&*self.backend, &access, &headers)
+        retention::validate_lock_headers(&*self.backend, &access, &headers)
             .await
-            .map_err(s3)?;
-        self.apply_acl(&access, as_sent(&request), &mut headers)
+            .map_err(to_s3_error)?;
+        self.apply_acl(&access, original_headers(&request), &mut headers)
             .await?;
         let requested_encryption =
-            self.requested_encryption(&request.extensions, as_sent(&request))?;
+            self.requested_encryption(&request.extensions, original_headers(&request))?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut headers);
         let (key, precondition) = (
-            translate::key(&request.input.key).map_err(s3)?,
+            translate::key(&request.input.key).map_err(to_s3_error)?,
             precondition(&request.input)?,
         );
         let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let destination = Destination::Object {
             key,
             headers,
@@ -75,15 +75,15 @@ impl Operations {
             .await?;
         headers.extend(to_header_map(encryption.response_headers()));
         self.add_expiration_header_for_put(&mut headers, &access, &request, stored.modified_ms);
-        let sums = ChecksumFields::new(&stored.summary.checksums);
+        let checksums = ChecksumFields::new(&stored.summary.checksums);
         let output = PutObjectOutput {
             e_tag: Some(etag(stored.summary.etag)),
-            checksum_crc32: sums.crc32,
-            checksum_crc32c: sums.crc32c,
-            checksum_crc64nvme: sums.crc64nvme,
-            checksum_sha1: sums.sha1,
-            checksum_sha256: sums.sha256,
-            checksum_type: sums.checksum_type,
+            checksum_crc32: checksums.crc32,
+            checksum_crc32c: checksums.crc32c,
+            checksum_crc64nvme: checksums.crc64nvme,
+            checksum_sha1: checksums.sha1,
+            checksum_sha256: checksums.sha256,
+            checksum_type: checksums.checksum_type,
             version_id: stored.version_id.map(|id| id.to_string()),
             ..PutObjectOutput::default()
         };
@@ -97,19 +97,23 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let deletion = Deletion {
-            key: translate::key(&input.key).map_err(s3)?,
-            version: translate::version(input.version_id.as_deref()).map_err(s3)?,
+            key: translate::key(&input.key).map_err(to_s3_error)?,
+            version: translate::parse_version_id(input.version_id.as_deref())
+                .map_err(to_s3_error)?,
             conditions: Conditions {
-                object: translate::precondition(input.if_match.as_ref(), None).map_err(s3)?,
-                modified_s: input.if_match_last_modified_time.map(translate::modified),
-                size: input.if_match_size.map(translate::size),
+                object: translate::precondition(input.if_match.as_ref(), None)
+                    .map_err(to_s3_error)?,
+                modified_s: input
+                    .if_match_last_modified_time
+                    .map(translate::modified_time_condition),
+                size: input.if_match_size.map(translate::size_condition),
                 ..Conditions::default()
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
         let deleted = delete::delete_one(&*self.backend, &access, &deletion)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteObjectOutput {
             delete_marker: deleted.is_marker.then_some(true),
             version_id: deleted
@@ -129,12 +133,15 @@ impl Operations {
         let quiet = request.input.delete.quiet == Some(true);
         if identifiers.is_empty() || identifiers.len() > LIST_KEYS_MAX {
             let text = "The XML you provided was not well-formed: it must list 1 to 1,000 objects.";
-            return Err(s3(errors::rejection(S3ErrorCode::MalformedXML, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::MalformedXML,
+                text,
+            )));
         }
-        let bypass = request.input.bypass_governance_retention == Some(true);
+        let bypass_governance = request.input.bypass_governance_retention == Some(true);
         let (mut deleted, mut failed, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
         for identifier in identifiers {
-            match deletion(&identifier, bypass) {
+            match deletion(&identifier, bypass_governance) {
                 Ok(_)
                     if access.requester().is_anonymous()
                         && !self.may_delete(&access, &identifier) =>
@@ -146,7 +153,7 @@ impl Operations {
             }
         }
         if access.requester().is_anonymous() && deletions.is_empty() {
-            return Err(s3(AccessError::Denied));
+            return Err(to_s3_error(AccessError::Denied));
         }
         let to_delete = deletions
             .iter()
@@ -174,23 +181,23 @@ impl Operations {
         request: S3Request<CopyObjectInput>,
     ) -> S3Result<S3Response<CopyObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        reject_transient(&request.headers).map_err(s3)?;
+        reject_transient(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
             input.copy_source_if_unmodified_since.clone(),
         );
-        let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
+        let source_customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
         let origin = CopyOrigin {
             conditions,
-            customer_key: customer,
+            customer_key: source_customer_key,
             ..origin(&request, &input.copy_source)?
         };
         let requested_encryption =
-            self.requested_encryption(&request.extensions, as_sent(&request))?;
+            self.requested_encryption(&request.extensions, original_headers(&request))?;
         let replaces_metadata = match input
             .metadata_directive
             .as_ref()
@@ -199,7 +206,7 @@ impl Operations {
             None | Some(MetadataDirective::COPY) => false,
             Some(MetadataDirective::REPLACE) => true,
             Some(_) => {
-                return Err(s3(errors::rejection(
+                return Err(to_s3_error(errors::rejection(
                     S3ErrorCode::InvalidArgument,
                     "Unknown metadata directive.",
                 )));
@@ -209,7 +216,7 @@ impl Operations {
             None | Some("COPY") => false,
             Some("REPLACE") => true,
             Some(_) => {
-                return Err(s3(errors::rejection(
+                return Err(to_s3_error(errors::rejection(
                     S3ErrorCode::InvalidArgument,
                     "Unknown tagging directive.",
                 )));
@@ -226,16 +233,20 @@ impl Operations {
         if !has_changes
             && is_in_place
             && self
-                .setting(&access, bucket_default::DOCUMENT)
+                .get_setting(&access, bucket_default::DOCUMENT_NAME)
                 .await?
                 .is_none()
         {
             let text = "This copy request is illegal because it is trying to copy an object to itself \
                  without changing the object's metadata, storage class, website redirect location \
                  or encryption attributes.";
-            return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::InvalidRequest,
+                text,
+            )));
         }
-        let precondition = translate::precondition_from_headers(&request.headers).map_err(s3)?;
+        let precondition =
+            translate::precondition_from_headers(&request.headers).map_err(to_s3_error)?;
         let source_tags = if replaces_tags {
             None
         } else {
@@ -244,24 +255,29 @@ impl Operations {
         let access = source_tags
             .as_ref()
             .map_or_else(|| access.clone(), |tags| with_source_tags(&access, tags));
-        access.resolve_bucket(&*self.backend).await.map_err(s3)?;
+        access
+            .resolve_bucket(&*self.backend)
+            .await
+            .map_err(to_s3_error)?;
         let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
             .await
-            .map_err(s3)?;
-        let mut stored_metadata = stored_headers(as_sent(&request)).map_err(s3)?;
-        retention::admit(&*self.backend, &access, &stored_metadata)
+            .map_err(to_s3_error)?;
+        let mut stored_metadata =
+            stored_headers(original_headers(&request)).map_err(to_s3_error)?;
+        retention::validate_lock_headers(&*self.backend, &access, &stored_metadata)
             .await
-            .map_err(s3)?;
-        self.apply_acl(&access, as_sent(&request), &mut stored_metadata)
+            .map_err(to_s3_error)?;
+        self.apply_acl(&access, original_headers(&request), &mut stored_metadata)
             .await?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut stored_metadata);
         let (new_headers, new_attributes) = attributes::split(stored_metadata);
         let requested_checksum =
-            translate::upload_checksum(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
-        let target = |manifest: &Manifest, source_attributes: &Attributes| {
+            translate::upload_checksum(input.checksum_algorithm.as_ref(), None)
+                .map_err(to_s3_error)?;
+        let build_target = |manifest: &Manifest, source_attributes: &Attributes| {
             let source_kind = manifest.checksums.first().map(|checksum| checksum.kind);
             let kind = requested_checksum
                 .map(|(kind, _)| kind)
@@ -306,29 +322,29 @@ impl Operations {
                 checksum_kinds: vec![kind],
             })
         };
-        let copied = self
-            .copies
-            .run(&*self.backend, &origin, &access, &encryption, target)
+        let copy_result = self
+            .copy_limiter
+            .run(&*self.backend, &origin, &access, &encryption, build_target)
             .await;
-        let (stored, source) = copied.map_err(s3)?;
-        let sums = ChecksumFields::new(&stored.summary.checksums);
+        let (stored, source_version_id) = copy_result.map_err(to_s3_error)?;
+        let checksums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyObjectResult {
             e_tag: Some(etag(stored.summary.etag)),
             last_modified: Some(timestamp(stored.modified_ms)),
-            checksum_crc32: sums.crc32,
-            checksum_crc32c: sums.crc32c,
-            checksum_crc64nvme: sums.crc64nvme,
-            checksum_sha1: sums.sha1,
-            checksum_sha256: sums.sha256,
-            checksum_type: sums.checksum_type,
+            checksum_crc32: checksums.crc32,
+            checksum_crc32c: checksums.crc32c,
+            checksum_crc64nvme: checksums.crc64nvme,
+            checksum_sha1: checksums.sha1,
+            checksum_sha256: checksums.sha256,
+            checksum_type: checksums.checksum_type,
         };
         let output = CopyObjectOutput {
             copy_object_result: Some(result),
-            copy_source_version_id: source.map(|id| id.to_string()),
+            copy_source_version_id: source_version_id.map(|id| id.to_string()),
             version_id: stored.version_id.map(|id| id.to_string()),
             ..CopyObjectOutput::default()
         };
-        let mut headers = headers::transport(stored.transports);
+        let mut headers = headers::transport_headers(stored.transports);
         headers.extend(to_header_map(encryption.response_headers()));
         headers.extend(self.expiration_headers(&access, &key).await);
         Ok(S3Response::with_headers(output, headers))
@@ -356,11 +372,12 @@ impl Operations {
         access: &AccessRequest,
     ) -> bool {
         let config = self.backend.config();
-        let read = actions::for_operation("GetObjectTagging", origin.version.is_some())
+        let read_actions = actions::for_operation("GetObjectTagging", origin.version.is_some())
             .unwrap_or_default();
         let source = origin.access.with_object(Some(source_attributes.clone()));
         // The tags belong to the new object, so ignore any existing destination object.
-        read.iter()
+        read_actions
+            .iter()
             .all(|action| source.also_allows(&config, action))
             && access
                 .with_object(None)
@@ -376,20 +393,21 @@ pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result
         version_id,
     } = source
     else {
-        return Err(s3(errors::not_implemented(
+        return Err(to_s3_error(errors::not_implemented(
             "An access point as the source of a copy",
         )));
     };
     let owner = header(request, "x-amz-source-expected-bucket-owner");
     let actions = actions::for_operation("GetObject", version_id.is_some()).unwrap_or_default();
-    let access = requester(request)?.access_request(bucket_name(bucket).map_err(s3)?, owner);
-    let access = access.logged_separately(version_id.as_deref());
+    let access =
+        requester(request)?.access_request(bucket_name(bucket).map_err(to_s3_error)?, owner);
+    let access = access.with_separate_audit_entry(version_id.as_deref());
     Ok(CopyOrigin {
         access: access
             .for_actions(actions, Some(key))
             .with_condition_keys(condition_keys::from_version(version_id.as_deref())),
-        key: translate::key(key).map_err(s3)?,
-        version: translate::version(version_id.as_deref()).map_err(s3)?,
+        key: translate::key(key).map_err(to_s3_error)?,
+        version: translate::parse_version_id(version_id.as_deref()).map_err(to_s3_error)?,
         range: ReadRange::All,
         conditions: tenfour_ops::conditions::Conditions::default(),
         customer_key: None,
@@ -397,7 +415,8 @@ pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result
 }
 
 fn precondition(input: &PutObjectInput) -> S3Result<Precondition> {
-    translate::precondition(input.if_match.as_ref(), input.if_none_match.as_ref()).map_err(s3)
+    translate::precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
+        .map_err(to_s3_error)
 }
 
 /// Returns whether the request's headers select a checksum algorithm.
@@ -406,22 +425,22 @@ pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
 }
 
 fn deletion(identifier: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Rejection> {
-    let tag = identifier
+    let expected_etag = identifier
         .e_tag
         .as_ref()
-        .map(|tag| tenfour_ops::conditions::parse_etag(tag.value()));
+        .map(|expected_etag| tenfour_ops::conditions::parse_etag(expected_etag.value()));
     Ok(Deletion {
         key: translate::key(&identifier.key)?,
-        version: translate::version(identifier.version_id.as_deref())?,
+        version: translate::parse_version_id(identifier.version_id.as_deref())?,
         conditions: Conditions {
-            object: tag.map_or(Precondition::None, |tag| {
-                Precondition::Match(tag.into_iter().collect())
+            object: expected_etag.map_or(Precondition::None, |expected_etag| {
+                Precondition::Match(expected_etag.into_iter().collect())
             }),
             modified_s: identifier
                 .last_modified_time
                 .clone()
-                .map(translate::modified),
-            size: identifier.size.map(translate::size),
+                .map(translate::modified_time_condition),
+            size: identifier.size.map(translate::size_condition),
             ..Conditions::default()
         },
         bypass_governance,
@@ -431,10 +450,10 @@ fn deletion(identifier: &ObjectIdentifier, bypass_governance: bool) -> Result<De
 /// Builds the response entry for a deleted object.
 fn to_deleted_object(
     identifier: ObjectIdentifier,
-    Deleted {
+    DeleteOutcome {
         version_id,
         is_marker,
-    }: Deleted,
+    }: DeleteOutcome,
 ) -> DeletedObject {
     DeletedObject {
         key: echoable(&identifier.key),

@@ -3,7 +3,7 @@
 
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::request::auth::bucket_name;
 use crate::request::signature::RequestRules;
 use hyper::body::Incoming;
@@ -34,9 +34,9 @@ pub struct Operations {
     pub(super) region: Arc<str>,
     pub(super) domain: Option<Arc<str>>,
     pub(super) is_tls: bool,
-    pub(super) copies: Arc<CopyLimiter>,
-    pub(super) tokens: Arc<TokenService>,
-    pub(super) lifecycle: Arc<RulesCache>,
+    pub(super) copy_limiter: Arc<CopyLimiter>,
+    pub(super) token_service: Arc<TokenService>,
+    pub(super) lifecycle_cache: Arc<RulesCache>,
     anonymous_uploads: Arc<Semaphore>,
 }
 
@@ -51,16 +51,16 @@ impl Operations {
             region,
             domain,
             is_tls,
-            copies,
-            tokens,
-            lifecycle: Arc::default(),
+            copy_limiter: copies,
+            token_service: tokens,
+            lifecycle_cache: Arc::default(),
             anonymous_uploads,
         }
     }
 
     /// Takes a permit for an anonymous upload, or fails with `SlowDown` if none is free. Signed
     /// uploads need no permit.
-    pub(super) fn upload_permit(
+    pub(super) fn acquire_upload_permit(
         &self,
         access: &AccessRequest,
     ) -> S3Result<Option<SemaphorePermit<'_>>> {
@@ -70,16 +70,16 @@ impl Operations {
         self.anonymous_uploads
             .try_acquire()
             .map(Some)
-            .map_err(|_| s3(slow_down()))
+            .map_err(|_| to_s3_error(slow_down()))
     }
 
     /// Returns a bucket's owner as a response DTO.
-    pub(super) fn owner_of(&self, bucket: &Bucket) -> Owner {
-        self.user(&bucket.owner)
+    pub(super) fn bucket_owner_dto(&self, bucket: &Bucket) -> Owner {
+        self.user_dto(&bucket.owner)
     }
 
     /// Returns the user with this canonical id as a response DTO.
-    pub(super) fn user(&self, id: &str) -> Owner {
+    pub(super) fn user_dto(&self, id: &str) -> Owner {
         owner(
             id,
             self.backend
@@ -92,7 +92,7 @@ impl Operations {
 
     /// Reconstructs the URL that the client used, without its query. A proxy may have terminated
     /// TLS.
-    pub(super) fn url<T>(&self, request: &S3Request<T>) -> String {
+    pub(super) fn request_url<T>(&self, request: &S3Request<T>) -> String {
         let forwarded = header(request, "x-forwarded-proto")
             .filter(|scheme| ["http", "https"].contains(scheme));
         let scheme = forwarded.unwrap_or(if self.is_tls { "https" } else { "http" });
@@ -108,7 +108,7 @@ impl Operations {
 pub(super) fn requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
     let requester = request.extensions.get::<Requester>().cloned();
     requester.ok_or_else(|| {
-        s3(errors::rejection(
+        to_s3_error(errors::rejection(
             S3ErrorCode::AccessDenied,
             "Access Denied",
         ))
@@ -133,7 +133,7 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
     {
         return Ok(access.clone());
     }
-    let bucket = bucket_name(bucket).map_err(s3)?;
+    let bucket = bucket_name(bucket).map_err(to_s3_error)?;
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
@@ -144,7 +144,7 @@ pub(super) fn open_body<T>(
     default_kinds: &[ChecksumKind],
 ) -> S3Result<(BodySource<Incoming>, bool)> {
     let body = request.extensions.get::<RawBody>();
-    let expected = ExpectedDigests::from_headers(&request.headers).map_err(s3)?;
+    let expected = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
     let requester = requester(request)?;
     let date = header(request, "x-amz-date").unwrap_or_default();
     let opened = body.and_then(|body| {
@@ -153,7 +153,7 @@ pub(super) fn open_body<T>(
     });
     // Request validation did not recognise the path as an object's.
     opened.ok_or_else(|| {
-        s3(errors::rejection(
+        to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
             "Couldn't parse the specified URI.",
         ))
@@ -161,13 +161,13 @@ pub(super) fn open_body<T>(
 }
 
 /// Converts a write error, distinguishing a bad chunk signature from a payload hash mismatch.
-pub(super) fn write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
+pub(super) fn map_write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
     if has_signed_chunks && matches!(error, WriteError::Source(SourceError::SignatureMismatch)) {
         let text =
             "The signature of a chunk or of the trailers does not match the calculated signature.";
-        return s3(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
+        return to_s3_error(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
     }
-    s3(error)
+    to_s3_error(error)
 }
 
 /// Builds the `Owner` DTO for a user.

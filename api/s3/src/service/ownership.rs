@@ -3,7 +3,7 @@
 
 use super::operations::{Operations, access_request};
 use super::settings::{REMOVED, malformed};
-use crate::errors::{self, Rejection, custom, s3};
+use crate::errors::{self, Rejection, custom, to_s3_error};
 use s3s::dto::{
     DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput,
     GetBucketOwnershipControlsInput, GetBucketOwnershipControlsOutput, ObjectOwnership,
@@ -36,14 +36,18 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         if settings
             .documents
             .get(OWNERSHIP)
             .is_some_and(|text| text == REMOVED)
         {
             let text = "The bucket ownership controls were not found";
-            return Err(s3(custom("OwnershipControlsNotFoundError", 404, text)));
+            return Err(to_s3_error(custom(
+                "OwnershipControlsNotFoundError",
+                404,
+                text,
+            )));
         }
         let object_ownership = ObjectOwnership::from_static(ownership(&settings).name());
         let controls = OwnershipControls {
@@ -62,21 +66,22 @@ impl Operations {
         let [OwnershipControlsRule { object_ownership }] =
             request.input.ownership_controls.rules.as_slice()
         else {
-            return Err(s3(malformed(
+            return Err(to_s3_error(malformed(
                 "ownership controls must have exactly one rule",
             )));
         };
-        let requested = Ownership::from_name(object_ownership.as_str());
-        let requested = requested
-            .ok_or_else(|| s3(malformed("unknown setting for the ownership of objects")))?;
-        if requested == Ownership::BucketOwnerEnforced {
-            let config = self.backend.refresh_config().await.map_err(s3)?;
-            let bucket = access.check(&config).map_err(s3)?;
+        let new_ownership = Ownership::from_name(object_ownership.as_str());
+        let new_ownership = new_ownership.ok_or_else(|| {
+            to_s3_error(malformed("unknown setting for the ownership of objects"))
+        })?;
+        if new_ownership == Ownership::BucketOwnerEnforced {
+            let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
+            let bucket = access.check(&config).map_err(to_s3_error)?;
             if !bucket_acl(&bucket, &config.settings_of(bucket.id)).is_private() {
-                return Err(s3(AclError::Enforced));
+                return Err(to_s3_error(AclError::BucketOwnerEnforced));
             }
         }
-        self.set_setting(&access, OWNERSHIP, requested.name().to_owned())
+        self.set_setting(&access, OWNERSHIP, new_ownership.name().to_owned())
             .await?;
         Ok(S3Response::new(PutBucketOwnershipControlsOutput::default()))
     }

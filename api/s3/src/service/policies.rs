@@ -1,7 +1,7 @@
 //! Handlers for bucket policies and their public status.
 
 use super::operations::{Operations, access_request};
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use s3s::dto::{
     DeleteBucketPolicyInput, DeleteBucketPolicyOutput, GetBucketPolicyInput, GetBucketPolicyOutput,
     GetBucketPolicyStatusInput, GetBucketPolicyStatusOutput, PolicyStatus, PutBucketPolicyInput,
@@ -28,16 +28,19 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
-        let missing = || {
-            s3(errors::rejection(
+            .map_err(to_s3_error)?;
+        let no_policy_error = || {
+            to_s3_error(errors::rejection(
                 S3ErrorCode::NoSuchBucketPolicy,
                 "The bucket policy does not exist",
             ))
         };
-        let StoredPolicy { text, ids } =
-            StoredPolicy::from_settings(&settings).ok_or_else(missing)?;
-        let policy = directory(&self.backend.config()).with_current_principals(text, &ids);
+        let StoredPolicy {
+            text,
+            ids: principal_ids,
+        } = StoredPolicy::from_settings(&settings).ok_or_else(no_policy_error)?;
+        let policy =
+            directory(&self.backend.config()).with_current_principals(text, &principal_ids);
         Ok(S3Response::new(GetBucketPolicyOutput {
             policy: Some(policy),
         }))
@@ -49,8 +52,8 @@ impl Operations {
         request: S3Request<GetBucketPolicyStatusInput>,
     ) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let config = self.backend.refresh_config().await.map_err(s3)?;
-        let bucket = access.check(&config).map_err(s3)?;
+        let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
+        let bucket = access.check(&config).map_err(to_s3_error)?;
         let settings = config.settings_of(bucket.id);
         let policy = StoredPolicy::from_settings(&settings).and_then(|stored| stored.parse().ok());
         let is_public = policy.is_some_and(|policy| policy.is_public())
@@ -72,16 +75,24 @@ impl Operations {
         let text = request.input.policy;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
-        let policy = parse_policy(&text, &request.input.bucket).map_err(s3)?;
-        let ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
-        let ids = ids.map_err(|error| s3(malformed(error.to_string())))?;
+            .map_err(to_s3_error)?;
+        let policy = parse_policy(&text, &request.input.bucket).map_err(to_s3_error)?;
+        let principal_ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
+        let principal_ids =
+            principal_ids.map_err(|error| to_s3_error(malformed(error.to_string())))?;
         if policy.is_public() && PublicAccess::from_settings(&settings).blocks_policy {
             let text = "Access Denied: the policy is public, and the bucket's public access block \
                  (BlockPublicPolicy) does not allow public policies.";
-            return Err(s3(errors::rejection(S3ErrorCode::AccessDenied, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::AccessDenied,
+                text,
+            )));
         }
-        let document = StoredPolicy { text: &text, ids }.document(self.backend.level());
+        let document = StoredPolicy {
+            text: &text,
+            ids: principal_ids,
+        }
+        .to_document(self.backend.level());
         self.set_setting(&access, POLICY, document).await?;
         Ok(S3Response::new(PutBucketPolicyOutput {}))
     }
@@ -91,14 +102,14 @@ impl Operations {
         request: S3Request<DeleteBucketPolicyInput>,
     ) -> S3Result<S3Response<DeleteBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.setting(&access, POLICY).await?.is_some() {
+        if self.get_setting(&access, POLICY).await?.is_some() {
             let change = BucketChange::Document {
                 name: POLICY.to_owned(),
                 text: None,
             };
             buckets::change(&*self.backend, &access, change)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
         }
         Ok(S3Response::new(DeleteBucketPolicyOutput {}))
     }

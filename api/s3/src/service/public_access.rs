@@ -2,7 +2,7 @@
 
 use super::operations::{Operations, access_request};
 use super::settings::{REMOVED, parse_document, serialize_document};
-use crate::errors::{custom, s3};
+use crate::errors::{custom, to_s3_error};
 use s3s::dto::{
     DeletePublicAccessBlockInput, DeletePublicAccessBlockOutput, GetPublicAccessBlockInput,
     GetPublicAccessBlockOutput, PublicAccessBlockConfiguration, PutPublicAccessBlockInput,
@@ -17,16 +17,16 @@ impl Operations {
         request: S3Request<GetPublicAccessBlockInput>,
     ) -> S3Result<S3Response<GetPublicAccessBlockOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let configuration = match self.setting(&access, PUBLIC_ACCESS).await?.as_deref() {
+        let configuration = match self.get_setting(&access, PUBLIC_ACCESS).await?.as_deref() {
             Some(REMOVED) => {
                 let text = "The public access block configuration was not found";
-                return Err(s3(custom(
+                return Err(to_s3_error(custom(
                     "NoSuchPublicAccessBlockConfiguration",
                     404,
                     text,
                 )));
             }
-            Some(text) => parse_document(text).map_err(s3)?,
+            Some(text) => parse_document(text).map_err(to_s3_error)?,
             None => all_blocked(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput {
@@ -40,17 +40,17 @@ impl Operations {
     ) -> S3Result<S3Response<PutPublicAccessBlockOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let configuration = request.input.public_access_block_configuration;
-        let explicit = |setting: Option<bool>| Some(setting == Some(true));
-        let requested = PublicAccessBlockConfiguration {
-            block_public_acls: explicit(configuration.block_public_acls),
-            block_public_policy: explicit(configuration.block_public_policy),
-            ignore_public_acls: explicit(configuration.ignore_public_acls),
-            restrict_public_buckets: explicit(configuration.restrict_public_buckets),
+        let default_to_false = |setting: Option<bool>| Some(setting == Some(true));
+        let normalized = PublicAccessBlockConfiguration {
+            block_public_acls: default_to_false(configuration.block_public_acls),
+            block_public_policy: default_to_false(configuration.block_public_policy),
+            ignore_public_acls: default_to_false(configuration.ignore_public_acls),
+            restrict_public_buckets: default_to_false(configuration.restrict_public_buckets),
         };
         self.set_setting(
             &access,
             PUBLIC_ACCESS,
-            serialize_document(&requested).map_err(s3)?,
+            serialize_document(&normalized).map_err(to_s3_error)?,
         )
         .await?;
         Ok(S3Response::new(PutPublicAccessBlockOutput::default()))

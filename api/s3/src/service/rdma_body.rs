@@ -7,13 +7,13 @@
 //! Invariant: a PUT or part upload with a memory descriptor and no HTTP body is stored from that
 //! memory, or not at all.
 
-use super::operations::{Operations, open_body, requester, write_error};
+use super::operations::{Operations, map_write_error, open_body, requester};
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{Framing, RawBody};
-use crate::errors::{self, s3};
-use crate::request::normalize::as_sent;
+use crate::errors::{self, to_s3_error};
+use crate::request::normalize::original_headers;
 use crate::request::signature::RDMA_INFO;
-use crate::response::headers::{self, TRANSPORT, transport_over};
+use crate::response::headers::{self, TRANSPORT, transport_value_for};
 use aws_lc_rs::digest::{SHA256, digest};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
@@ -24,17 +24,17 @@ use tenfour_ops::counters::TokenCounters;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::headers::USER_PREFIX;
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{Destination, Sink, Stored};
+use tenfour_ops::transfer::{BodyStream, Destination, PutResult};
 use tenfour_ops::transport::Transports;
 use tenfour_types::ChecksumKind;
 use tenfour_types::rdma_token::Token;
 use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
 
 /// Response header that explains why a body was transferred over HTTP despite an RDMA descriptor.
-const REASON: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
+const DECLINE_REASON_HEADER: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
 
 /// The header in which Dell's benchmark tool sends its descriptor.
-const META_TOKEN: &str = "x-amz-meta-rdma-token";
+const META_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
 
 /// How a body is transferred.
 pub(super) enum BodyTransport {
@@ -51,11 +51,11 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
     }
-    let Some((name, value)) = foreign_descriptor(headers) else {
+    let Some((name, value)) = vendor_descriptor(headers) else {
         return Ok(BodyTransport::Http);
     };
     Ok(match parse_descriptor(value) {
-        Ok(transport) if name == RDMA_INFO || name == META_TOKEN => transport,
+        Ok(transport) if name == RDMA_INFO || name == META_TOKEN_HEADER => transport,
         _ => BodyTransport::Declined(format!(
             "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
@@ -64,16 +64,16 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
 
 /// Finds another vendor's RDMA header. Such clients ignore `x-amz-rdma-reply`, and treat any
 /// success as a completed transfer.
-fn foreign_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
+fn vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma = |name: &str| {
-        name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER_PREFIX)
+        name == META_TOKEN_HEADER || name.contains("-rdma-") && !name.starts_with(USER_PREFIX)
     };
-    let known = headers.iter().find(|(name, _)| *name == RDMA_INFO);
-    known.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
+    let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO);
+    rdma_info_header.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
 }
 
 fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
-    let invalid = |text: String| s3(TransferError::Invalid(text));
+    let invalid = |text: String| to_s3_error(TransferError::Invalid(text));
     let text = value
         .to_str()
         .map_err(|_| invalid("The RDMA descriptor contains invalid characters.".to_owned()))?;
@@ -100,7 +100,7 @@ fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
 fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
     headers.insert(REPLY, HeaderValue::from_static("501"));
     if let Ok(reason) = HeaderValue::from_str(reason) {
-        headers.insert(REASON, reason);
+        headers.insert(DECLINE_REASON_HEADER, reason);
     }
 }
 
@@ -109,13 +109,16 @@ pub(crate) fn transfer_headers(
     counters: &TokenCounters,
     status: &'static str,
     bytes: u64,
-    fabric: Transports,
+    shard_transports: Transports,
 ) -> HeaderMap {
     counters.bytes.fetch_add(bytes, Ordering::Relaxed);
     let mut headers = HeaderMap::new();
     headers.insert(REPLY, HeaderValue::from_static(status));
     headers.insert(BYTES_TRANSFERRED, bytes.into());
-    headers.insert(TRANSPORT, transport_over("http+verbs", fabric));
+    headers.insert(
+        TRANSPORT,
+        transport_value_for("http+verbs", shard_transports),
+    );
     headers
 }
 
@@ -138,8 +141,8 @@ impl Operations {
         access: &AccessRequest,
         destination: (Destination, &WriteEncryption),
         default_kinds: &[ChecksumKind],
-    ) -> S3Result<(Stored, HeaderMap)> {
-        let transport = body_transport(as_sent(request))?;
+    ) -> S3Result<(PutResult, HeaderMap)> {
+        let transport = body_transport(original_headers(request))?;
         let is_empty = request
             .extensions
             .get::<RawBody>()
@@ -151,7 +154,9 @@ impl Operations {
                     .await;
             }
             BodyTransport::Declined(reason) if is_empty => {
-                return Err(s3(self.count_error(TransferError::NotSupported(reason))));
+                return Err(to_s3_error(
+                    self.count_error(TransferError::NotSupported(reason)),
+                ));
             }
             // cuObject clients may send both a descriptor and a body.
             BodyTransport::Rdma(memory) if !memory.is_connected() => {
@@ -160,7 +165,10 @@ impl Operations {
             BodyTransport::Rdma(_) => {
                 let text =
                     "The request has both an HTTP body and an RDMA descriptor: send only one.";
-                return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
+                return Err(to_s3_error(errors::rejection(
+                    S3ErrorCode::InvalidRequest,
+                    text,
+                )));
             }
             BodyTransport::Declined(reason) => Some(reason),
             BodyTransport::Http => None,
@@ -170,10 +178,10 @@ impl Operations {
         let stored = encryption
             .store(&*self.backend, access, destination, &mut source)
             .await;
-        let stored = stored.map_err(|error| write_error(error, has_signed_chunks))?;
-        let mut headers = headers::transport(stored.transports);
+        let stored = stored.map_err(|error| map_write_error(error, has_signed_chunks))?;
+        let mut headers = headers::transport_headers(stored.transports);
         if let Some(reason) = reason {
-            self.tokens
+            self.token_service
                 .counters()
                 .declined
                 .fetch_add(1, Ordering::Relaxed);
@@ -188,18 +196,21 @@ impl Operations {
         access: &AccessRequest,
         (mut destination, encryption): (Destination, &WriteEncryption),
         (memory, default_kinds): (TokenMemory, &[ChecksumKind]),
-    ) -> S3Result<(Stored, HeaderMap)> {
+    ) -> S3Result<(PutResult, HeaderMap)> {
         check_no_body(request)?;
         if let Destination::Object { headers, .. } = &mut destination {
             // The descriptor grants access to the client's memory, so readers of the object must
             // not get it.
-            headers.0.retain(|(name, _)| name != META_TOKEN);
+            headers.0.retain(|(name, _)| name != META_TOKEN_HEADER);
         }
-        let expected = ExpectedDigests::from_headers(&request.headers).map_err(s3)?;
+        let expected = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
         if expected.awaits_trailer() {
             let text = "Trailers are not supported for a body sent over RDMA: send the checksum in an \
                  x-amz-checksum-* header.";
-            return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::InvalidRequest,
+                text,
+            )));
         }
         let ExpectedDigests {
             md5,
@@ -209,23 +220,27 @@ impl Operations {
             ..
         } = expected;
         let kinds = default_kinds.iter().copied().chain(algorithm).collect();
-        let checks = ExpectedChecksums {
+        let expected_checksums = ExpectedChecksums {
             md5,
             checksum,
             transient,
             stored_kinds: kinds,
         };
         let owner = requester(request)?.access_key;
-        let source = self.tokens.pull(&owner, &memory, checks).await;
-        let mut source = source.map_err(|rejection| s3(self.count_error(rejection)))?;
+        let source = self
+            .token_service
+            .pull(&owner, &memory, expected_checksums)
+            .await;
+        let mut source = source.map_err(|rejection| to_s3_error(self.count_error(rejection)))?;
         let stored = encryption
             .store(&*self.backend, access, destination, &mut source)
             .await;
         if stored.is_err() {
             source.drain().await;
         }
-        let stored = stored.map_err(|error| s3(self.count_error(source.map_error(error))))?;
-        let counters = self.tokens.counters();
+        let stored =
+            stored.map_err(|error| to_s3_error(self.count_error(source.map_error(error))))?;
+        let counters = self.token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let headers = transfer_headers(counters, "200", memory.bytes, stored.transports);
         Ok((stored, headers))
@@ -238,24 +253,28 @@ impl Operations {
         &self,
         request: &S3Request<T>,
         memory: &TokenMemory,
-        sink: &mut dyn Sink,
-        (headers, is_partial, bytes, fabric): (&mut HeaderMap, bool, u64, Transports),
+        body: &mut dyn BodyStream,
+        (headers, is_partial, bytes, shard_transports): (&mut HeaderMap, bool, u64, Transports),
     ) -> S3Result<Option<String>> {
         let owner = requester(request)?.access_key;
-        match self.tokens.deliver(&owner, memory, sink, bytes).await {
+        match self
+            .token_service
+            .deliver(&owner, memory, body, bytes)
+            .await
+        {
             Ok(()) => {}
             Err(DeliverError::Transfer(TransferError::NotSupported(reason))) => {
                 return Ok(Some(reason));
             }
-            Err(error) => return Err(s3(self.count_error(error))),
+            Err(error) => return Err(to_s3_error(self.count_error(error))),
         }
-        let counters = self.tokens.counters();
+        let counters = self.token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         headers.extend(transfer_headers(
             counters,
             if is_partial { "206" } else { "200" },
             bytes,
-            fabric,
+            shard_transports,
         ));
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         Ok(None)
@@ -270,9 +289,11 @@ impl Operations {
         reason: String,
     ) -> S3Result<()> {
         if !request.headers.contains_key(TOKEN) {
-            return Err(s3(self.count_error(TransferError::NotSupported(reason))));
+            return Err(to_s3_error(
+                self.count_error(TransferError::NotSupported(reason)),
+            ));
         }
-        self.tokens
+        self.token_service
             .counters()
             .declined
             .fetch_add(1, Ordering::Relaxed);
@@ -282,7 +303,7 @@ impl Operations {
 
     fn count_error(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
         let error = error.into();
-        count_rejection(self.tokens.counters(), &error);
+        count_rejection(self.token_service.counters(), &error);
         error
     }
 }
@@ -291,7 +312,7 @@ impl Operations {
 /// bytes other than those stored.
 fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
-        return Err(s3(errors::rejection(
+        return Err(to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
             "Couldn't parse the specified URI.",
         )));
@@ -303,7 +324,10 @@ fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
     if payload.framing != Framing::Plain || !is_empty_or_unsigned {
         let text = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and \
              x-amz-content-sha256: UNSIGNED-PAYLOAD.";
-        return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
+        return Err(to_s3_error(errors::rejection(
+            S3ErrorCode::InvalidRequest,
+            text,
+        )));
     }
     Ok(())
 }

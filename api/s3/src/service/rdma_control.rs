@@ -9,7 +9,7 @@ use super::rdma_body::{count_rejection, transfer_headers};
 use super::translate;
 use crate::body::buffered::verify;
 use crate::body::expected::ExpectedDigests;
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::{Query, percent_decode};
 use crate::request::auth::bucket_name;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
@@ -50,7 +50,7 @@ impl NameValidation for AnyBucketName {
 /// The s3s route that handles control requests.
 pub struct ControlRoute {
     backend: Arc<dyn Backend>,
-    tokens: Arc<TokenService>,
+    token_service: Arc<TokenService>,
 }
 
 /// A response without a body.
@@ -90,7 +90,7 @@ impl S3Route for ControlRoute {
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let Some(credentials) = &request.credentials else {
-            return Err(s3(errors::rejection(
+            return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::AccessDenied,
                 "Access Denied",
             )));
@@ -106,8 +106,8 @@ impl S3Route for ControlRoute {
                 Ok(response)
             }
             Err(error) => {
-                count_rejection(self.tokens.counters(), &error);
-                Err(s3(error))
+                count_rejection(self.token_service.counters(), &error);
+                Err(to_s3_error(error))
             }
         }
     }
@@ -115,7 +115,10 @@ impl S3Route for ControlRoute {
 
 impl ControlRoute {
     pub fn new(backend: Arc<dyn Backend>, tokens: Arc<TokenService>) -> Self {
-        Self { backend, tokens }
+        Self {
+            backend,
+            token_service: tokens,
+        }
     }
 
     async fn answer(
@@ -158,18 +161,18 @@ impl ControlRoute {
         verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
-                let requested = Connect::from_headers(&headers).map_err(control_error)?;
-                let connected = self.tokens.connect(user, &requested).await?;
+                let connect_request = Connect::from_headers(&headers).map_err(control_error)?;
+                let connected = self.token_service.connect(user, &connect_request).await?;
                 Ok(ControlResponse::new(StatusCode::OK, connected.to_headers()))
             }
             DISCONNECT_PATH => {
-                self.tokens
+                self.token_service
                     .disconnect(user, session(&headers).map_err(control_error)?);
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
             }
             CANCEL_PATH => {
                 check_hipobj_protocol(&headers).map_err(control_error)?;
-                self.tokens
+                self.token_service
                     .cancel(user, session(&headers).map_err(control_error)?);
                 let fields = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, fields))
@@ -195,7 +198,7 @@ impl ControlRoute {
         let access = target.access_request(requester, prepare.op)?;
         let access =
             authorize_early(&*self.backend, access, Some(&target.key), target.version).await?;
-        if let Some(reason) = self.tokens.unavailable_reason() {
+        if let Some(reason) = self.token_service.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
         match (prepare.op, target.part) {
@@ -226,7 +229,10 @@ impl ControlRoute {
             }
             (Op::Put, None) => {}
         }
-        let prepared = self.tokens.prepare(&requester.access_key, prepare).await?;
+        let prepared = self
+            .token_service
+            .prepare(&requester.access_key, prepare)
+            .await?;
         Ok(ControlResponse::new(
             StatusCode::OK,
             prepared.to_prepare_headers(),
@@ -239,12 +245,15 @@ impl ControlRoute {
         headers: &SingleHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
         let ready = Ready::from_headers(headers).map_err(control_error)?;
-        let mut transfer = self.tokens.ready(&requester.access_key, &ready).await?;
+        let mut transfer = self
+            .token_service
+            .ready(&requester.access_key, &ready)
+            .await?;
         let target = TransferTarget::from_prepare(transfer.prepare())?;
         let access = target.access_request(requester, transfer.prepare().op)?;
         let (extra_headers, etag) = match transfer.prepare().op {
-            Op::Get => self.send(&access, &target, &transfer).await?,
-            Op::Put => self.store(&access, target, &mut transfer).await?,
+            Op::Get => self.handle_get(&access, &target, &transfer).await?,
+            Op::Put => self.handle_put(&access, target, &mut transfer).await?,
         };
         transfer.finish();
         let mut reply = ControlResponse::new(
@@ -259,22 +268,15 @@ impl ControlRoute {
         Ok(reply)
     }
 
-    async fn send(
+    async fn handle_get(
         &self,
         access: &AccessRequest,
         target: &TransferTarget,
         transfer: &NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
         let Prepare { bytes, offset, .. } = *transfer.prepare();
-        let requested = ReadRange::From(offset, Some(offset + bytes));
-        let mut object = open(
-            &*self.backend,
-            access,
-            &target.key,
-            target.version,
-            requested,
-        )
-        .await?;
+        let range = ReadRange::From(offset, Some(offset + bytes));
+        let mut object = open(&*self.backend, access, &target.key, target.version, range).await?;
         if object.range != (offset, offset + bytes) {
             return Err(ReadError::Range {
                 size: object.manifest.size,
@@ -283,7 +285,7 @@ impl ControlRoute {
         }
         unlock(&*self.backend, access, &mut object, None, ReadScope::Bytes).await?;
         transfer.deliver(&mut *object.body, bytes).await?;
-        let counters = self.tokens.counters();
+        let counters = self.token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", object.manifest.etag);
         Ok((
@@ -292,7 +294,7 @@ impl ControlRoute {
         ))
     }
 
-    async fn store(
+    async fn handle_put(
         &self,
         access: &AccessRequest,
         target: TransferTarget,
@@ -334,7 +336,7 @@ impl ControlRoute {
             .store(&*self.backend, access, destination, &mut source)
             .await;
         let stored = stored.map_err(|error| source.map_error(error))?;
-        let counters = self.tokens.counters();
+        let counters = self.token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", stored.summary.etag);
         Ok((
@@ -350,7 +352,7 @@ impl ControlRoute {
         key: &ObjectKey,
         id: UploadId,
     ) -> Result<(ChecksumKind, WriteEncryption), Rejection> {
-        let view = upload::parts(&*self.backend, access, key, id, 0, 1)
+        let view = upload::list_parts(&*self.backend, access, key, id, 0, 1)
             .await?
             .upload;
         let kind = upload::part_checksum_kind(&view, None)?;
@@ -396,7 +398,10 @@ impl TransferTarget {
                 let number = number
                     .parse()
                     .map_err(|_| invalid("partNumber is not a number."))?;
-                Some((translate::upload(upload)?, translate::part_number(number)?))
+                Some((
+                    translate::parse_upload_id(upload)?,
+                    translate::part_number(number)?,
+                ))
             }
             _ => {
                 return Err(invalid(
@@ -409,7 +414,7 @@ impl TransferTarget {
             .get("versionId")
             .filter(|_| prepare.op == Op::Get)
             .map(str::to_owned);
-        let version = translate::version(version_id.as_deref())?;
+        let version = translate::parse_version_id(version_id.as_deref())?;
         if query.count()
             != if part.is_some() {
                 2

@@ -5,10 +5,10 @@ use super::operations::{Operations, access_request, header};
 use super::rdma_body::{BodyTransport, body_transport};
 use super::translate;
 use crate::body::expected::to_header_value;
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::query::Query;
-use crate::request::normalize::as_sent;
-use crate::response::headers::{ObjectResponse, PartialContent, transport};
+use crate::request::normalize::original_headers;
+use crate::response::headers::{ObjectResponse, PartialContent, transport_headers};
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -19,10 +19,10 @@ use s3s::dto::{
 use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::conditions::Conditions;
-use tenfour_ops::lifecycle::Subject;
+use tenfour_ops::lifecycle::LifecycleObject;
 use tenfour_ops::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
 use tenfour_ops::requester::{AccessRequest, Requester};
-use tenfour_ops::transfer::{OpenObject, ReadError, ReadRange, Sink};
+use tenfour_ops::transfer::{BodyStream, OpenObject, ReadError, ReadRange};
 use tenfour_ops::{checksum, reading};
 use tenfour_types::ObjectKey;
 
@@ -45,14 +45,14 @@ fn build_read_request<T>(
     conditions: Conditions,
     key: Option<CustomerKey>,
 ) -> S3Result<ReadRequest> {
-    let version = translate::version(version.map(String::as_str)).map_err(s3)?;
-    let requested = translate::read_range(range, part).map_err(s3)?;
+    let version = translate::parse_version_id(version.map(String::as_str)).map_err(to_s3_error)?;
+    let requested_range = translate::read_range(range, part).map_err(to_s3_error)?;
     let if_range = range
         .and_then(|_| header(request, "if-range"))
         .map(translate::if_range);
     Ok(ReadRequest {
         version,
-        range: requested,
+        range: requested_range,
         conditions,
         if_range,
         customer_key: key,
@@ -61,9 +61,9 @@ fn build_read_request<T>(
 }
 
 /// Returns the opened object, or a 304 error.
-fn opened(opened: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
-    match opened {
-        ReadOutcome::Reading(requested, object) => Ok((requested, object)),
+fn object_or_not_modified(outcome: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
+    match outcome {
+        ReadOutcome::Reading(requested_range, object) => Ok((requested_range, object)),
         ReadOutcome::NotModified(metadata) => Err(not_modified(&metadata)),
     }
 }
@@ -76,14 +76,14 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer = self.customer_key_for_read(&request)?;
+        let customer_key = self.customer_key_for_read(&request)?;
         let version = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
@@ -91,14 +91,14 @@ impl Operations {
             input.part_number,
             version,
             conditions,
-            customer,
+            customer_key,
         )?;
-        let transport_choice = body_transport(as_sent(&request))?;
-        let (requested, object) = opened(
+        let transport_choice = body_transport(original_headers(&request))?;
+        let (requested_range, object) = object_or_not_modified(
             read_request
                 .get(&*self.backend, &access, &key)
                 .await
-                .map_err(s3)?,
+                .map_err(to_s3_error)?,
         )?;
         let OpenObject {
             manifest,
@@ -111,27 +111,33 @@ impl Operations {
         } = object;
         let response = ObjectResponse {
             manifest: &manifest,
-            attributes: &access.visible(&self.backend.config(), &attributes),
+            attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
-            parts: input.part_number.and(parts),
-            range: response_range(requested, range, manifest.size),
-            checksums: input.checksum_mode.is_some(),
+            part_count: input.part_number.and(parts),
+            range: response_range(requested_range, range, manifest.size),
+            include_checksums: input.checksum_mode.is_some(),
             overrides: &overrides,
-            customer: read_request.customer_key.as_ref(),
+            customer_key: read_request.customer_key.as_ref(),
         };
         let mut headers = response.headers();
-        if response.checksums && matches!(requested, ReadRange::Part(_)) {
-            headers.extend(self.part_checksum(&access, &key, &response).await?);
+        if response.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
+            headers.extend(self.part_checksum_headers(&access, &key, &response).await?);
         }
-        let subject = Subject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
-        self.add_expiration_header(&mut headers, &access, read_request.version, &subject);
-        headers.extend(transport(transports));
+        let lifecycle_object =
+            LifecycleObject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
+        self.add_expiration_header(
+            &mut headers,
+            &access,
+            read_request.version,
+            &lifecycle_object,
+        );
+        headers.extend(transport_headers(transports));
         // s3s responds with 206 if this output field is set, so copy our header into it.
         let content_range = headers
             .get("content-range")
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        let (declined, is_delivered) = match transport_choice {
+        let (decline_reason, is_delivered) = match transport_choice {
             BodyTransport::Rdma(memory) => {
                 let response = (
                     &mut headers,
@@ -139,15 +145,15 @@ impl Operations {
                     range.1 - range.0,
                     transports,
                 );
-                let declined =
+                let decline_reason =
                     Box::pin(self.deliver(&request, &memory, &mut *body, response)).await?;
-                let is_delivered = declined.is_none();
-                (declined, is_delivered)
+                let is_delivered = decline_reason.is_none();
+                (decline_reason, is_delivered)
             }
             BodyTransport::Declined(reason) => (Some(reason), false),
             BodyTransport::Http => (None, false),
         };
-        if let Some(reason) = declined {
+        if let Some(reason) = decline_reason {
             self.fall_back_to_http(&request, &mut headers, reason)?;
         }
         let is_empty = is_delivered || range.0 == range.1;
@@ -171,14 +177,14 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer = self.customer_key_for_read(&request)?;
+        let customer_key = self.customer_key_for_read(&request)?;
         let version = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
@@ -186,17 +192,17 @@ impl Operations {
             input.part_number,
             version,
             conditions,
-            customer,
+            customer_key,
         )?;
         let read_request = ReadRequest {
             checksums: input.checksum_mode.is_some(),
             ..read_request
         };
-        let (requested, object) = opened(
+        let (requested_range, object) = object_or_not_modified(
             read_request
                 .head(&*self.backend, &access, &key)
                 .await
-                .map_err(s3)?,
+                .map_err(to_s3_error)?,
         )?;
         let OpenObject {
             manifest,
@@ -208,33 +214,42 @@ impl Operations {
             ..
         } = object;
         drop(body);
-        let range = match requested {
+        let range = match requested_range {
             ReadRange::Part(_) => range,
             _ => {
                 let size = manifest.size;
-                requested
+                requested_range
                     .resolve(size)
-                    .ok_or_else(|| s3(ReadError::Range { size }))?
+                    .ok_or_else(|| to_s3_error(ReadError::Range { size }))?
             }
         };
-        let range = response_range(requested, range, manifest.size);
-        let reply = ObjectResponse {
+        let range = response_range(requested_range, range, manifest.size);
+        let object_response = ObjectResponse {
             manifest: &manifest,
-            attributes: &access.visible(&self.backend.config(), &attributes),
+            attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
-            parts: input.part_number.and(parts),
+            part_count: input.part_number.and(parts),
             range,
-            checksums: read_request.checksums,
+            include_checksums: read_request.checksums,
             overrides: &overrides,
-            customer: read_request.customer_key.as_ref(),
+            customer_key: read_request.customer_key.as_ref(),
         };
         let is_partial = range.is_some();
-        let mut headers = reply.headers();
-        if reply.checksums && matches!(requested, ReadRange::Part(_)) {
-            headers.extend(self.part_checksum(&access, &key, &reply).await?);
+        let mut headers = object_response.headers();
+        if object_response.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
+            headers.extend(
+                self.part_checksum_headers(&access, &key, &object_response)
+                    .await?,
+            );
         }
-        let subject = Subject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
-        self.add_expiration_header(&mut headers, &access, read_request.version, &subject);
+        let lifecycle_object =
+            LifecycleObject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
+        self.add_expiration_header(
+            &mut headers,
+            &access,
+            read_request.version,
+            &lifecycle_object,
+        );
         let mut response = S3Response::with_headers(HeadObjectOutput::default(), headers);
         if is_partial {
             response.extensions.insert(PartialContent);
@@ -244,7 +259,7 @@ impl Operations {
 
     /// Returns the checksum headers for one part of an object with a composite checksum. The
     /// manifest of such a read lists only that part.
-    async fn part_checksum(
+    async fn part_checksum_headers(
         &self,
         access: &AccessRequest,
         key: &ObjectKey,
@@ -267,7 +282,7 @@ impl Operations {
         let after = parts
             .first()
             .map_or(0, |part| part.number.saturating_sub(1));
-        let page = reading::parts(
+        let page = reading::list_parts(
             &*self.backend,
             access,
             key,
@@ -277,14 +292,17 @@ impl Operations {
         )
         .await;
         let checksums = page
-            .map_err(s3)?
+            .map_err(to_s3_error)?
             .parts
             .into_iter()
             .flat_map(|part| part.checksums);
         let matching = checksums.filter(|checksum| checksum.kind == composite.kind);
-        let headers = matching.flat_map(|sum| {
+        let headers = matching.flat_map(|part_checksum| {
             [
-                (checksum::header(sum.kind), to_header_value(&sum)),
+                (
+                    checksum::header(part_checksum.kind),
+                    to_header_value(&part_checksum),
+                ),
                 ("x-amz-checksum-type", "COMPOSITE".to_owned()),
             ]
         });
@@ -305,11 +323,11 @@ fn not_modified(
         manifest,
         attributes,
         version_id,
-        parts: None,
+        part_count: None,
         range: None,
-        checksums: false,
+        include_checksums: false,
         overrides: &[],
-        customer: None,
+        customer_key: None,
     };
     let mut headers = response.headers();
     headers.remove("content-length");
@@ -320,8 +338,8 @@ fn not_modified(
 
 /// Returns the range for `Content-Range`, or `None` if the whole object was requested or the object
 /// is empty.
-fn response_range(requested: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
-    match requested {
+fn response_range(requested_range: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
+    match requested_range {
         ReadRange::Head | ReadRange::All => None,
         _ if size == 0 => None,
         _ => Some(range),
@@ -344,36 +362,42 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
     let replaced: Vec<_> = overrides.collect();
     if requester.is_anonymous() && !replaced.is_empty() {
         let text = "Request specific response headers cannot be used for anonymous GET requests.";
-        return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
+        return Err(to_s3_error(errors::rejection(
+            S3ErrorCode::InvalidRequest,
+            text,
+        )));
     }
     Ok(replaced)
 }
 
 /// Returns the body stream after reading its first chunk, so that an unreadable object gets an
 /// error status.
-async fn prefetched_stream(mut sink: Box<dyn Sink>) -> S3Result<StreamingBlob> {
-    let first = sink.next().await.transpose().map_err(s3)?;
-    Ok(stream(first, sink))
+async fn prefetched_stream(mut body: Box<dyn BodyStream>) -> S3Result<StreamingBlob> {
+    let first_chunk = body.next().await.transpose().map_err(to_s3_error)?;
+    Ok(stream(first_chunk, body))
 }
 
 /// Streams the body. An error closes the connection, since the length has already been sent.
-fn stream(first: Option<Bytes>, sink: Box<dyn Sink>) -> StreamingBlob {
-    let frames = futures::stream::unfold((first, Some(sink)), |(first, sink)| async move {
-        let mut sink = sink?;
-        let next = match first {
-            Some(bytes) => Ok(bytes),
-            None => sink.next().await?,
-        };
-        match next {
-            Ok(bytes) => Some((Ok(Frame::data(bytes)), (None, Some(sink)))),
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "read failed in the middle of a response; closing the connection"
-                );
-                Some((Err(error), (None, None)))
+fn stream(first_chunk: Option<Bytes>, body: Box<dyn BodyStream>) -> StreamingBlob {
+    let frames = futures::stream::unfold(
+        (first_chunk, Some(body)),
+        |(first_chunk, body)| async move {
+            let mut body = body?;
+            let next = match first_chunk {
+                Some(bytes) => Ok(bytes),
+                None => body.next().await?,
+            };
+            match next {
+                Ok(bytes) => Some((Ok(Frame::data(bytes)), (None, Some(body)))),
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "read failed in the middle of a response; closing the connection"
+                    );
+                    Some((Err(error), (None, None)))
+                }
             }
-        }
-    });
+        },
+    );
     StreamingBlob::from(Body::http_body_unsync(StreamBody::new(frames)))
 }

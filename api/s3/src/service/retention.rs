@@ -3,7 +3,7 @@
 
 use super::operations::{Operations, access_request};
 use super::translate;
-use crate::errors::{self, Rejection, custom, s3};
+use crate::errors::{self, Rejection, custom, to_s3_error};
 use hyper::HeaderMap;
 use s3s::dto::{
     self, GetObjectLegalHoldInput, GetObjectLegalHoldOutput, GetObjectLockConfigurationInput,
@@ -34,10 +34,10 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let lock = settings.object_lock.ok_or_else(|| {
             let text = "Object Lock configuration does not exist for this bucket";
-            s3(custom("ObjectLockConfigurationNotFoundError", 404, text))
+            to_s3_error(custom("ObjectLockConfigurationNotFoundError", 404, text))
         })?;
         let object_lock_configuration = Some(ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
@@ -53,10 +53,11 @@ impl Operations {
         request: S3Request<PutObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let lock = lock(request.input.object_lock_configuration.unwrap_or_default()).map_err(s3)?;
+        let lock = lock(request.input.object_lock_configuration.unwrap_or_default())
+            .map_err(to_s3_error)?;
         buckets::change(&*self.backend, &access, BucketChange::ObjectLock(lock))
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectLockConfigurationOutput::default()))
     }
 
@@ -70,7 +71,7 @@ impl Operations {
             .lock_attributes(&access, key, version)
             .await?
             .retention
-            .ok_or_else(|| s3(not_locked()))?;
+            .ok_or_else(|| to_s3_error(not_locked_error()))?;
         let retention = ObjectLockRetention {
             mode: Some(mode(retention.mode)),
             retain_until_date: Some(dates::date(retention.until_ms).into()),
@@ -100,14 +101,22 @@ impl Operations {
         };
         retention::require_object_lock(&*self.backend, &access)
             .await
-            .map_err(s3)?;
-        let retention = retention.map_err(s3)?;
-        let bypass = input.bypass_governance_retention == Some(true);
-        let key = translate::key(&input.key).map_err(s3)?;
-        let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        retention::set(&*self.backend, &access, &key, version, retention, bypass)
-            .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
+        let retention = retention.map_err(to_s3_error)?;
+        let bypass_governance = input.bypass_governance_retention == Some(true);
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let version =
+            translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
+        retention::set(
+            &*self.backend,
+            &access,
+            &key,
+            version,
+            retention,
+            bypass_governance,
+        )
+        .await
+        .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectRetentionOutput::default()))
     }
 
@@ -117,12 +126,13 @@ impl Operations {
     ) -> S3Result<S3Response<GetObjectLegalHoldOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let (key, version) = (&request.input.key, request.input.version_id.as_deref());
-        let found = self.lock_attributes(&access, key, version).await?;
-        if !found.legal_hold && !found.hold_was_set {
-            return Err(s3(not_locked()));
+        let version_attributes = self.lock_attributes(&access, key, version).await?;
+        if !version_attributes.legal_hold && !version_attributes.hold_was_set {
+            return Err(to_s3_error(not_locked_error()));
         }
-        let status =
-            ObjectLockLegalHoldStatus::from_static(attributes::hold_name(found.legal_hold));
+        let status = ObjectLockLegalHoldStatus::from_static(attributes::legal_hold_status(
+            version_attributes.legal_hold,
+        ));
         let legal_hold = Some(ObjectLockLegalHold {
             status: Some(status),
         });
@@ -142,14 +152,15 @@ impl Operations {
         }));
         retention::require_object_lock(&*self.backend, &access)
             .await
-            .map_err(s3)?;
-        let is_held = status.and_then(|status| attributes::parse_hold(status.as_str()).ok());
-        let change = AttributeChange::LegalHold(is_held.ok_or_else(|| s3(malformed()))?);
-        let key = translate::key(&input.key).map_err(s3)?;
-        let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
+            .map_err(to_s3_error)?;
+        let is_held = status.and_then(|status| attributes::parse_legal_hold(status.as_str()).ok());
+        let change = AttributeChange::LegalHold(is_held.ok_or_else(|| to_s3_error(malformed()))?);
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let version =
+            translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         amend::change_attributes(&*self.backend, &access, &key, version, change)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
@@ -162,12 +173,12 @@ impl Operations {
     ) -> S3Result<Attributes> {
         retention::require_object_lock(&*self.backend, access)
             .await
-            .map_err(s3)?;
-        let key = translate::key(key).map_err(s3)?;
-        let version = translate::version(version).map_err(s3)?;
+            .map_err(to_s3_error)?;
+        let key = translate::key(key).map_err(to_s3_error)?;
+        let version = translate::parse_version_id(version).map_err(to_s3_error)?;
         let object = open(&*self.backend, access, &key, version, ReadRange::Head)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(object.attributes)
     }
 }
@@ -186,7 +197,7 @@ pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
-fn not_locked() -> Rejection {
+fn not_locked_error() -> Rejection {
     let text = "The specified object does not have a ObjectLock configuration";
     custom("NoSuchObjectLockConfiguration", 404, text)
 }
@@ -207,15 +218,17 @@ fn parse_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Rejection
 
 /// Parses the requested retention. An empty one removes the current retention.
 fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Rejection> {
-    let (mode, until) = match (input.mode, input.retain_until_date) {
+    let (mode, retain_until) = match (input.mode, input.retain_until_date) {
         (None, None) => return Ok(None),
-        (Some(mode), Some(until)) => (parse_mode(&mode)?, time::OffsetDateTime::from(until)),
+        (Some(mode), Some(retain_until)) => {
+            (parse_mode(&mode)?, time::OffsetDateTime::from(retain_until))
+        }
         _ => return Err(malformed()),
     };
-    let until_ms = u64::try_from(until.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
-    let requested = Retention { mode, until_ms };
-    retention::require_future(requested)?;
-    Ok(Some(requested))
+    let until_ms = u64::try_from(retain_until.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
+    let new_retention = Retention { mode, until_ms };
+    retention::require_future_date(new_retention)?;
+    Ok(Some(new_retention))
 }
 
 fn rule(

@@ -3,7 +3,7 @@
 //! management tools query all of them.
 
 use super::operations::{Operations, access_request};
-use crate::errors::{self, Rejection, custom, s3};
+use crate::errors::{self, Rejection, custom, to_s3_error};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
     GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput,
@@ -69,7 +69,7 @@ impl Operations {
     where
         I: Send,
     {
-        Err(s3(custom(code, status, text)))
+        Err(to_s3_error(custom(code, status, text)))
     }
 
     /// Handler that always succeeds with an empty response.
@@ -80,14 +80,14 @@ impl Operations {
         Ok(S3Response::new(O::default()))
     }
 
-    pub(super) async fn setting(
+    pub(super) async fn get_setting(
         &self,
         access: &AccessRequest,
         name: &str,
     ) -> S3Result<Option<String>> {
         let settings = buckets::settings(&*self.backend, access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(settings.documents.get(name).cloned())
     }
 
@@ -103,7 +103,7 @@ impl Operations {
         };
         buckets::change(&*self.backend, access, change)
             .await
-            .map_err(s3)
+            .map_err(to_s3_error)
     }
 
     pub(super) async fn on_get_bucket_accelerate_configuration(
@@ -111,11 +111,11 @@ impl Operations {
         request: S3Request<GetBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let stored = self.setting(&access, ACCELERATE).await?;
+        let stored = self.get_setting(&access, ACCELERATE).await?;
         let stored = stored
             .map(|text| parse_document::<AccelerateConfiguration>(&text))
             .transpose()
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let status = stored.and_then(|stored| stored.status);
         Ok(S3Response::new(GetBucketAccelerateConfigurationOutput {
             status,
@@ -128,8 +128,8 @@ impl Operations {
         request: S3Request<PutBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketAccelerateConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let requested = request.input.accelerate_configuration;
-        match requested
+        let configuration = request.input.accelerate_configuration;
+        match configuration
             .status
             .as_ref()
             .map(BucketAccelerateStatus::as_str)
@@ -137,10 +137,13 @@ impl Operations {
             Some(BucketAccelerateStatus::SUSPENDED) => {}
             Some(BucketAccelerateStatus::ENABLED) => {
                 let text = "Transfer acceleration is not supported.";
-                return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
+                return Err(to_s3_error(errors::rejection(
+                    S3ErrorCode::NotImplemented,
+                    text,
+                )));
             }
             _ => {
-                return Err(s3(malformed(
+                return Err(to_s3_error(malformed(
                     "the acceleration status must be Enabled or Suspended",
                 )));
             }
@@ -148,7 +151,7 @@ impl Operations {
         self.set_setting(
             &access,
             ACCELERATE,
-            serialize_document(&requested).map_err(s3)?,
+            serialize_document(&configuration).map_err(to_s3_error)?,
         )
         .await?;
         Ok(S3Response::new(
@@ -161,10 +164,10 @@ impl Operations {
         request: S3Request<GetBucketRequestPaymentInput>,
     ) -> S3Result<S3Response<GetBucketRequestPaymentOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let payer = match self.setting(&access, PAYMENT).await? {
+        let payer = match self.get_setting(&access, PAYMENT).await? {
             Some(text) => {
                 parse_document::<RequestPaymentConfiguration>(&text)
-                    .map_err(s3)?
+                    .map_err(to_s3_error)?
                     .payer
             }
             None => Payer::from_static(Payer::BUCKET_OWNER),
@@ -180,14 +183,16 @@ impl Operations {
         request: S3Request<PutBucketRequestPaymentInput>,
     ) -> S3Result<S3Response<PutBucketRequestPaymentOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let requested = request.input.request_payment_configuration;
-        if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&requested.payer.as_str()) {
-            return Err(s3(malformed("the payer must be BucketOwner or Requester")));
+        let configuration = request.input.request_payment_configuration;
+        if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&configuration.payer.as_str()) {
+            return Err(to_s3_error(malformed(
+                "the payer must be BucketOwner or Requester",
+            )));
         }
         self.set_setting(
             &access,
             PAYMENT,
-            serialize_document(&requested).map_err(s3)?,
+            serialize_document(&configuration).map_err(to_s3_error)?,
         )
         .await?;
         Ok(S3Response::new(PutBucketRequestPaymentOutput::default()))

@@ -3,7 +3,7 @@
 use super::operations::{Operations, access_request};
 use super::settings::{parse_document, serialize_document};
 use super::translate;
-use crate::errors::{self, Rejection, s3};
+use crate::errors::{self, Rejection, to_s3_error};
 use s3s::dto::{
     DeleteBucketTaggingInput, DeleteBucketTaggingOutput, DeleteObjectTaggingInput,
     DeleteObjectTaggingOutput, GetBucketTaggingInput, GetBucketTaggingOutput,
@@ -28,18 +28,19 @@ impl Operations {
         request: S3Request<GetObjectTaggingInput>,
     ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(s3)?;
-        let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let found = open(&*self.backend, &access, &key, version, ReadRange::Head)
+        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let version = translate::parse_version_id(request.input.version_id.as_deref())
+            .map_err(to_s3_error)?;
+        let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let tag = |(name, value)| Tag {
             key: Some(name),
             value: Some(value),
         };
         Ok(S3Response::new(GetObjectTaggingOutput {
-            tag_set: found.attributes.tags.into_iter().map(tag).collect(),
-            version_id: found.version_id.map(|id| id.to_string()),
+            tag_set: object.attributes.tags.into_iter().map(tag).collect(),
+            version_id: object.version_id.map(|id| id.to_string()),
         }))
     }
 
@@ -49,7 +50,7 @@ impl Operations {
     ) -> S3Result<S3Response<PutObjectTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let tags = tags(input.tagging, OBJECT_TAGS_MAX).map_err(s3)?;
+        let tags = tags(input.tagging, OBJECT_TAGS_MAX).map_err(to_s3_error)?;
         let access = access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
         let version_id = self
             .set_object_tags(&access, &input.key, input.version_id.as_deref(), tags)
@@ -76,9 +77,9 @@ impl Operations {
         version: Option<&str>,
         tags: Vec<(String, String)>,
     ) -> S3Result<Option<String>> {
-        let key = translate::key(key).map_err(s3)?;
-        let version = translate::version(version).map_err(s3)?;
-        let changed = amend::change_attributes(
+        let key = translate::key(key).map_err(to_s3_error)?;
+        let version = translate::parse_version_id(version).map_err(to_s3_error)?;
+        let result = amend::change_attributes(
             &*self.backend,
             access,
             &key,
@@ -86,7 +87,7 @@ impl Operations {
             AttributeChange::Tags(tags),
         )
         .await;
-        Ok(changed.map_err(s3)?.map(|id| id.to_string()))
+        Ok(result.map_err(to_s3_error)?.map(|id| id.to_string()))
     }
 
     pub(super) async fn on_get_bucket_tagging(
@@ -96,14 +97,14 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let text = settings.documents.get(TAGGING).ok_or_else(|| {
-            s3(errors::rejection(
+            to_s3_error(errors::rejection(
                 S3ErrorCode::NoSuchTagSet,
                 "The TagSet does not exist",
             ))
         })?;
-        let Tagging { tag_set } = parse_document(text).map_err(s3)?;
+        let Tagging { tag_set } = parse_document(text).map_err(to_s3_error)?;
         Ok(S3Response::new(GetBucketTaggingOutput { tag_set }))
     }
 
@@ -112,7 +113,7 @@ impl Operations {
         request: S3Request<PutBucketTaggingInput>,
     ) -> S3Result<S3Response<PutBucketTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let text = bucket_tags(request.input.tagging).map_err(s3)?;
+        let text = serialize_bucket_tags(request.input.tagging).map_err(to_s3_error)?;
         self.store_bucket_tags(&access, text).await?;
         Ok(S3Response::new(PutBucketTaggingOutput::default()))
     }
@@ -137,7 +138,7 @@ impl Operations {
         };
         buckets::change(&*self.backend, access, change)
             .await
-            .map_err(s3)
+            .map_err(to_s3_error)
     }
 }
 
@@ -156,7 +157,7 @@ pub(super) fn tags(tagging: Tagging, limit: usize) -> Result<Vec<(String, String
 }
 
 /// Validates and serialises a bucket's tags. Returns `None` for an empty set.
-pub(super) fn bucket_tags(tagging: Tagging) -> Result<Option<String>, Rejection> {
-    let has_any = !tags(tagging.clone(), BUCKET_TAGS_MAX)?.is_empty();
-    has_any.then(|| serialize_document(&tagging)).transpose()
+pub(super) fn serialize_bucket_tags(tagging: Tagging) -> Result<Option<String>, Rejection> {
+    let has_tags = !tags(tagging.clone(), BUCKET_TAGS_MAX)?.is_empty();
+    has_tags.then(|| serialize_document(&tagging)).transpose()
 }

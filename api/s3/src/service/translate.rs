@@ -26,7 +26,7 @@ pub fn key(key: &str) -> Result<ObjectKey, Rejection> {
 
 /// Parses a version id. An empty id is rejected rather than ignored, because deleting that version
 /// would delete the object.
-pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
+pub fn parse_version_id(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
         return Err(invalid("Version id cannot be the empty string"));
     }
@@ -38,7 +38,7 @@ pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
 }
 
 /// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
-pub fn upload(text: &str) -> Result<UploadId, Rejection> {
+pub fn parse_upload_id(text: &str) -> Result<UploadId, Rejection> {
     text.parse()
         .map_err(|_| tenfour_ops::OpError::NoSuchUpload.into())
 }
@@ -72,16 +72,16 @@ pub fn timestamp(ms: u64) -> Timestamp {
 }
 
 /// Converts a modification time condition to Unix seconds. A time before 1970 matches no object.
-pub fn modified(time: Timestamp) -> u64 {
-    u64::try_from(seconds(time)).unwrap_or(u64::MAX)
+pub fn modified_time_condition(time: Timestamp) -> u64 {
+    u64::try_from(unix_seconds(time)).unwrap_or(u64::MAX)
 }
 
 /// Converts a size condition. A negative size matches no object.
-pub fn size(bytes: i64) -> u64 {
+pub fn size_condition(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-fn seconds(time: Timestamp) -> i64 {
+fn unix_seconds(time: Timestamp) -> i64 {
     OffsetDateTime::from(time).unix_timestamp()
 }
 
@@ -100,10 +100,10 @@ fn tag(condition: &ETagCondition) -> ETagMatch {
 
 /// Converts `If-Match` and `If-None-Match` to a write precondition.
 pub fn precondition(
-    matches: Option<&ETagCondition>,
-    none_matches: Option<&ETagCondition>,
+    if_match: Option<&ETagCondition>,
+    if_none_match: Option<&ETagCondition>,
 ) -> Result<Precondition, Rejection> {
-    match (matches.map(tag), none_matches.map(tag)) {
+    match (if_match.map(tag), if_none_match.map(tag)) {
         (None, None) => Ok(Precondition::None),
         (None, Some(ETagMatch::Any)) => Ok(Precondition::Absent),
         (Some(ETagMatch::Any), None) => Ok(Precondition::Present),
@@ -135,16 +135,16 @@ pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Re
 
 /// Converts the conditional headers of a read.
 pub fn conditions(
-    matches: Option<&ETagCondition>,
-    none_matches: Option<&ETagCondition>,
+    if_match: Option<&ETagCondition>,
+    if_none_match: Option<&ETagCondition>,
     modified_since: Option<Timestamp>,
     unmodified_since: Option<Timestamp>,
 ) -> Conditions {
     Conditions {
-        matches: matches.map(tag),
-        none_matches: none_matches.map(tag),
-        modified_since: modified_since.map(seconds),
-        unmodified_since: unmodified_since.map(seconds),
+        if_match: if_match.map(tag),
+        if_none_match: if_none_match.map(tag),
+        modified_since: modified_since.map(unix_seconds),
+        unmodified_since: unmodified_since.map(unix_seconds),
     }
 }
 
@@ -154,7 +154,7 @@ pub fn if_range(text: &str) -> IfRange {
     let date = || {
         Timestamp::parse(TimestampFormat::HttpDate, text)
             .ok()
-            .map(seconds)
+            .map(unix_seconds)
     };
     match text
         .strip_prefix('"')
@@ -183,17 +183,17 @@ pub fn read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, 
 }
 
 /// Parses `x-amz-copy-source-range`, which must give both ends, into a half-open range.
-pub fn copy_range(text: &str) -> Result<(u64, u64), Rejection> {
-    let ends = text
+pub fn parse_copy_range(text: &str) -> Result<(u64, u64), Rejection> {
+    let bounds = text
         .strip_prefix("bytes=")
-        .and_then(|ends| ends.split_once('-'));
-    let number = |text: &str| {
+        .and_then(|bounds| bounds.split_once('-'));
+    let parse_offset = |text: &str| {
         text.bytes()
             .all(|byte| byte.is_ascii_digit())
             .then(|| text.parse::<u64>().ok())
             .flatten()
     };
-    match ends.and_then(|(first, last)| Some((number(first)?, number(last)?))) {
+    match bounds.and_then(|(first, last)| Some((parse_offset(first)?, parse_offset(last)?))) {
         Some((first, last)) if first <= last && last < u64::MAX => Ok((first, last + 1)),
         _ => Err(invalid(
             "The x-amz-copy-source-range value must be of the form bytes=first-last where first \
@@ -216,19 +216,19 @@ pub struct ChecksumFields {
 
 impl ChecksumFields {
     pub fn new(checksums: &[Checksum]) -> Self {
-        let mut sums = Self::default();
+        let mut fields = Self::default();
         for checksum in checksums {
             let field = match checksum.kind {
-                ChecksumKind::Crc32 => &mut sums.crc32,
-                ChecksumKind::Crc32c => &mut sums.crc32c,
-                ChecksumKind::Crc64Nvme => &mut sums.crc64nvme,
-                ChecksumKind::Sha1 => &mut sums.sha1,
-                ChecksumKind::Sha256 => &mut sums.sha256,
+                ChecksumKind::Crc32 => &mut fields.crc32,
+                ChecksumKind::Crc32c => &mut fields.crc32c,
+                ChecksumKind::Crc64Nvme => &mut fields.crc64nvme,
+                ChecksumKind::Sha1 => &mut fields.sha1,
+                ChecksumKind::Sha256 => &mut fields.sha256,
             };
             *field = Some(to_header_value(checksum));
-            sums.checksum_type = Some(checksum_type(checksum.parts.is_none()));
+            fields.checksum_type = Some(checksum_type(checksum.parts.is_none()));
         }
-        sums
+        fields
     }
 
     /// Parses the checksums sent by a client. The part count suffix of a composite checksum is
@@ -247,7 +247,7 @@ impl ChecksumFields {
             let value = text
                 .split_once('-')
                 .map_or(text.as_str(), |(value, _)| value);
-            let rejected = || {
+            let invalid_checksum = || {
                 errors::rejection(
                     S3ErrorCode::BadDigest,
                     format!(
@@ -256,7 +256,7 @@ impl ChecksumFields {
                     ),
                 )
             };
-            checksums.push(parse(kind, value.as_bytes()).ok_or_else(rejected)?);
+            checksums.push(parse(kind, value.as_bytes()).ok_or_else(invalid_checksum)?);
         }
         Ok(checksums)
     }
@@ -353,11 +353,14 @@ mod tests {
             precondition(Some(&condition("*")), None).unwrap(),
             Precondition::Present
         );
-        let one = Precondition::Match(vec![ETag {
+        let single_match = Precondition::Match(vec![ETag {
             md5: [0xab; 16],
             parts: None,
         }]);
-        assert_eq!(precondition(Some(&condition(&etag)), None).unwrap(), one);
+        assert_eq!(
+            precondition(Some(&condition(&etag)), None).unwrap(),
+            single_match
+        );
         assert_eq!(
             precondition(Some(&condition("\"other\"")), None).unwrap(),
             Precondition::Match(vec![])
@@ -383,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_parts() {
+    fn range_and_part_number_are_parsed() {
         let range = |text: &str| Range::parse(text).ok();
         assert_eq!(read_range(None, None).unwrap(), ReadRange::All);
         assert_eq!(
@@ -406,8 +409,8 @@ mod tests {
     }
 
     #[test]
-    fn copy_ranges_name_both_ends() {
-        assert_eq!(copy_range("bytes=0-9").unwrap(), (0, 10));
+    fn copy_range_requires_both_bounds() {
+        assert_eq!(parse_copy_range("bytes=0-9").unwrap(), (0, 10));
         for bad in [
             "bytes=0-",
             "bytes=-5",
@@ -416,7 +419,7 @@ mod tests {
             "bytes=+1-2",
             "bytes=0-18446744073709551615",
         ] {
-            assert!(copy_range(bad).is_err(), "{bad}");
+            assert!(parse_copy_range(bad).is_err(), "{bad}");
         }
     }
 

@@ -7,9 +7,9 @@ use super::translate::{
     self, ChecksumFields, algorithm, checksum_type, etag, timestamp, upload_checksum,
 };
 use crate::body::expected::{ExpectedDigests, reject_transient};
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::request::headers::stored_headers;
-use crate::request::normalize::as_sent;
+use crate::request::normalize::original_headers;
 use crate::response::headers;
 use crate::response::xml::EarlyResponse;
 use crate::response::xml::echoable;
@@ -44,25 +44,25 @@ impl Operations {
         request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let mut headers = stored_headers(as_sent(&request)).map_err(s3)?;
-        reject_transient(&request.headers).map_err(s3)?;
-        retention::admit(&*self.backend, &access, &headers)
+        let mut headers = stored_headers(original_headers(&request)).map_err(to_s3_error)?;
+        reject_transient(&request.headers).map_err(to_s3_error)?;
+        retention::validate_lock_headers(&*self.backend, &access, &headers)
             .await
-            .map_err(s3)?;
-        self.apply_acl(&access, as_sent(&request), &mut headers)
+            .map_err(to_s3_error)?;
+        self.apply_acl(&access, original_headers(&request), &mut headers)
             .await?;
         let requested_encryption =
-            self.requested_encryption(&request.extensions, as_sent(&request))?;
+            self.requested_encryption(&request.extensions, original_headers(&request))?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let input = request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
         let checksum = upload_checksum(
             input.checksum_algorithm.as_ref(),
             input.checksum_type.as_ref(),
         )
-        .map_err(s3)?;
+        .map_err(to_s3_error)?;
         let created = upload::create(
             &*self.backend,
             &access,
@@ -72,7 +72,7 @@ impl Operations {
             checksum,
         )
         .await;
-        let id = created.map_err(s3)?;
+        let id = created.map_err(to_s3_error)?;
         let (abort_date, abort_rule_id) = self.abort_date_and_rule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
@@ -95,19 +95,19 @@ impl Operations {
         request: S3Request<UploadPartInput>,
     ) -> S3Result<S3Response<UploadPartOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(s3)?;
-        let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
-        let number = translate::part_number(request.input.part_number).map_err(s3)?;
+        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let upload = translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
+        let number = translate::part_number(request.input.part_number).map_err(to_s3_error)?;
         let view = self.find_upload(&access, &key, upload).await?;
-        let chosen = ExpectedDigests::from_headers(&request.headers)
-            .map_err(s3)?
+        let requested_kind = ExpectedDigests::from_headers(&request.headers)
+            .map_err(to_s3_error)?
             .kind();
-        let kind = upload::part_checksum_kind(&view, chosen).map_err(s3)?;
-        let customer = self.customer_key_for_read(&request)?;
+        let kind = upload::part_checksum_kind(&view, requested_kind).map_err(to_s3_error)?;
+        let customer_key = self.customer_key_for_read(&request)?;
         let encryption =
-            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer)
+            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer_key)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
         let destination = Destination::Part {
             key,
             upload,
@@ -117,14 +117,14 @@ impl Operations {
             .store(&request, &access, (destination, &encryption), &[kind])
             .await?;
         headers.extend(to_header_map(encryption.response_headers()));
-        let sums = ChecksumFields::new(&stored.summary.checksums);
+        let checksums = ChecksumFields::new(&stored.summary.checksums);
         let output = UploadPartOutput {
             e_tag: Some(etag(stored.summary.etag)),
-            checksum_crc32: sums.crc32,
-            checksum_crc32c: sums.crc32c,
-            checksum_crc64nvme: sums.crc64nvme,
-            checksum_sha1: sums.sha1,
-            checksum_sha256: sums.sha256,
+            checksum_crc32: checksums.crc32,
+            checksum_crc32c: checksums.crc32c,
+            checksum_crc64nvme: checksums.crc64nvme,
+            checksum_sha1: checksums.sha1,
+            checksum_sha256: checksums.sha256,
             ..UploadPartOutput::default()
         };
         Ok(S3Response::with_headers(output, headers))
@@ -136,9 +136,9 @@ impl Operations {
         key: &ObjectKey,
         upload: UploadId,
     ) -> S3Result<UploadView> {
-        let view = upload::parts(&*self.backend, access, key, upload, 0, 1)
+        let view = upload::list_parts(&*self.backend, access, key, upload, 0, 1)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(view.upload)
     }
 
@@ -147,41 +147,41 @@ impl Operations {
         request: S3Request<UploadPartCopyInput>,
     ) -> S3Result<S3Response<UploadPartCopyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        reject_transient(&request.headers).map_err(s3)?;
+        reject_transient(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
-        let upload = translate::upload(&input.upload_id).map_err(s3)?;
-        let number = translate::part_number(input.part_number).map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let upload = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
+        let number = translate::part_number(input.part_number).map_err(to_s3_error)?;
         let range = input
             .copy_source_range
             .as_deref()
-            .map(translate::copy_range)
+            .map(translate::parse_copy_range)
             .transpose()
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let conditions = translate::conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
             input.copy_source_if_unmodified_since.clone(),
         );
-        let requested = range.map_or(ReadRange::All, |(first, end)| {
+        let source_range = range.map_or(ReadRange::All, |(first, end)| {
             ReadRange::From(first, Some(end))
         });
-        let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
+        let customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
         let origin = CopyOrigin {
             conditions,
-            range: requested,
-            customer_key: customer,
+            range: source_range,
+            customer_key,
             ..origin(&request, &input.copy_source)?
         };
         let view = self.find_upload(&access, &key, upload).await?;
-        let kind = upload::part_checksum_kind(&view, None).map_err(s3)?;
-        let customer = self.customer_key_for_read(&request)?;
+        let kind = upload::part_checksum_kind(&view, None).map_err(to_s3_error)?;
+        let customer_key = self.customer_key_for_read(&request)?;
         let encryption =
-            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer)
+            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer_key)
                 .await
-                .map_err(s3)?;
-        let target = |manifest: &Manifest, _: &Attributes| {
+                .map_err(to_s3_error)?;
+        let build_target = |manifest: &Manifest, _: &Attributes| {
             if range.is_some_and(|(_, end)| end > manifest.size) {
                 let text = format!(
                     "Range specified is not valid for source object of size: {}",
@@ -198,27 +198,27 @@ impl Operations {
                 checksum_kinds: vec![kind],
             })
         };
-        let copied = self
-            .copies
-            .run(&*self.backend, &origin, &access, &encryption, target)
+        let copy_result = self
+            .copy_limiter
+            .run(&*self.backend, &origin, &access, &encryption, build_target)
             .await;
-        let (stored, source) = copied.map_err(s3)?;
-        let sums = ChecksumFields::new(&stored.summary.checksums);
+        let (stored, source_version_id) = copy_result.map_err(to_s3_error)?;
+        let checksums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyPartResult {
             e_tag: Some(etag(stored.summary.etag)),
             last_modified: Some(timestamp(stored.modified_ms)),
-            checksum_crc32: sums.crc32,
-            checksum_crc32c: sums.crc32c,
-            checksum_crc64nvme: sums.crc64nvme,
-            checksum_sha1: sums.sha1,
-            checksum_sha256: sums.sha256,
+            checksum_crc32: checksums.crc32,
+            checksum_crc32c: checksums.crc32c,
+            checksum_crc64nvme: checksums.crc64nvme,
+            checksum_sha1: checksums.sha1,
+            checksum_sha256: checksums.sha256,
         };
         let output = UploadPartCopyOutput {
             copy_part_result: Some(result),
-            copy_source_version_id: source.map(|id| id.to_string()),
+            copy_source_version_id: source_version_id.map(|id| id.to_string()),
             ..UploadPartCopyOutput::default()
         };
-        let mut headers = headers::transport(stored.transports);
+        let mut headers = headers::transport_headers(stored.transports);
         headers.extend(to_header_map(encryption.response_headers()));
         Ok(S3Response::with_headers(output, headers))
     }
@@ -228,16 +228,16 @@ impl Operations {
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let location = self.url(&request);
+        let location = self.request_url(&request);
         let input = request.input;
-        let key = translate::key(&input.key).map_err(s3)?;
-        let id = translate::upload(&input.upload_id).map_err(s3)?;
+        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
         let completion = completion(&input)?;
         let this = self.clone();
-        let mut completing = Box::pin(async move {
+        let mut completion_future = Box::pin(async move {
             let mut completed = upload::complete(&*this.backend, &access, &key, id, &completion)
                 .await
-                .map_err(s3)?;
+                .map_err(to_s3_error)?;
             if completed.checksum.is_none() {
                 this.fill_from_object(&access, &key, &mut completed).await;
             }
@@ -254,11 +254,11 @@ impl Operations {
                 ..output
             })
         });
-        match tokio::time::timeout(EARLY_RESPONSE_AFTER.scaled(), &mut completing).await {
+        match tokio::time::timeout(EARLY_RESPONSE_AFTER.scaled(), &mut completion_future).await {
             Ok(completed) => completed.map(S3Response::new),
             Err(_) => {
                 let output = CompleteMultipartUploadOutput {
-                    future: Some(completing),
+                    future: Some(completion_future),
                     ..Default::default()
                 };
                 let mut response = S3Response::new(output);
@@ -276,17 +276,17 @@ impl Operations {
         completed: &mut Completed,
     ) {
         let version = completed.version_id.map(VersionRef::Id);
-        let found = self
+        let object = self
             .backend
             .get(&LookupAccess(access), key, version, ReadRange::Head)
             .await;
-        if let Some(found) = found
+        if let Some(object) = object
             .ok()
-            .filter(|found| found.manifest.etag == completed.etag)
+            .filter(|object| object.manifest.etag == completed.etag)
         {
-            completed.encryption = found.attributes.encryption;
+            completed.encryption = object.attributes.encryption;
             if may_reveal_checksums(&*self.backend, access, completed.encryption.as_deref()) {
-                completed.checksum = found.manifest.checksums.first().cloned();
+                completed.checksum = object.manifest.checksums.first().cloned();
             }
         }
     }
@@ -296,34 +296,34 @@ impl Operations {
         request: S3Request<AbortMultipartUploadInput>,
     ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(s3)?;
-        let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
-        if let Some(initiated) = request
+        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let upload = translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
+        if let Some(initiated_s) = request
             .input
             .if_match_initiated_time
-            .map(translate::modified)
-            && self.find_upload(&access, &key, upload).await?.created_ms / 1000 != initiated
+            .map(translate::modified_time_condition)
+            && self.find_upload(&access, &key, upload).await?.created_ms / 1000 != initiated_s
         {
-            return Err(s3(OpError::PreconditionFailed));
+            return Err(to_s3_error(OpError::PreconditionFailed));
         }
         upload::abort(&*self.backend, &access, &key, upload)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }
 }
 
 fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
-    let listed = input
+    let listed_parts = input
         .multipart_upload
         .as_ref()
         .and_then(|upload| upload.parts.as_ref());
-    let parts = listed
+    let parts = listed_parts
         .into_iter()
         .flatten()
         .map(parse_part)
         .collect::<S3Result<_>>()?;
-    let whole = ChecksumFields {
+    let object_checksums = ChecksumFields {
         crc32: input.checksum_crc32.clone(),
         crc32c: input.checksum_crc32c.clone(),
         crc64nvme: input.checksum_crc64nvme.clone(),
@@ -337,16 +337,20 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
         .map(|checksum_type| checksum_type.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
     let size = input.mpu_object_size.map(u64::try_from).transpose();
     Ok(Completion {
-        parts,
+        list_parts: parts,
         precondition: translate::precondition(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
         )
-        .map_err(s3)?,
-        checksum: whole.parse().map_err(s3)?.into_iter().next(),
+        .map_err(to_s3_error)?,
+        checksum: object_checksums
+            .parse()
+            .map_err(to_s3_error)?
+            .into_iter()
+            .next(),
         full_object,
         size: size.map_err(|_| {
-            s3(errors::rejection(
+            to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
                 "x-amz-mp-object-size must not be negative.",
             ))
@@ -355,7 +359,7 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
 }
 
 fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
-    let sums = ChecksumFields {
+    let checksums = ChecksumFields {
         crc32: part.checksum_crc32.clone(),
         crc32c: part.checksum_crc32c.clone(),
         crc64nvme: part.checksum_crc64nvme.clone(),
@@ -364,20 +368,20 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
         checksum_type: None,
     };
     let number = part.part_number.ok_or_else(|| {
-        s3(errors::rejection(
+        to_s3_error(errors::rejection(
             S3ErrorCode::MalformedXML,
             "Each part must have a PartNumber.",
         ))
     })?;
     Ok(ListedPart {
-        number: translate::part_number(number).map_err(s3)?,
+        number: translate::part_number(number).map_err(to_s3_error)?,
         etag: part.e_tag.as_ref().and_then(|tag| parse_etag(tag.value())),
-        checksums: sums.parse().map_err(s3)?,
+        checksums: checksums.parse().map_err(to_s3_error)?,
     })
 }
 
 fn answer(bucket: String, key: &str, completed: &Completed) -> CompleteMultipartUploadOutput {
-    let sums = ChecksumFields::new(completed.checksum.as_slice());
+    let checksums = ChecksumFields::new(completed.checksum.as_slice());
     let encryption_headers = response_headers::for_object(completed.encryption.as_deref(), None);
     let encryption_headers = |name: &str| {
         encryption_headers
@@ -389,12 +393,12 @@ fn answer(bucket: String, key: &str, completed: &Completed) -> CompleteMultipart
         bucket: Some(bucket),
         key: echoable(key),
         e_tag: Some(etag(completed.etag)),
-        checksum_crc32: sums.crc32,
-        checksum_crc32c: sums.crc32c,
-        checksum_crc64nvme: sums.crc64nvme,
-        checksum_sha1: sums.sha1,
-        checksum_sha256: sums.sha256,
-        checksum_type: sums.checksum_type,
+        checksum_crc32: checksums.crc32,
+        checksum_crc32c: checksums.crc32c,
+        checksum_crc64nvme: checksums.crc64nvme,
+        checksum_sha1: checksums.sha1,
+        checksum_sha256: checksums.sha256,
+        checksum_type: checksums.checksum_type,
         version_id: completed.version_id.map(|id| id.to_string()),
         server_side_encryption: encryption_headers(METHOD).map(ServerSideEncryption::from),
         ssekms_key_id: encryption_headers(KEY_ID),

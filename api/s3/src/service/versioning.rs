@@ -3,7 +3,7 @@
 use super::listings::{KeyEncoding, non_empty, non_empty_string};
 use super::operations::{Operations, access_request};
 use super::translate::{self, algorithm, etag, timestamp};
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::response::xml::VersionOrder;
 use s3s::dto::{
     BucketVersioningStatus, CommonPrefix, DeleteMarkerEntry, GetBucketVersioningInput,
@@ -27,7 +27,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         let status = match settings.versioning {
             Versioning::Off => None,
             Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
@@ -45,15 +45,18 @@ impl Operations {
         request: S3Request<PutBucketVersioningInput>,
     ) -> S3Result<S3Response<PutBucketVersioningOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let requested = request.input.versioning_configuration;
-        if requested
+        let configuration = request.input.versioning_configuration;
+        if configuration
             .mfa_delete
             .is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED)
         {
             let text = "MFA delete is not supported. Use Object Lock to protect versions.";
-            return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::NotImplemented,
+                text,
+            )));
         }
-        let versioning = match requested
+        let versioning = match configuration
             .status
             .as_ref()
             .map(BucketVersioningStatus::as_str)
@@ -62,7 +65,7 @@ impl Operations {
             Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
             _ => {
                 let text = "The versioning status must be Enabled or Suspended.";
-                return Err(s3(errors::rejection(
+                return Err(to_s3_error(errors::rejection(
                     S3ErrorCode::IllegalVersioningConfigurationException,
                     text,
                 )));
@@ -71,7 +74,7 @@ impl Operations {
         let change = BucketChange::Versioning(versioning);
         buckets::change(&*self.backend, &access, change)
             .await
-            .map_err(s3)?;
+            .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketVersioningOutput::default()))
     }
 
@@ -80,40 +83,46 @@ impl Operations {
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
+        let bucket = access
+            .resolve_bucket(&*self.backend)
+            .await
+            .map_err(to_s3_error)?;
         let input = request.input.clone();
         if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
-            let listed = self.list_unversioned(request).await?;
+            let unversioned_response = self.list_unversioned(request).await?;
             // The listing may have revealed that versioning has been enabled in the meantime.
             if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
-                return Ok(listed);
+                return Ok(unversioned_response);
             }
         }
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
+        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
         let version = non_empty_string(input.version_id_marker.as_ref());
-        let version = translate::version(version.as_deref()).map_err(s3)?;
+        let version = translate::parse_version_id(version.as_deref()).map_err(to_s3_error)?;
         let key = non_empty_string(input.key_marker.as_ref());
         if version.is_some() && key.is_none() {
             let text = "A version-id marker cannot be specified without a key marker.";
-            return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
+            return Err(to_s3_error(errors::rejection(
+                S3ErrorCode::InvalidArgument,
+                text,
+            )));
         }
-        let page = PageRequest {
+        let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
             after: None,
             limit,
         };
         let after = key.map(|key| (key, version));
-        let found = listing::versions(&*self.backend, &access, &page, after)
+        let results = listing::versions(&*self.backend, &access, &page_request, after)
             .await
-            .map_err(s3)?;
-        let owner = self.owner_of(&bucket);
+            .map_err(to_s3_error)?;
+        let owner = self.bucket_owner_dto(&bucket);
 
-        let next = found
+        let next = results
             .entries
             .last()
-            .filter(|_| found.is_truncated)
+            .filter(|_| results.is_truncated)
             .map(|last| match last {
                 VersionListEntry::Version(version) => {
                     (&version.key, Some(version.attributes.id.to_marker()))
@@ -125,9 +134,9 @@ impl Operations {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
         };
-        let order = VersionOrder(found.entries.iter().filter_map(is_marker).collect());
+        let order = VersionOrder(results.entries.iter().filter_map(is_marker).collect());
         let (mut versions, mut markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
-        for entry in found.entries {
+        for entry in results.entries {
             match entry {
                 VersionListEntry::Version(entry) if entry.attributes.is_marker => {
                     markers.push(marker_to_dto(entry, key_encoding, &owner));
@@ -144,7 +153,7 @@ impl Operations {
         }
         let mut response = S3Response::new(ListObjectVersionsOutput {
             name: Some(input.bucket),
-            prefix: Some(key_encoding.encode(&page.prefix)),
+            prefix: Some(key_encoding.encode(&page_request.prefix)),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             max_keys: i32::try_from(limit).ok(),
@@ -169,7 +178,7 @@ impl Operations {
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
         let version_id_marker = request.input.version_id_marker.clone();
-        let objects = request.map_input(|input| ListObjectsInput {
+        let list_request = request.map_input(|input| ListObjectsInput {
             bucket: input.bucket,
             prefix: input.prefix,
             delimiter: input.delimiter,
@@ -178,8 +187,8 @@ impl Operations {
             encoding_type: input.encoding_type,
             ..ListObjectsInput::default()
         });
-        let page = self.on_list_objects(objects).await?.output;
-        let version = |object: Object| ObjectVersion {
+        let page = self.on_list_objects(list_request).await?.output;
+        let to_version = |object: Object| ObjectVersion {
             key: object.key,
             version_id: Some(VersionId::default().to_string()),
             is_latest: Some(true),
@@ -210,7 +219,7 @@ impl Operations {
             next_key_marker: page.next_marker,
             versions: page
                 .contents
-                .map(|objects| objects.into_iter().map(version).collect()),
+                .map(|list_request| list_request.into_iter().map(to_version).collect()),
             common_prefixes: page.common_prefixes,
             ..ListObjectVersionsOutput::default()
         }))
@@ -222,7 +231,7 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         key,
         is_latest,
         size,
-        etag: tag,
+        etag: object_etag,
         modified_ms,
         checksums,
         attributes,
@@ -236,10 +245,10 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         version_id: Some(attributes.id.to_string()),
         is_latest: Some(is_latest),
         size: i64::try_from(size).ok(),
-        e_tag: Some(etag(tag)),
+        e_tag: Some(etag(object_etag)),
         last_modified: Some(timestamp(modified_ms)),
         storage_class: Some(ObjectVersionStorageClass::from(class)),
-        checksum_type: translate::listed_checksum_type(tag, &checksums),
+        checksum_type: translate::listed_checksum_type(object_etag, &checksums),
         checksum_algorithm: non_empty(checksums.into_iter().map(algorithm).collect()),
         owner: Some(owner.clone()),
         ..ObjectVersion::default()

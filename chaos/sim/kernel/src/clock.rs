@@ -19,11 +19,11 @@ pub fn wall_offset(clock: Clock) -> u64 {
 /// # Safety
 /// Same requirements as `clock_gettime`.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::timespec) -> i32 {
+unsafe extern "C" fn clock_gettime(clock_id: libc::clockid_t, into: *mut libc::timespec) -> i32 {
     if !is_active() {
         return real_syscall(
             libc::SYS_clock_gettime,
-            [which as usize, into.addr(), 0, 0, 0, 0],
+            [clock_id as usize, into.addr(), 0, 0, 0, 0],
         ) as i32;
     }
     let reading = with(|world| {
@@ -31,7 +31,7 @@ unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::time
         world.now += READ_COST_NS;
         let clock = world.clock();
         let monotonic = clock.reading_at(world.now);
-        let is_wall = matches!(which, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
+        let is_wall = matches!(clock_id, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
         if is_wall {
             monotonic + wall_offset(clock)
         } else {

@@ -30,55 +30,58 @@ pub struct FileContent {
     /// Oldest first. There can be more than one while a flush is in progress.
     undo: Vec<UndoRecord>,
     /// Number of undo records, counted from the oldest, that the flush in progress covers.
-    in_flush: usize,
+    flushing_records: usize,
 }
 
 impl FileContent {
     /// Reads at `offset`, and returns the number of bytes read.
-    pub fn read(&self, offset: u64, into: &mut [u8]) -> usize {
-        let available = self.bytes.saturating_sub(offset).min(into.len() as u64) as usize;
-        let mut done = 0;
-        while done < available {
-            let (page, from) = page_and_offset(offset + done as u64);
-            let chunk = (PAGE_BYTES - from).min(available - done);
-            let into = &mut into[done..done + chunk];
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) -> usize {
+        let available = self.bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
+        let mut copied = 0;
+        while copied < available {
+            let (page, page_offset) = page_and_offset(offset + copied as u64);
+            let chunk = (PAGE_BYTES - page_offset).min(available - copied);
+            let buffer = &mut buffer[copied..copied + chunk];
             match self.pages.get(page) {
-                Some(Some(page)) => into.copy_from_slice(&page[from..from + chunk]),
-                _ => into.fill(0),
+                Some(Some(page)) => buffer.copy_from_slice(&page[page_offset..page_offset + chunk]),
+                _ => buffer.fill(0),
             }
-            done += chunk;
+            copied += chunk;
         }
         available
     }
 
-    pub fn write(&mut self, offset: u64, from: &[u8]) {
+    pub fn write(&mut self, offset: u64, data: &[u8]) {
         self.begin_undo();
-        let mut done = 0;
-        while done < from.len() {
-            let (page, begin) = page_and_offset(offset + done as u64);
-            let chunk = (PAGE_BYTES - begin).min(from.len() - done);
-            let bytes = &from[done..done + chunk];
-            done += chunk;
+        let mut written = 0;
+        while written < data.len() {
+            let (page, page_offset) = page_and_offset(offset + written as u64);
+            let chunk = (PAGE_BYTES - page_offset).min(data.len() - written);
+            let bytes = &data[written..written + chunk];
+            written += chunk;
             if self.pages.get(page).is_none_or(Option::is_none) && *bytes == ZEROS[..chunk] {
                 continue;
             }
             self.save_page(page);
-            self.pages[page].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))[begin..begin + chunk]
+            self.pages[page].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))
+                [page_offset..page_offset + chunk]
                 .copy_from_slice(bytes);
         }
-        self.bytes = self.bytes.max(offset + from.len() as u64);
+        self.bytes = self.bytes.max(offset + data.len() as u64);
     }
 
     /// Extends or truncates the file.
     pub fn resize(&mut self, bytes: u64) {
         self.begin_undo();
         if bytes < self.bytes {
-            let (first, from) = page_and_offset(bytes);
-            for page in first..self.pages.len() {
+            let (first_page, page_offset) = page_and_offset(bytes);
+            for page in first_page..self.pages.len() {
                 if self.pages[page].is_some() {
                     self.save_page(page);
                     match &mut self.pages[page] {
-                        Some(data) if page == first && from > 0 => data[from..].fill(0),
+                        Some(data) if page == first_page && page_offset > 0 => {
+                            data[page_offset..].fill(0)
+                        }
                         slot => *slot = None,
                     }
                 }
@@ -88,7 +91,7 @@ impl FileContent {
     }
 
     fn begin_undo(&mut self) {
-        if self.undo.len() == self.in_flush {
+        if self.undo.len() == self.flushing_records {
             self.undo.push(UndoRecord {
                 bytes: self.bytes,
                 pages: BTreeMap::new(),
@@ -110,14 +113,14 @@ impl FileContent {
     /// Starts a flush, which does not cover later writes. Returns whether there are unflushed
     /// changes.
     pub fn begin_flush(&mut self) -> bool {
-        self.in_flush = self.undo.len();
-        self.in_flush > 0
+        self.flushing_records = self.undo.len();
+        self.flushing_records > 0
     }
 
     /// Completes all flushes in progress.
     pub fn end_flush(&mut self) {
-        self.undo.drain(..self.in_flush);
-        self.in_flush = 0;
+        self.undo.drain(..self.flushing_records);
+        self.flushing_records = 0;
     }
 
     /// Simulates a power cut: randomly keeps, reverts or tears each unflushed page.
@@ -136,11 +139,11 @@ impl FileContent {
                 }
             }
         }
-        self.in_flush = 0;
-        let (first, from) = page_and_offset(self.bytes);
-        for (page, content) in self.pages.iter_mut().enumerate().skip(first) {
+        self.flushing_records = 0;
+        let (first_page, page_offset) = page_and_offset(self.bytes);
+        for (page, content) in self.pages.iter_mut().enumerate().skip(first_page) {
             match content {
-                Some(data) if page == first => data[from..].fill(0),
+                Some(data) if page == first_page => data[page_offset..].fill(0),
                 slot => *slot = None,
             }
         }
@@ -172,7 +175,7 @@ fn page_and_offset(offset: u64) -> (usize, usize) {
 mod tests {
     use super::*;
 
-    fn text(content: &FileContent) -> Vec<u8> {
+    fn read_all(content: &FileContent) -> Vec<u8> {
         let mut bytes = vec![9; content.bytes as usize + 3];
         let read = content.read(0, &mut bytes);
         bytes.truncate(read);
@@ -189,8 +192,8 @@ mod tests {
             content.write(10_000, b"during the flush");
             content.end_flush();
             content.power_cut(&mut Random::new(seed));
-            assert!(text(&content).starts_with(b"flushed"));
-            let survived = text(&content).ends_with(b"during the flush");
+            assert!(read_all(&content).starts_with(b"flushed"));
+            let survived = read_all(&content).ends_with(b"during the flush");
             (lost, kept) = (lost + usize::from(!survived), kept + usize::from(survived));
         }
         assert!(lost > 8 && kept > 8, "{lost} {kept}");
@@ -202,7 +205,7 @@ mod tests {
         content.write(4090, &[7; 20]);
         content.resize(4095);
         content.resize(9000);
-        let bytes = text(&content);
+        let bytes = read_all(&content);
         assert_eq!(
             (bytes.len(), &bytes[4089..4097]),
             (9000, &[0, 7, 7, 7, 7, 7, 0, 0][..])

@@ -47,11 +47,11 @@ pub enum FileKind {
 pub struct EpollSet {
     interests: BTreeMap<i32, Interest>,
     ready: VecDeque<i32>,
-    waiting: Vec<usize>,
+    waiters: Vec<usize>,
 }
 
 struct Interest {
-    open: usize,
+    file_id: usize,
     events: u32,
     data: u64,
     is_queued: bool,
@@ -61,27 +61,27 @@ struct Interest {
 #[derive(Default)]
 pub struct Descriptors {
     fds: Vec<Option<(usize, Machine)>>,
-    open: BTreeMap<usize, OpenFile>,
-    next: usize,
+    files: BTreeMap<usize, OpenFile>,
+    last_id: usize,
 }
 
 impl Descriptors {
     /// Creates an open file without a descriptor, and returns its id.
     pub fn create(&mut self, kind: FileKind) -> usize {
-        self.next += 1;
-        let open = OpenFile {
+        self.last_id += 1;
+        let file = OpenFile {
             ref_count: 0,
             is_blocking: true,
             watchers: Vec::new(),
             kind,
         };
-        self.open.insert(self.next, open);
-        self.next
+        self.files.insert(self.last_id, file);
+        self.last_id
     }
 
     /// Allocates a descriptor for the open file `open`.
-    pub fn assign_fd(&mut self, open: usize, machine: Machine, is_blocking: bool) -> i32 {
-        if let Some(file) = self.open.get_mut(&open) {
+    pub fn assign_fd(&mut self, file_id: usize, machine: Machine, is_blocking: bool) -> i32 {
+        if let Some(file) = self.files.get_mut(&file_id) {
             file.ref_count += 1;
             file.is_blocking = is_blocking;
         }
@@ -93,7 +93,7 @@ impl Descriptors {
         if free == self.fds.len() {
             self.fds.push(None);
         }
-        self.fds[free] = Some((open, machine));
+        self.fds[free] = Some((file_id, machine));
         FIRST_FD + free as i32
     }
 
@@ -112,17 +112,17 @@ impl Descriptors {
             .copied()
             .flatten()
             .filter(|(_, machine)| *machine != DEAD_MACHINE);
-        entry.map(|(open, _)| open)
+        entry.map(|(file_id, _)| file_id)
     }
 
     /// Looks up an open file by its id (not by descriptor).
-    pub fn get(&mut self, open: usize) -> Option<&mut OpenFile> {
-        self.open.get_mut(&open)
+    pub fn get(&mut self, file_id: usize) -> Option<&mut OpenFile> {
+        self.files.get_mut(&file_id)
     }
 
     /// Returns the stream with this id, if it is still open.
-    pub fn stream(&mut self, open: usize) -> Option<&mut Stream> {
-        match &mut self.open.get_mut(&open)?.kind {
+    pub fn stream(&mut self, file_id: usize) -> Option<&mut Stream> {
+        match &mut self.files.get_mut(&file_id)?.kind {
             FileKind::Stream(stream) => Some(stream),
             _ => None,
         }
@@ -131,9 +131,9 @@ impl Descriptors {
     /// Returns the ids of all open streams.
     pub fn streams(&self) -> Vec<usize> {
         let streams = self
-            .open
+            .files
             .iter()
-            .filter(|(_, open)| matches!(open.kind, FileKind::Stream(_)));
+            .filter(|(_, file)| matches!(file.kind, FileKind::Stream(_)));
         streams.map(|(id, _)| *id).collect()
     }
 
@@ -148,39 +148,39 @@ impl Descriptors {
 
 impl World {
     pub fn close(&mut self, fd: i32) -> Option<()> {
-        let open = self.descriptors.find(fd)?;
+        let file_id = self.descriptors.find(fd)?;
         self.descriptors.fds[(fd - FIRST_FD) as usize] = None;
-        self.release(open);
+        self.release(file_id);
         Some(())
     }
 
     /// Drops one reference to an open file, and closes the file if it was the last.
-    pub fn release(&mut self, open: usize) {
-        let Some(file) = self.descriptors.open.get_mut(&open) else {
+    pub fn release(&mut self, file_id: usize) {
+        let Some(file) = self.descriptors.files.get_mut(&file_id) else {
             return;
         };
         file.ref_count = file.ref_count.saturating_sub(1);
         if file.ref_count > 0 {
             return;
         }
-        let Some(closed) = self.descriptors.open.remove(&open) else {
+        let Some(closed_file) = self.descriptors.files.remove(&file_id) else {
             return;
         };
-        for (set, fd) in closed.watchers {
+        for (set, fd) in closed_file.watchers {
             if let Some(set) = self.epoll_set(set) {
                 set.interests.remove(&fd);
             }
         }
-        match closed.kind {
-            FileKind::File { inode, .. } => self.disks.closed(inode, open),
-            FileKind::Stream(stream) => self.stream_closed(&stream),
-            FileKind::Listener(listener) => self.listener_closed(&listener),
+        match closed_file.kind {
+            FileKind::File { inode, .. } => self.disks.on_close(inode, file_id),
+            FileKind::Stream(stream) => self.on_stream_closed(&stream),
+            FileKind::Listener(listener) => self.on_listener_closed(&listener),
             FileKind::Event(_) | FileKind::Epoll(_) => {}
         }
     }
 
-    fn epoll_set(&mut self, open: usize) -> Option<&mut EpollSet> {
-        match &mut self.descriptors.open.get_mut(&open)?.kind {
+    fn epoll_set(&mut self, file_id: usize) -> Option<&mut EpollSet> {
+        match &mut self.descriptors.files.get_mut(&file_id)?.kind {
             FileKind::Epoll(set) => Some(set),
             _ => None,
         }
@@ -188,11 +188,11 @@ impl World {
 
     /// Queues the file in every epoll set that watches it, and wakes the threads waiting on those
     /// sets.
-    pub fn notify_watchers(&mut self, open: usize) {
-        let Some(watched) = self.descriptors.open.get(&open) else {
+    pub fn notify_watchers(&mut self, file_id: usize) {
+        let Some(file) = self.descriptors.files.get(&file_id) else {
             return;
         };
-        for (set, fd) in watched.watchers.clone() {
+        for (set, fd) in file.watchers.clone() {
             let Some(set) = self.epoll_set(set) else {
                 continue;
             };
@@ -203,8 +203,8 @@ impl World {
                 interest.is_queued = true;
                 set.ready.push_back(fd);
             }
-            for waiting in std::mem::take(&mut set.waiting) {
-                self.threads.wake(waiting);
+            for waiter in std::mem::take(&mut set.waiters) {
+                self.threads.wake(waiter);
             }
         }
     }
@@ -217,7 +217,7 @@ impl World {
         fd: i32,
         event: Option<libc::epoll_event>,
     ) -> i32 {
-        let Some(open) = self.descriptors.find(fd) else {
+        let Some(file_id) = self.descriptors.find(fd) else {
             return -libc::EBADF;
         };
         let Some(epoll) = self.epoll_set(set) else {
@@ -229,14 +229,14 @@ impl World {
             (libc::EPOLL_CTL_MOD | libc::EPOLL_CTL_DEL, _) if !is_known => return -libc::ENOENT,
             (libc::EPOLL_CTL_DEL, _) => {
                 epoll.interests.remove(&fd);
-                if let Some(watched) = self.descriptors.open.get_mut(&open) {
-                    watched.watchers.retain(|watcher| *watcher != (set, fd));
+                if let Some(file) = self.descriptors.files.get_mut(&file_id) {
+                    file.watchers.retain(|watcher| *watcher != (set, fd));
                 }
                 return 0;
             }
             (libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD, Some(event)) => {
                 let interest = Interest {
-                    open,
+                    file_id,
                     events: event.events,
                     data: event.u64,
                     is_queued: false,
@@ -245,12 +245,13 @@ impl World {
             }
             _ => return -libc::EINVAL,
         }
-        if let (libc::EPOLL_CTL_ADD, Some(watched)) = (action, self.descriptors.open.get_mut(&open))
+        if let (libc::EPOLL_CTL_ADD, Some(file)) =
+            (action, self.descriptors.files.get_mut(&file_id))
         {
-            watched.watchers.push((set, fd));
+            file.watchers.push((set, fd));
         }
-        if self.readiness(open) != 0 {
-            self.notify_watchers(open);
+        if self.readiness(file_id) != 0 {
+            self.notify_watchers(file_id);
         }
         0
     }
@@ -263,17 +264,17 @@ impl World {
     ) -> Option<Vec<libc::epoll_event>> {
         let (mut ready_events, mut requeue) = (Vec::new(), Vec::new());
         while ready_events.len() < max_events {
-            let queue = self.epoll_set(set)?;
-            let Some(fd) = queue.ready.pop_front() else {
+            let epoll = self.epoll_set(set)?;
+            let Some(fd) = epoll.ready.pop_front() else {
                 break;
             };
-            let Some(interest) = queue.interests.get_mut(&fd) else {
+            let Some(interest) = epoll.interests.get_mut(&fd) else {
                 continue;
             };
             interest.is_queued = false;
-            let (open, events, data) = (interest.open, interest.events, interest.data);
+            let (file_id, events, data) = (interest.file_id, interest.events, interest.data);
             let requested = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
-            let events_now = self.readiness(open) & requested;
+            let events_now = self.readiness(file_id) & requested;
             if events_now != 0 {
                 ready_events.push(libc::epoll_event {
                     events: events_now,
@@ -284,11 +285,11 @@ impl World {
                 }
             }
         }
-        let queue = self.epoll_set(set)?;
+        let epoll = self.epoll_set(set)?;
         for fd in requeue {
-            if let Some(interest) = queue.interests.get_mut(&fd) {
+            if let Some(interest) = epoll.interests.get_mut(&fd) {
                 interest.is_queued = true;
-                queue.ready.push_back(fd);
+                epoll.ready.push_back(fd);
             }
         }
         Some(ready_events)
@@ -298,22 +299,22 @@ impl World {
     pub fn add_epoll_waiter(&mut self, set: usize) {
         let current = self.threads.current();
         if let Some(set) = self.epoll_set(set)
-            && !set.waiting.contains(&current)
+            && !set.waiters.contains(&current)
         {
-            set.waiting.push(current);
+            set.waiters.push(current);
         }
     }
 
     pub fn remove_epoll_waiter(&mut self, set: usize) {
         let current = self.threads.current();
         if let Some(set) = self.epoll_set(set) {
-            set.waiting.retain(|waiting| *waiting != current);
+            set.waiters.retain(|waiter| *waiter != current);
         }
     }
 
     /// Returns the file's current readiness as an `epoll` event mask.
-    pub fn readiness(&mut self, open: usize) -> u32 {
-        let Some(file) = self.descriptors.open.get(&open) else {
+    pub fn readiness(&mut self, file_id: usize) -> u32 {
+        let Some(file) = self.descriptors.files.get(&file_id) else {
             return 0;
         };
         let ready = match &file.kind {
@@ -330,7 +331,7 @@ impl World {
             FileKind::Stream(stream) => {
                 let peer = stream
                     .peer
-                    .and_then(|peer| self.descriptors.open.get(&peer));
+                    .and_then(|peer| self.descriptors.files.get(&peer));
                 let peer_unread = match peer.map(|peer| &peer.kind) {
                     Some(FileKind::Stream(peer)) => peer.unread_bytes(),
                     _ => 0,

@@ -47,7 +47,7 @@ type Change = Vec<(String, Option<u64>)>;
 #[derive(Default)]
 pub struct Directory {
     /// Maps entry names to inode numbers.
-    pub names: BTreeMap<String, u64>,
+    pub entries: BTreeMap<String, u64>,
     /// Previous values of the entries, for each change since the last flush.
     undo: Vec<Change>,
 }
@@ -55,7 +55,7 @@ pub struct Directory {
 /// The inodes and disk faults of all machines.
 pub struct Disks {
     inodes: BTreeMap<u64, Inode>,
-    next: u64,
+    next_inode: u64,
     pub faults: BTreeMap<Machine, DiskFault>,
 }
 
@@ -71,7 +71,7 @@ impl Default for Disks {
     fn default() -> Self {
         let mut disks = Self {
             inodes: BTreeMap::new(),
-            next: ROOT,
+            next_inode: ROOT,
             faults: BTreeMap::new(),
         };
         disks.create_inode(InodeKind::Directory(Directory::default()), ROOT);
@@ -82,8 +82,8 @@ impl Default for Disks {
 impl Disks {
     /// Creates an inode without adding a directory entry for it.
     pub fn create_inode(&mut self, kind: InodeKind, parent: u64) -> u64 {
-        let inode = self.next;
-        self.next += 1;
+        let inode = self.next_inode;
+        self.next_inode += 1;
         self.inodes.insert(
             inode,
             Inode {
@@ -132,8 +132,12 @@ impl Disks {
     }
 
     /// Resolves `path` relative to the directory `from`.
-    pub fn resolve<'a>(&mut self, from: u64, path: &'a str) -> Result<Entry<'a>, i32> {
-        let mut dir = if path.starts_with('/') { ROOT } else { from };
+    pub fn resolve<'a>(&mut self, base_dir: u64, path: &'a str) -> Result<Entry<'a>, i32> {
+        let mut dir = if path.starts_with('/') {
+            ROOT
+        } else {
+            base_dir
+        };
         let mut names = path
             .split('/')
             .filter(|name| !name.is_empty() && *name != ".")
@@ -146,7 +150,7 @@ impl Disks {
         while let Some(name) = names.next() {
             let inode = match name {
                 ".." => Some(self.get(dir)?.parent),
-                name => self.dir(dir)?.names.get(name).copied(),
+                name => self.dir(dir)?.entries.get(name).copied(),
             };
             last = Entry { dir, name, inode };
             match inode {
@@ -161,15 +165,15 @@ impl Disks {
     /// Atomically updates entries of one directory. `None` removes the entry.
     pub fn update_entries(&mut self, dir: u64, changes: &[(&str, Option<u64>)]) -> Result<(), i32> {
         let directory = self.dir(dir)?;
-        let mut before = Vec::new();
+        let mut previous_entries = Vec::new();
         for (name, inode) in changes {
             let old = match inode {
-                Some(inode) => directory.names.insert((*name).to_owned(), *inode),
-                None => directory.names.remove(*name),
+                Some(inode) => directory.entries.insert((*name).to_owned(), *inode),
+                None => directory.entries.remove(*name),
             };
-            before.push(((*name).to_owned(), old));
+            previous_entries.push(((*name).to_owned(), old));
         }
-        directory.undo.push(before);
+        directory.undo.push(previous_entries);
         for (_, inode) in changes {
             if let Some(inode) = inode {
                 self.get(*inode)?.parent = dir;
@@ -180,7 +184,7 @@ impl Disks {
 
     /// Makes a directory's changes durable. Frees inodes that are unlinked and not open, since a
     /// power cut can no longer restore their names.
-    pub fn dir_flushed(&mut self, dir: u64) -> Result<(), i32> {
+    pub fn flush_dir(&mut self, dir: u64) -> Result<(), i32> {
         let undo = std::mem::take(&mut self.dir(dir)?.undo);
         for inode in undo.into_iter().flatten().filter_map(|(_, inode)| inode) {
             self.free_if_unused(inode);
@@ -199,31 +203,31 @@ impl Disks {
     }
 
     /// Increments the inode's open count.
-    pub fn opened(&mut self, inode: u64) {
+    pub fn on_open(&mut self, inode: u64) {
         if let Some(inode) = self.inodes.get_mut(&inode) {
             inode.open_count += 1;
         }
     }
 
     /// Decrements the inode's open count, and releases the lock if `open` holds it.
-    pub fn closed(&mut self, inode: u64, open: usize) {
+    pub fn on_close(&mut self, inode: u64, file_id: usize) {
         if let Some(inode) = self.inodes.get_mut(&inode) {
             inode.open_count -= 1;
-            if inode.locked_by == Some(open) {
+            if inode.locked_by == Some(file_id) {
                 inode.locked_by = None;
             }
         }
     }
 
     /// Implements `flock`, without ever blocking.
-    pub fn lock(&mut self, inode: u64, open: usize, acquire: bool) -> i32 {
+    pub fn lock(&mut self, inode: u64, file_id: usize, acquire: bool) -> i32 {
         let Ok(inode) = self.get(inode) else {
             return -libc::EBADF;
         };
         match inode.locked_by {
-            Some(other) if other != open => -libc::EWOULDBLOCK,
+            Some(other) if other != file_id => -libc::EWOULDBLOCK,
             _ => {
-                inode.locked_by = acquire.then_some(open);
+                inode.locked_by = acquire.then_some(file_id);
                 0
             }
         }
@@ -232,20 +236,20 @@ impl Disks {
     /// Simulates a power cut on the tree under `dir`: unflushed changes may be lost.
     pub fn power_cut(&mut self, dir: u64, random: &mut Random) {
         let Ok(directory) = self.dir(dir) else { return };
-        let kept = random.below(directory.undo.len() as u64 + 1) as usize;
-        let mut touched = Vec::new();
-        for change in directory.undo.drain(..).skip(kept).rev() {
-            for (name, old) in change.into_iter().rev() {
+        let surviving_changes = random.below(directory.undo.len() as u64 + 1) as usize;
+        let mut affected_inodes = Vec::new();
+        for change in directory.undo.drain(..).skip(surviving_changes).rev() {
+            for (child, old) in change.into_iter().rev() {
                 let new = match old {
-                    Some(old) => directory.names.insert(name, old),
-                    None => directory.names.remove(&name),
+                    Some(old) => directory.entries.insert(child, old),
+                    None => directory.entries.remove(&child),
                 };
-                touched.extend(old.into_iter().chain(new));
+                affected_inodes.extend(old.into_iter().chain(new));
             }
         }
-        let children: Vec<u64> = directory.names.values().copied().collect();
-        for inode in touched {
-            let links = children.iter().filter(|name| **name == inode).count() as u64;
+        let children: Vec<u64> = directory.entries.values().copied().collect();
+        for inode in affected_inodes {
+            let links = children.iter().filter(|child| **child == inode).count() as u64;
             if let Some(inode) = self.inodes.get_mut(&inode) {
                 inode.links = links;
             }
@@ -271,12 +275,12 @@ mod tests {
             let mut disks = Disks::default();
             let file = disks.create_inode(InodeKind::File(FileContent::default()), ROOT);
             disks.update_entries(ROOT, &[("old", Some(file))]).unwrap();
-            disks.dir_flushed(ROOT).unwrap();
+            disks.flush_dir(ROOT).unwrap();
             disks
                 .update_entries(ROOT, &[("old", None), ("new", Some(file))])
                 .unwrap();
             disks.power_cut(ROOT, &mut Random::new(seed));
-            let names: Vec<_> = disks.dir(ROOT).unwrap().names.keys().cloned().collect();
+            let names: Vec<_> = disks.dir(ROOT).unwrap().entries.keys().cloned().collect();
             assert_eq!(names.len(), 1);
             seen[usize::from(names == ["new"])] = true;
         }

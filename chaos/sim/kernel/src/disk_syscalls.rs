@@ -28,40 +28,40 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         {
             real_syscall(number, arguments)
         }
-        libc::SYS_read => at_position(descriptor, |world, inode, at| {
-            read(world, inode, at, &[(b, c)])
+        libc::SYS_read => with_position(descriptor, |world, inode, offset| {
+            read(world, inode, offset, &[(b, c)])
         }),
         libc::SYS_readv => {
-            let parts: Vec<_> = user::iovecs(b, c).collect();
-            at_position(descriptor, |world, inode, at| {
-                read(world, inode, at, &parts)
+            let iovecs: Vec<_> = user::iovecs(b, c).collect();
+            with_position(descriptor, |world, inode, offset| {
+                read(world, inode, offset, &iovecs)
             })
         }
         libc::SYS_pread64 => with_inode(descriptor, |world, inode| {
             read(world, inode, d as u64, &[(b, c)])
         }),
         libc::SYS_preadv | libc::SYS_preadv2 => {
-            let parts: Vec<_> = user::iovecs(b, c).collect();
+            let iovecs: Vec<_> = user::iovecs(b, c).collect();
             with_inode(descriptor, |world, inode| {
-                read(world, inode, d as u64, &parts)
+                read(world, inode, d as u64, &iovecs)
             })
         }
-        libc::SYS_write => at_position(descriptor, |world, inode, at| {
-            write(world, inode, at, &[(b, c)])
+        libc::SYS_write => with_position(descriptor, |world, inode, offset| {
+            write(world, inode, offset, &[(b, c)])
         }),
         libc::SYS_writev => {
-            let parts: Vec<_> = user::iovecs(b, c).collect();
-            at_position(descriptor, |world, inode, at| {
-                write(world, inode, at, &parts)
+            let iovecs: Vec<_> = user::iovecs(b, c).collect();
+            with_position(descriptor, |world, inode, offset| {
+                write(world, inode, offset, &iovecs)
             })
         }
         libc::SYS_pwrite64 => with_inode(descriptor, |world, inode| {
             write(world, inode, d as u64, &[(b, c)])
         }),
         libc::SYS_pwritev | libc::SYS_pwritev2 => {
-            let parts: Vec<_> = user::iovecs(b, c).collect();
+            let iovecs: Vec<_> = user::iovecs(b, c).collect();
             with_inode(descriptor, |world, inode| {
-                write(world, inode, d as u64, &parts)
+                write(world, inode, d as u64, &iovecs)
             })
         }
         libc::SYS_lseek => seek(descriptor, b as i64, c as i32),
@@ -126,8 +126,8 @@ fn inode_of(world: &mut World, fd: i32) -> Result<u64, i32> {
     if fd == libc::AT_FDCWD {
         return Ok(ROOT);
     }
-    let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-    match world.descriptors.get(open).map(|open| &open.kind) {
+    let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
+    match world.descriptors.get(file_id).map(|file_id| &file_id.kind) {
         Some(FileKind::File { inode, .. }) => Ok(*inode),
         _ => Err(libc::EINVAL),
     }
@@ -141,28 +141,28 @@ fn with_inode(fd: i32, work: impl FnOnce(&mut World, u64) -> Result<usize, i32>)
 }
 
 fn with_path(
-    from: i32,
+    dirfd: i32,
     path: usize,
     work: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let from = inode_of(world, from)?;
+        let dirfd = inode_of(world, dirfd)?;
         let inode = world
             .disks
-            .resolve(from, user::c_str(path))?
+            .resolve(dirfd, user::c_str(path))?
             .inode
             .ok_or(libc::ENOENT)?;
         work(world, inode)
     }))
 }
 
-fn at_position(
+fn with_position(
     fd: i32,
     work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-        let (inode, at) = match world.descriptors.get(open).map(|open| &open.kind) {
+        let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
+        let (inode, offset) = match world.descriptors.get(file_id).map(|file_id| &file_id.kind) {
             Some(FileKind::File {
                 inode,
                 is_appending: true,
@@ -173,33 +173,35 @@ fn at_position(
             }) => (*inode, *position),
             _ => return Err(libc::EINVAL),
         };
-        let done = work(world, inode, at)?;
-        if let Some(FileKind::File { position, .. }) =
-            world.descriptors.get(open).map(|open| &mut open.kind)
+        let transferred = work(world, inode, offset)?;
+        if let Some(FileKind::File { position, .. }) = world
+            .descriptors
+            .get(file_id)
+            .map(|file_id| &mut file_id.kind)
         {
-            *position = at + done as u64;
+            *position = offset + transferred as u64;
         }
-        Ok(done)
+        Ok(transferred)
     }))
 }
 
-fn open(from: i32, path: usize, flags: i32) -> SyscallResult {
+fn open(dirfd: i32, path: usize, flags: i32) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let from = inode_of(world, from)?;
-        let entry = world.disks.resolve(from, user::c_str(path))?;
-        let has = |flag: i32| flags & flag == flag;
-        if has(libc::O_TMPFILE) {
+        let dirfd = inode_of(world, dirfd)?;
+        let entry = world.disks.resolve(dirfd, user::c_str(path))?;
+        let has_flag = |flag: i32| flags & flag == flag;
+        if has_flag(libc::O_TMPFILE) {
             return Err(libc::EOPNOTSUPP);
         }
         let inode = match entry.inode {
-            Some(_) if has(libc::O_CREAT | libc::O_EXCL) => return Err(libc::EEXIST),
+            Some(_) if has_flag(libc::O_CREAT | libc::O_EXCL) => return Err(libc::EEXIST),
             Some(inode) => {
-                if has(libc::O_DIRECTORY) {
+                if has_flag(libc::O_DIRECTORY) {
                     world.disks.dir(inode)?;
                 }
                 inode
             }
-            None if has(libc::O_CREAT) => {
+            None if has_flag(libc::O_CREAT) => {
                 inject_fault(world, true)?;
                 let inode = world
                     .disks
@@ -211,67 +213,84 @@ fn open(from: i32, path: usize, flags: i32) -> SyscallResult {
             }
             None => return Err(libc::ENOENT),
         };
-        if has(libc::O_TRUNC) {
+        if has_flag(libc::O_TRUNC) {
             world.disks.content(inode)?.resize(0);
         }
-        world.disks.opened(inode);
+        world.disks.on_open(inode);
         let machine = world.machine();
         let kind = FileKind::File {
             inode,
             position: 0,
-            is_appending: has(libc::O_APPEND),
+            is_appending: has_flag(libc::O_APPEND),
         };
-        let open = world.descriptors.create(kind);
-        Ok(world.descriptors.assign_fd(open, machine, true) as usize)
+        let file_id = world.descriptors.create(kind);
+        Ok(world.descriptors.assign_fd(file_id, machine, true) as usize)
     }))
 }
 
-fn read(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Result<usize, i32> {
+fn read(
+    world: &mut World,
+    inode: u64,
+    offset: u64,
+    iovecs: &[(usize, usize)],
+) -> Result<usize, i32> {
     inject_fault(world, false)?;
     let content = world.disks.content(inode)?;
-    let mut done = 0;
-    for (address, length) in parts {
-        let read = content.read(at + done as u64, user::bytes_mut(*address, *length));
-        done += read;
+    let mut transferred = 0;
+    for (address, length) in iovecs {
+        let read = content.read(
+            offset + transferred as u64,
+            user::bytes_mut(*address, *length),
+        );
+        transferred += read;
         if read < *length {
             break;
         }
     }
-    Ok(done)
+    Ok(transferred)
 }
 
-fn write(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Result<usize, i32> {
+fn write(
+    world: &mut World,
+    inode: u64,
+    offset: u64,
+    iovecs: &[(usize, usize)],
+) -> Result<usize, i32> {
     let now = world.now;
-    let bytes: usize = parts.iter().map(|part| part.1).sum();
-    let is_growing = world.disks.content(inode)?.bytes < at + bytes as u64;
+    let bytes: usize = iovecs.iter().map(|part| part.1).sum();
+    let is_growing = world.disks.content(inode)?.bytes < offset + bytes as u64;
     inject_fault(world, is_growing)?;
     world.disks.get(inode)?.modified = now;
     let content = world.disks.content(inode)?;
-    let mut done = 0;
-    for (address, length) in parts {
-        content.write(at + done as u64, user::bytes(*address, *length));
-        done += length;
+    let mut transferred = 0;
+    for (address, length) in iovecs {
+        content.write(offset + transferred as u64, user::bytes(*address, *length));
+        transferred += length;
     }
-    Ok(done)
+    Ok(transferred)
 }
 
 fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
     to_syscall_result(with(|world| {
         let inode = inode_of(world, fd)?;
-        let end = world
+        let file_size = world
             .disks
             .content(inode)
             .map_or(0, |content| content.bytes);
-        let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-        match world.descriptors.get(open).map(|open| &mut open.kind) {
+        let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
+        match world
+            .descriptors
+            .get(file_id)
+            .map(|file_id| &mut file_id.kind)
+        {
             Some(FileKind::File { position, .. }) => {
-                let from = match whence {
+                let base = match whence {
                     libc::SEEK_SET => 0,
                     libc::SEEK_CUR => *position,
-                    libc::SEEK_END => end,
+                    libc::SEEK_END => file_size,
                     _ => return Err(libc::EINVAL),
                 };
-                *position = from.checked_add_signed(offset).ok_or(libc::EINVAL)?;
+                *position = base.checked_add_signed(offset).ok_or(libc::EINVAL)?;
                 Ok(*position as usize)
             }
             _ => Err(libc::ESPIPE),
@@ -280,9 +299,9 @@ fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
 }
 
 /// Implements `fsync`: earlier writes are durable when it returns.
-fn flush(number: i32) -> SyscallResult {
+fn flush(fd: i32) -> SyscallResult {
     let started = with(|world| {
-        let inode = inode_of(world, number)?;
+        let inode = inode_of(world, fd)?;
         inject_fault(world, false)?;
         let is_needed = world
             .disks
@@ -302,12 +321,12 @@ fn flush(number: i32) -> SyscallResult {
     });
     let (inode, duration) = match started {
         Ok(started) => started,
-        Err(number) => return error(number),
+        Err(fd) => return error(fd),
     };
     pause(duration);
     with(|world| match world.disks.content(inode) {
         Ok(content) => content.end_flush(),
-        Err(_) => drop(world.disks.dir_flushed(inode)),
+        Err(_) => drop(world.disks.flush_dir(inode)),
     });
     0
 }
@@ -315,8 +334,11 @@ fn flush(number: i32) -> SyscallResult {
 fn lock(fd: i32, action: i32) -> SyscallResult {
     with(
         |world| match (inode_of(world, fd), world.descriptors.find(fd)) {
-            (Ok(inode), Some(open)) => {
-                world.disks.lock(inode, open, action & libc::LOCK_UN == 0) as SyscallResult
+            (Ok(inode), Some(file_id)) => {
+                world
+                    .disks
+                    .lock(inode, file_id, action & libc::LOCK_UN == 0)
+                    as SyscallResult
             }
             _ => error(libc::EBADF),
         },
@@ -337,28 +359,28 @@ fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32
     })
 }
 
-fn stat(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
+fn stat(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
     let (mode, bytes, links, modified) = attributes(world, inode)?;
     let mut buf: libc::stat = user::zeroed();
     (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode, mode, links);
     (buf.st_size, buf.st_blksize, buf.st_blocks) = (bytes as i64, 4096, bytes.div_ceil(512) as i64);
     buf.st_mtime = (modified / 1_000_000_000) as i64;
-    user::put(into, buf);
+    user::put(out_address, buf);
     Ok(0)
 }
 
-fn statx(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
+fn statx(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
     let (mode, bytes, links, modified) = attributes(world, inode)?;
     let mut buf: libc::statx = user::zeroed();
     (buf.stx_mask, buf.stx_dev_minor, buf.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
     (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, links as u32, bytes);
     (buf.stx_blksize, buf.stx_blocks) = (4096, bytes.div_ceil(512));
     buf.stx_mtime.tv_sec = (modified / 1_000_000_000) as i64;
-    user::put(into, buf);
+    user::put(out_address, buf);
     Ok(0)
 }
 
-fn statfs(world: &mut World, _: u64, into: usize) -> Result<usize, i32> {
+fn statfs(world: &mut World, _: u64, out_address: usize) -> Result<usize, i32> {
     let mut buf: libc::statfs = user::zeroed();
     (buf.f_bsize, buf.f_frsize, buf.f_namelen) = (4096, 4096, NAME_BYTES_MAX as i64);
     let is_full = world.disks.faults.get(&world.machine()) == Some(&disk::DiskFault::Full);
@@ -367,43 +389,45 @@ fn statfs(world: &mut World, _: u64, into: usize) -> Result<usize, i32> {
         if is_full { 0 } else { CAPACITY_BYTES / 4096 },
     );
     (buf.f_blocks, buf.f_bfree, buf.f_bavail) = (blocks, free, free);
-    user::put(into, buf);
+    user::put(out_address, buf);
     Ok(0)
 }
 
 /// Implements `getdents64`: returns as many entries as fit in the buffer.
-fn getdents(fd: i32, into: usize, capacity: usize) -> SyscallResult {
+fn getdents(fd: i32, out_address: usize, capacity: usize) -> SyscallResult {
     const HEADER_BYTES: usize = 19;
     to_syscall_result(with(|world| {
         let inode = inode_of(world, fd)?;
         let names: Vec<(String, u64)> = world
             .disks
             .dir(inode)?
-            .names
+            .entries
             .iter()
             .map(|(name, inode)| (name.clone(), *inode))
             .collect();
-        let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-        let Some(FileKind::File { position, .. }) =
-            world.descriptors.get(open).map(|open| &mut open.kind)
+        let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
+        let Some(FileKind::File { position, .. }) = world
+            .descriptors
+            .get(file_id)
+            .map(|file_id| &mut file_id.kind)
         else {
             return Err(libc::ENOTDIR);
         };
         let (mut filled, mut next) = (0, *position);
-        let mut listed = Vec::new();
+        let mut entries = Vec::new();
         for (name, inode) in names.iter().skip(next as usize) {
             let bytes = (HEADER_BYTES + name.len() + 1).next_multiple_of(8);
             if filled + bytes > capacity {
                 break;
             }
             next += 1;
-            listed.push((filled, bytes, name, *inode, next));
+            entries.push((filled, bytes, name, *inode, next));
             filled += bytes;
         }
         *position = next;
-        for (at, bytes, name, inode, next) in listed {
+        for (offset, bytes, name, inode, next) in entries {
             let is_dir = world.disks.dir(inode).is_ok();
-            let entry = user::bytes_mut(into + at, bytes);
+            let entry = user::bytes_mut(out_address + offset, bytes);
             entry.fill(0);
             entry[..8].copy_from_slice(&inode.to_le_bytes());
             entry[8..16].copy_from_slice(&next.to_le_bytes());
@@ -415,10 +439,10 @@ fn getdents(fd: i32, into: usize, capacity: usize) -> SyscallResult {
     }))
 }
 
-fn mkdir(from: i32, path: usize) -> SyscallResult {
+fn mkdir(dirfd: i32, path: usize) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let from = inode_of(world, from)?;
-        let entry = world.disks.resolve(from, user::c_str(path))?;
+        let dirfd = inode_of(world, dirfd)?;
+        let entry = world.disks.resolve(dirfd, user::c_str(path))?;
         if entry.inode.is_some() {
             return Err(libc::EEXIST);
         }
@@ -433,13 +457,13 @@ fn mkdir(from: i32, path: usize) -> SyscallResult {
     }))
 }
 
-fn remove(from: i32, path: usize, is_dir: bool) -> SyscallResult {
+fn remove(dirfd: i32, path: usize, is_dir: bool) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let from = inode_of(world, from)?;
-        let entry = world.disks.resolve(from, user::c_str(path))?;
+        let dirfd = inode_of(world, dirfd)?;
+        let entry = world.disks.resolve(dirfd, user::c_str(path))?;
         let inode = entry.inode.ok_or(libc::ENOENT)?;
         match (world.disks.dir(inode), is_dir) {
-            (Ok(dir), true) if !dir.names.is_empty() => return Err(libc::ENOTEMPTY),
+            (Ok(dir), true) if !dir.entries.is_empty() => return Err(libc::ENOTEMPTY),
             (Ok(_), false) => return Err(libc::EISDIR),
             (Err(_), true) => return Err(libc::ENOTDIR),
             _ => {}

@@ -8,7 +8,7 @@ use super::world::{Machine, World};
 /// Kills a machine's processes, as SIGKILL does: files stay as they were written, connections are
 /// closed.
 pub fn kill(machine: Machine) {
-    with_world(|world| world.end_processes(machine));
+    with_world(|world| world.kill_processes(machine));
 }
 
 /// Cuts a machine's power. Peers are not notified, and unflushed changes under `dir`, which holds
@@ -16,7 +16,7 @@ pub fn kill(machine: Machine) {
 pub fn cut_power(machine: Machine, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
-        world.end_processes(machine);
+        world.kill_processes(machine);
         let inode = world
             .disks
             .resolve(super::disk::ROOT, dir)
@@ -33,19 +33,19 @@ pub fn cut_link(from: Machine, to: Machine, is_cut: bool) {
     with_world(|world| {
         world.network.set_cut(from, to, is_cut);
         if is_cut {
-            world.cut_streams(from, to);
+            world.probe_cut_streams(from, to);
         }
     });
 }
 
 /// Adds `by` nanoseconds of latency to all traffic to and from a machine.
-pub fn slow_down(machine: Machine, by: u64) {
-    with_world(|world| world.network.set_slow(machine, by));
+pub fn slow_down(machine: Machine, latency_ns: u64) {
+    with_world(|world| world.network.set_extra_latency(machine, latency_ns));
 }
 
 /// Limits each of a machine's links to `rate` bytes per second; 0 removes the limit.
 pub fn throttle(machine: Machine, rate: u64) {
-    with_world(|world| world.network.set_throttled(machine, rate));
+    with_world(|world| world.network.set_bandwidth_limit(machine, rate));
 }
 
 /// While enabled, delays some segments to and from a machine by seconds, long enough that the
@@ -62,8 +62,8 @@ pub fn reset_connections(machine: Machine) {
             let Some(socket) = world.descriptors.stream(stream) else {
                 continue;
             };
-            let is_outward = socket.machine == machine && socket.peer_machine != machine;
-            if let Some(peer) = socket.peer.filter(|_| is_outward)
+            let is_remote = socket.machine == machine && socket.peer_machine != machine;
+            if let Some(peer) = socket.peer.filter(|_| is_remote)
                 && world.random.once_in(2)
             {
                 world.reset(stream, peer);
@@ -91,7 +91,7 @@ pub fn set_clock(machine: Machine, wall_offset: i64, rate: u64) {
     with_world(|world| {
         let now = world.now;
         let clock = world.clocks.entry(machine).or_default();
-        clock.since = (now, clock.reading_at(now));
+        clock.last_rate_change = (now, clock.reading_at(now));
         (clock.wall_offset, clock.rate) = (wall_offset, rate);
     });
 }
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Kills a machine's threads and closes its descriptors.
-    pub(super) fn end_processes(&mut self, machine: Machine) {
+    pub(super) fn kill_processes(&mut self, machine: Machine) {
         self.threads.kill_machine(machine);
         for fd in self.descriptors.fds_of(machine) {
             self.close(fd);

@@ -57,7 +57,7 @@ const DISPATCH_ON: usize = 1;
 const RESTORER: u64 = 0x0400_0000;
 
 #[repr(C)]
-struct KernelAction {
+struct KernelSigaction {
     handler: usize,
     flags: u64,
     restorer: usize,
@@ -82,7 +82,7 @@ pub fn enable() -> bool {
 
 /// Installs `handler` for `signal`. Returns whether it succeeded.
 pub fn install(signal: i32, handler: Handler) -> bool {
-    let action = KernelAction {
+    let action = KernelSigaction {
         handler: handler as *const () as usize,
         flags: libc::SA_SIGINFO as u64 | RESTORER,
         restorer: tenfour_sim_gate_return as *const () as usize,
@@ -157,12 +157,12 @@ extern "C" fn syscall(
 
 /// Overrides glibc's `epoll_wait`.
 #[unsafe(no_mangle)]
-extern "C" fn epoll_wait(set: i32, into: usize, max_events: i32, milliseconds: i32) -> i32 {
+extern "C" fn epoll_wait(epoll_fd: i32, buffer: usize, max_events: i32, milliseconds: i32) -> i32 {
     libc_syscall(
         libc::SYS_epoll_wait,
         [
-            set as usize,
-            into,
+            epoll_fd as usize,
+            buffer,
             max_events as usize,
             milliseconds as usize,
             0,
@@ -173,42 +173,42 @@ extern "C" fn epoll_wait(set: i32, into: usize, max_events: i32, milliseconds: i
 
 /// Overrides glibc's `recv`.
 #[unsafe(no_mangle)]
-extern "C" fn recv(from: i32, into: usize, bytes: usize, flags: i32) -> isize {
+extern "C" fn recv(fd: i32, buffer: usize, bytes: usize, flags: i32) -> isize {
     libc_syscall(
         libc::SYS_recvfrom,
-        [from as usize, into, bytes, flags as usize, 0, 0],
+        [fd as usize, buffer, bytes, flags as usize, 0, 0],
     )
 }
 
 /// Overrides glibc's `send`.
 #[unsafe(no_mangle)]
-extern "C" fn send(to: i32, from: usize, bytes: usize, flags: i32) -> isize {
+extern "C" fn send(fd: i32, buffer: usize, bytes: usize, flags: i32) -> isize {
     libc_syscall(
         libc::SYS_sendto,
-        [to as usize, from, bytes, flags as usize, 0, 0],
+        [fd as usize, buffer, bytes, flags as usize, 0, 0],
     )
 }
 
 /// Overrides glibc's `write`.
 #[unsafe(no_mangle)]
-extern "C" fn write(to: i32, from: usize, bytes: usize) -> isize {
-    libc_syscall(libc::SYS_write, [to as usize, from, bytes, 0, 0, 0])
+extern "C" fn write(fd: i32, buffer: usize, bytes: usize) -> isize {
+    libc_syscall(libc::SYS_write, [fd as usize, buffer, bytes, 0, 0, 0])
 }
 
 extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
     open();
     // SAFETY: the kernel passes the interrupted context, which is ours to change until we return.
     let registers = unsafe { &mut (*context).uc_mcontext.gregs };
-    let at = |register: i32| registers[register as usize] as usize;
+    let read_register = |register: i32| registers[register as usize] as usize;
     let arguments = [
-        at(libc::REG_RDI),
-        at(libc::REG_RSI),
-        at(libc::REG_RDX),
-        at(libc::REG_R10),
-        at(libc::REG_R8),
-        at(libc::REG_R9),
+        read_register(libc::REG_RDI),
+        read_register(libc::REG_RSI),
+        read_register(libc::REG_RDX),
+        read_register(libc::REG_R10),
+        read_register(libc::REG_R8),
+        read_register(libc::REG_R9),
     ];
-    let result = super::syscalls::handle(at(libc::REG_RAX), arguments);
+    let result = super::syscalls::handle(read_register(libc::REG_RAX), arguments);
     registers[libc::REG_RAX as usize] = result as i64;
     close();
 }

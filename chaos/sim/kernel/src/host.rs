@@ -9,8 +9,8 @@ const ADDR_NO_RANDOMIZE: libc::c_ulong = 0x0004_0000;
 pub fn disable_aslr() -> bool {
     // SAFETY: a plain system call that changes a flag of this process.
     unsafe {
-        let before = libc::personality(0xffff_ffff);
-        before >= 0 && libc::personality(before as libc::c_ulong | ADDR_NO_RANDOMIZE) >= 0
+        let personality = libc::personality(0xffff_ffff);
+        personality >= 0 && libc::personality(personality as libc::c_ulong | ADDR_NO_RANDOMIZE) >= 0
     }
 }
 
@@ -29,7 +29,7 @@ impl CpuList {
         // SAFETY: the indices are below `CPU_SETSIZE`.
         Self(
             (0..libc::CPU_SETSIZE as usize)
-                .filter(|number| unsafe { libc::CPU_ISSET(*number, &set) })
+                .filter(|cpu| unsafe { libc::CPU_ISSET(*cpu, &set) })
                 .collect(),
         )
     }
@@ -41,13 +41,13 @@ impl CpuList {
     /// Pins the calling thread, and whatever it spawns afterwards, to one CPU. Simulated threads
     /// run one at a time, and waking one on another CPU is slower.
     pub fn pin(&self, slot: usize) {
-        let Some(number) = self.0.get(slot % self.count()) else {
+        let Some(cpu) = self.0.get(slot % self.count()) else {
             return;
         };
         // SAFETY: as above. A failure only makes the simulation slower.
         unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
-            libc::CPU_SET(*number, &mut set);
+            libc::CPU_SET(*cpu, &mut set);
             libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set);
         }
     }
@@ -73,7 +73,7 @@ pub fn is_traced() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {
         let mut stat: libc::stat = std::mem::zeroed();
-        libc::fstat(super::trace::TRACE_FILE as i32, &raw mut stat) == 0
+        libc::fstat(super::trace::TRACE_FD as i32, &raw mut stat) == 0
             && stat.st_mode & libc::S_IFMT == libc::S_IFREG
     }
 }

@@ -6,7 +6,7 @@
 use super::world::{Event, Machine, World};
 
 /// Interval between probes of a silent peer.
-const PROBE_NS: u64 = 2_000_000_000;
+const PROBE_INTERVAL_NS: u64 = 2_000_000_000;
 /// Time after which a silent connection fails. Matches the servers' TCP user timeouts.
 const TIMEOUT_NS: u64 = 10_000_000_000;
 
@@ -18,7 +18,7 @@ impl World {
             && socket.silent_since.is_none()
         {
             socket.silent_since = Some(now);
-            self.schedule(now + PROBE_NS, Event::Probe { stream });
+            self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream });
         }
     }
 
@@ -27,13 +27,15 @@ impl World {
         let Some(socket) = self.descriptors.stream(stream) else {
             return;
         };
-        let (Some(since), Some(peer)) = (socket.silent_since, socket.peer) else {
+        let (Some(silent_since), Some(peer)) = (socket.silent_since, socket.peer) else {
             return;
         };
-        let (one, other) = (socket.machine, socket.peer_machine);
-        if self.network.is_cut(one, other) || self.network.is_cut(other, one) {
-            if now - since < TIMEOUT_NS {
-                self.schedule(now + PROBE_NS, Event::Probe { stream });
+        let (local_machine, peer_machine) = (socket.machine, socket.peer_machine);
+        if self.network.is_cut(local_machine, peer_machine)
+            || self.network.is_cut(peer_machine, local_machine)
+        {
+            if now - silent_since < TIMEOUT_NS {
+                self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream });
             } else {
                 self.fail_stream(stream, libc::ETIMEDOUT);
             }
@@ -49,7 +51,7 @@ impl World {
 
     /// Starts probing on those connections between the two machines that have keep-alive enabled or
     /// data in flight, so that they eventually time out.
-    pub fn cut_streams(&mut self, from: Machine, to: Machine) {
+    pub fn probe_cut_streams(&mut self, from: Machine, to: Machine) {
         for stream in self.descriptors.streams() {
             let Some(socket) = self.descriptors.stream(stream) else {
                 continue;
@@ -61,7 +63,7 @@ impl World {
             else {
                 continue;
             };
-            let should_probe = socket.keeps_alive
+            let should_probe = socket.keepalive_enabled
                 || self
                     .descriptors
                     .stream(peer)

@@ -18,15 +18,15 @@ pub fn is_killed() -> bool {
 
 /// Stops the current thread for good if its machine was killed and this system call shows that it
 /// is not inside sled.
-pub fn exit_if_safe(number: libc::c_long, arguments: [usize; 6]) {
-    if is_killed() && !is_made_by_sled(number, arguments) {
+pub fn park_if_safe(number: libc::c_long, arguments: [usize; 6]) {
+    if is_killed() && !may_come_from_sled(number, arguments) {
         threads::park_forever();
     }
 }
 
 /// Returns whether sled may make this call while holding a lock, or from a pool thread that has not
 /// yet been named. Neither case involves a timed wait.
-fn is_made_by_sled(number: libc::c_long, [_, op, _, timeout, ..]: [usize; 6]) -> bool {
+fn may_come_from_sled(number: libc::c_long, [_, op, _, timeout, ..]: [usize; 6]) -> bool {
     match number {
         libc::SYS_futex => {
             op as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || timeout == 0

@@ -88,11 +88,11 @@ pub fn start(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
         gate::open();
         exit_process(status);
     };
-    let started = std::thread::Builder::new()
+    let spawn_result = std::thread::Builder::new()
         .name(format!("machine-{machine}"))
         .spawn(body);
     with_world(|world| world.threads.move_to(0));
-    drop(started);
+    drop(spawn_result);
 }
 
 /// Exits the current simulated process. On machine 0, exits the real process.
@@ -109,7 +109,7 @@ fn exit_process(status: i32) -> ! {
         .lock()
         .unwrap_or_else(std::sync::PoisonError::into_inner)
         .push((machine, status));
-    with(|world| world.end_processes(machine));
+    with(|world| world.kill_processes(machine));
     threads::park_forever();
 }
 
@@ -140,7 +140,7 @@ pub fn trace_note(text: &str) {
     with_world(|world| {
         world
             .trace
-            .line(world.now, "simulation", format_args!("{text}"));
+            .log_line(world.now, "simulation", format_args!("{text}"));
     });
 }
 

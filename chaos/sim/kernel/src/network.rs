@@ -6,9 +6,9 @@ use super::world::Machine;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Range of loopback latencies.
-const LOCAL_NS: (u64, u64) = (3_000, 15_000);
+const LOCAL_LATENCY_NS: (u64, u64) = (3_000, 15_000);
 /// Range of latencies between two machines.
-const REMOTE_NS: (u64, u64) = (30_000, 200_000);
+const REMOTE_LATENCY_NS: (u64, u64) = (30_000, 200_000);
 /// One segment in this many has a much higher latency.
 const LATE_ONCE_IN: u64 = 200;
 const LATE_NS: (u64, u64) = (1_000_000, 20_000_000);
@@ -22,16 +22,16 @@ pub struct Network {
     /// Listening sockets by address.
     pub listeners: BTreeMap<Address, usize>,
     /// Cut links, as (sender, receiver).
-    cut: BTreeSet<(Machine, Machine)>,
+    cut_links: BTreeSet<(Machine, Machine)>,
     /// Extra latency of segments to and from each machine, in nanoseconds.
-    slow: BTreeMap<Machine, u64>,
+    extra_latency: BTreeMap<Machine, u64>,
     /// Machines for which some segments arrive seconds late and stall their connection.
-    delayed: BTreeSet<Machine>,
+    delayed_machines: BTreeSet<Machine>,
     /// Bandwidth limit of each throttled machine's links, in bytes per second and direction.
-    throttled: BTreeMap<Machine, u64>,
+    bandwidth_limits: BTreeMap<Machine, u64>,
     /// Time until which each throttled link is busy with earlier segments, by sender and receiver.
     busy_until: BTreeMap<(Machine, Machine), u64>,
-    ports: u16,
+    port_counter: u16,
 }
 
 /// The address of a machine: 10.0.0.N.
@@ -43,31 +43,34 @@ impl Network {
     /// Picks a random latency for one segment, in nanoseconds.
     pub fn delay(&self, random: &mut Random, (from, to): (Machine, Machine)) -> u64 {
         if from == to {
-            return random.between(LOCAL_NS.0, LOCAL_NS.1);
+            return random.between(LOCAL_LATENCY_NS.0, LOCAL_LATENCY_NS.1);
         }
-        if (self.delayed.contains(&from) || self.delayed.contains(&to))
+        if (self.delayed_machines.contains(&from) || self.delayed_machines.contains(&to))
             && random.once_in(DELAYED_ONCE_IN)
         {
             return random.between(DELAYED_NS.0, DELAYED_NS.1);
         }
-        let slow = self
-            .slow
+        let extra_latency = self
+            .extra_latency
             .get(&from)
-            .max(self.slow.get(&to))
+            .max(self.extra_latency.get(&to))
             .copied()
             .unwrap_or(0);
-        let (first, end) = if random.once_in(LATE_ONCE_IN) {
+        let (min_ns, max_ns) = if random.once_in(LATE_ONCE_IN) {
             LATE_NS
         } else {
-            REMOTE_NS
+            REMOTE_LATENCY_NS
         };
-        slow + random.between(first, end)
+        extra_latency + random.between(min_ns, max_ns)
     }
 
     /// Returns a segment's queueing and transmission time on a throttled link, in nanoseconds. All
     /// connections between two machines share one queue.
     pub fn transmit(&mut self, now: u64, (from, to): (Machine, Machine), bytes: usize) -> u64 {
-        let rate = self.throttled.get(&from).or(self.throttled.get(&to));
+        let rate = self
+            .bandwidth_limits
+            .get(&from)
+            .or(self.bandwidth_limits.get(&to));
         let Some(rate) = rate.copied().filter(|_| from != to) else {
             return 0;
         };
@@ -77,42 +80,42 @@ impl Network {
     }
 
     /// Limits a machine's links to `rate` bytes per second; 0 removes the limit.
-    pub fn set_throttled(&mut self, machine: Machine, rate: u64) {
+    pub fn set_bandwidth_limit(&mut self, machine: Machine, rate: u64) {
         if rate > 0 {
-            self.throttled.insert(machine, rate)
+            self.bandwidth_limits.insert(machine, rate)
         } else {
-            self.throttled.remove(&machine)
+            self.bandwidth_limits.remove(&machine)
         };
     }
 
     pub fn is_cut(&self, from: Machine, to: Machine) -> bool {
-        self.cut.contains(&(from, to))
+        self.cut_links.contains(&(from, to))
     }
 
     /// Cuts or restores one direction of a link.
     pub fn set_cut(&mut self, from: Machine, to: Machine, is_cut: bool) {
         if is_cut {
-            self.cut.insert((from, to))
+            self.cut_links.insert((from, to))
         } else {
-            self.cut.remove(&(from, to))
+            self.cut_links.remove(&(from, to))
         };
     }
 
     /// Adds `by` nanoseconds of latency to all traffic to and from a machine; 0 removes it.
-    pub fn set_slow(&mut self, machine: Machine, by: u64) {
-        if by > 0 {
-            self.slow.insert(machine, by)
+    pub fn set_extra_latency(&mut self, machine: Machine, latency_ns: u64) {
+        if latency_ns > 0 {
+            self.extra_latency.insert(machine, latency_ns)
         } else {
-            self.slow.remove(&machine)
+            self.extra_latency.remove(&machine)
         };
     }
 
     /// Enables or disables multi-second delays for some of a machine's segments.
     pub fn set_delayed(&mut self, machine: Machine, is_delayed: bool) {
         if is_delayed {
-            self.delayed.insert(machine)
+            self.delayed_machines.insert(machine)
         } else {
-            self.delayed.remove(&machine)
+            self.delayed_machines.remove(&machine)
         };
     }
 
@@ -127,7 +130,7 @@ impl Network {
 
     /// Allocates an ephemeral port.
     pub fn next_port(&mut self) -> u16 {
-        self.ports = (self.ports + 1) % 20_000;
-        40_000 + self.ports
+        self.port_counter = (self.port_counter + 1) % 20_000;
+        40_000 + self.port_counter
     }
 }

@@ -24,47 +24,48 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         libc::SYS_socketpair => {
             let is_blocking = b as i32 & libc::SOCK_NONBLOCK == 0;
             let fds = with(|world| {
-                let (machine, (one, other)) = (world.machine(), world.socket_pair());
-                [one, other].map(|open| world.descriptors.assign_fd(open, machine, is_blocking))
+                let (machine, (first, second)) = (world.machine(), world.socket_pair());
+                [first, second]
+                    .map(|file_id| world.descriptors.assign_fd(file_id, machine, is_blocking))
             });
             user::put(d, fds);
             0
         }
         libc::SYS_bind => with_stream(descriptor, |stream| stream.local = address(b)),
-        libc::SYS_listen => with_open_file(descriptor, |world, open| {
-            world.listen(open) as SyscallResult
+        libc::SYS_listen => with_open_file(descriptor, |world, file_id| {
+            world.listen(file_id) as SyscallResult
         }),
-        libc::SYS_connect => with_open_file(descriptor, |world, open| {
-            world.connect(open, address(b)) as SyscallResult
+        libc::SYS_connect => with_open_file(descriptor, |world, file_id| {
+            world.connect(file_id, address(b)) as SyscallResult
         }),
         libc::SYS_accept4 => accept(descriptor, b, c, d as i32),
-        libc::SYS_getsockname => with_open_file(descriptor, |world, open| {
-            socket_name(world, open, false, b, c)
+        libc::SYS_getsockname => with_open_file(descriptor, |world, file_id| {
+            socket_name(world, file_id, false, b, c)
         }),
-        libc::SYS_getpeername => with_open_file(descriptor, |world, open| {
-            socket_name(world, open, true, b, c)
+        libc::SYS_getpeername => with_open_file(descriptor, |world, file_id| {
+            socket_name(world, file_id, true, b, c)
         }),
         libc::SYS_setsockopt if (b as i32, c as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) => {
             with_stream(descriptor, |stream| {
-                stream.keeps_alive = user::get::<i32>(d) == Some(1);
+                stream.keepalive_enabled = user::get::<i32>(d) == Some(1);
             })
         }
         libc::SYS_setsockopt => 0,
-        libc::SYS_getsockopt => {
-            with_open_file(descriptor, |world, open| getsockopt(world, open, arguments))
-        }
-        libc::SYS_shutdown => with_open_file(descriptor, |world, open| match b as i32 {
+        libc::SYS_getsockopt => with_open_file(descriptor, |world, file_id| {
+            getsockopt(world, file_id, arguments)
+        }),
+        libc::SYS_shutdown => with_open_file(descriptor, |world, file_id| match b as i32 {
             libc::SHUT_RD => 0,
-            _ => world.shutdown_write(open) as SyscallResult,
+            _ => world.shutdown_write(file_id) as SyscallResult,
         }),
         libc::SYS_recvfrom => receive(descriptor, &[(b, c)], d as i32),
         libc::SYS_sendto => send(descriptor, &[(b, c)]),
         libc::SYS_recvmsg | libc::SYS_sendmsg => {
             let message: libc::msghdr = user::get(b)?;
-            let parts: Vec<_> = user::iovecs(message.msg_iov.addr(), message.msg_iovlen).collect();
+            let iovecs: Vec<_> = user::iovecs(message.msg_iov.addr(), message.msg_iovlen).collect();
             match number {
-                libc::SYS_sendmsg => send(descriptor, &parts),
-                _ => receive(descriptor, &parts, c as i32),
+                libc::SYS_sendmsg => send(descriptor, &iovecs),
+                _ => receive(descriptor, &iovecs, c as i32),
             }
         }
         libc::SYS_read if !is_file(descriptor) => receive(descriptor, &[(b, c)], 0),
@@ -91,35 +92,39 @@ fn is_file(fd: i32) -> bool {
 
 fn with_open_file(fd: i32, work: impl FnOnce(&mut World, usize) -> SyscallResult) -> SyscallResult {
     with(|world| match world.descriptors.find(fd) {
-        Some(open) => work(world, open),
+        Some(file_id) => work(world, file_id),
         None => error(libc::EBADF),
     })
 }
 
 fn with_stream(fd: i32, work: impl FnOnce(&mut Stream)) -> SyscallResult {
-    with_open_file(fd, |world, open| match world.descriptors.stream(open) {
-        Some(stream) => {
-            work(stream);
-            0
+    with_open_file(fd, |world, file_id| {
+        match world.descriptors.stream(file_id) {
+            Some(stream) => {
+                work(stream);
+                0
+            }
+            None => error(libc::ENOTSOCK),
         }
-        None => error(libc::ENOTSOCK),
     })
 }
 
-fn receive(fd: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
+fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
     if fd == 0 {
         return 0;
     }
     let is_peek = flags & libc::MSG_PEEK != 0;
-    if is_peek && parts.len() > 1 {
+    if is_peek && iovecs.len() > 1 {
         super::abort("MSG_PEEK into several buffers is not simulated");
     }
     retry_blocking(fd, || {
-        with_open_file(fd, |world, open| {
-            if let Some(FileKind::Event(count)) =
-                world.descriptors.get(open).map(|open| &mut open.kind)
+        with_open_file(fd, |world, file_id| {
+            if let Some(FileKind::Event(count)) = world
+                .descriptors
+                .get(file_id)
+                .map(|file_id| &mut file_id.kind)
             {
-                let Some((address, _)) = parts.first() else {
+                let Some((address, _)) = iovecs.first() else {
                     return error(libc::EINVAL);
                 };
                 return match std::mem::take(count) {
@@ -130,43 +135,45 @@ fn receive(fd: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
                     }
                 };
             }
-            let mut done = 0;
-            for (address, length) in parts {
-                match world.receive(open, user::bytes_mut(*address, *length), is_peek) {
-                    taken @ 1.. => done += taken,
-                    result if done == 0 => return result,
+            let mut total = 0;
+            for (address, length) in iovecs {
+                match world.receive(file_id, user::bytes_mut(*address, *length), is_peek) {
+                    received @ 1.. => total += received,
+                    result if total == 0 => return result,
                     _ => break,
                 }
-                if done < parts.iter().map(|part| part.1 as SyscallResult).sum()
-                    && world.is_drained(open)
+                if total < iovecs.iter().map(|part| part.1 as SyscallResult).sum()
+                    && world.is_drained(file_id)
                 {
                     break;
                 }
             }
-            done
+            total
         })
     })
 }
 
-fn send(fd: i32, parts: &[(usize, usize)]) -> SyscallResult {
+fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
     if (1..=2).contains(&fd) {
-        return print(parts);
+        return trace_output(iovecs);
     }
     retry_blocking(fd, || {
-        with_open_file(fd, |world, open| {
-            if let Some(FileKind::Event(count)) =
-                world.descriptors.get(open).map(|open| &mut open.kind)
+        with_open_file(fd, |world, file_id| {
+            if let Some(FileKind::Event(count)) = world
+                .descriptors
+                .get(file_id)
+                .map(|file_id| &mut file_id.kind)
             {
-                *count += parts
+                *count += iovecs
                     .first()
                     .and_then(|part| user::get::<u64>(part.0))
                     .unwrap_or(0);
-                world.notify_watchers(open);
+                world.notify_watchers(file_id);
                 return 8;
             }
             world.send(
-                open,
-                &mut parts
+                file_id,
+                &mut iovecs
                     .iter()
                     .map(|(address, length)| user::bytes(*address, *length)),
             )
@@ -175,37 +182,37 @@ fn send(fd: i32, parts: &[(usize, usize)]) -> SyscallResult {
 }
 
 /// Adds a simulated process's stdout or stderr output to the trace.
-fn print(parts: &[(usize, usize)]) -> SyscallResult {
+fn trace_output(iovecs: &[(usize, usize)]) -> SyscallResult {
     with(|world| {
         let (now, machine) = (world.now, world.machine());
-        for (address, length) in parts {
+        for (address, length) in iovecs {
             let text = String::from_utf8_lossy(user::bytes(*address, *length));
             for line in text.lines() {
                 world
                     .trace
-                    .line(now, "says", format_args!("machine {machine}: {line}"));
+                    .log_line(now, "says", format_args!("machine {machine}: {line}"));
             }
         }
     });
-    parts.iter().map(|part| part.1 as SyscallResult).sum()
+    iovecs.iter().map(|part| part.1 as SyscallResult).sum()
 }
 
-fn accept(number: i32, into: usize, length: usize, flags: i32) -> SyscallResult {
-    retry_blocking(number, || {
-        with_open_file(number, |world, listener| {
-            let open = match world.accept(listener) {
-                Ok(open) => open,
-                Err(number) => return error(number),
+fn accept(fd: i32, out_address: usize, length: usize, flags: i32) -> SyscallResult {
+    retry_blocking(fd, || {
+        with_open_file(fd, |world, listener| {
+            let file_id = match world.accept(listener) {
+                Ok(file_id) => file_id,
+                Err(fd) => return error(fd),
             };
-            socket_name(world, open, true, into, length);
+            socket_name(world, file_id, true, out_address, length);
             let machine = world.machine();
-            let number =
+            let fd =
                 world
                     .descriptors
-                    .assign_fd(open, machine, flags & libc::SOCK_NONBLOCK == 0);
+                    .assign_fd(file_id, machine, flags & libc::SOCK_NONBLOCK == 0);
             // Drop the reference that the listener's backlog held.
-            world.release(open);
-            number as SyscallResult
+            world.release(file_id);
+            fd as SyscallResult
         })
     })
 }
@@ -222,12 +229,12 @@ fn address(pointer: usize) -> Address {
 
 fn socket_name(
     world: &mut World,
-    open: usize,
+    file_id: usize,
     is_peer: bool,
-    into: usize,
+    out_address: usize,
     length: usize,
 ) -> SyscallResult {
-    let (ip, port) = match world.descriptors.get(open).map(|open| &open.kind) {
+    let (ip, port) = match world.descriptors.get(file_id).map(|file_id| &file_id.kind) {
         Some(FileKind::Listener(listener)) => listener.address,
         Some(FileKind::Stream(stream)) if is_peer && stream.peer.is_none() => {
             return error(libc::ENOTCONN);
@@ -245,27 +252,27 @@ fn socket_name(
     sockaddr.sin_family = libc::AF_INET as u16;
     sockaddr.sin_port = port.to_be();
     sockaddr.sin_addr.s_addr = ip.to_be();
-    user::put(into, sockaddr);
+    user::put(out_address, sockaddr);
     user::put(length, size_of::<libc::sockaddr_in>() as u32);
     0
 }
 
 fn getsockopt(
     world: &mut World,
-    open: usize,
-    [_, level, option, into, length, _]: [usize; 6],
+    file_id: usize,
+    [_, level, option, out_address, length, _]: [usize; 6],
 ) -> SyscallResult {
     let value = match (level as i32, option as i32) {
         (libc::SOL_SOCKET, libc::SO_ERROR) => world
             .descriptors
-            .stream(open)
+            .stream(file_id)
             .and_then(|stream| stream.error.take())
             .unwrap_or(0),
         (libc::SOL_SOCKET, libc::SO_TYPE) => libc::SOCK_STREAM,
         (libc::SOL_SOCKET, libc::SO_DOMAIN) => libc::AF_INET,
         _ => 0,
     };
-    user::put(into, value);
+    user::put(out_address, value);
     user::put(length, 4u32);
     0
 }

@@ -13,7 +13,7 @@ const WINDOW_BYTES: usize = 1 << 20;
 /// Retransmission interval for undelivered segments.
 const RETRANSMIT_NS: u64 = 100_000_000;
 /// Number of connect retries, one second apart.
-const CONNECT_TRIES: u32 = 20;
+const CONNECT_RETRIES_MAX: u32 = 20;
 
 /// An IPv4 address and port.
 pub type Address = (u32, u16);
@@ -45,10 +45,10 @@ pub struct Stream {
     /// Pending errno, returned by the next call.
     pub error: Option<i32>,
     /// `SO_KEEPALIVE`: detects a vanished peer even while idle.
-    pub keeps_alive: bool,
+    pub keepalive_enabled: bool,
     pub(super) peer_machine: Machine,
-    arrived: VecDeque<(Vec<u8>, usize)>,
-    arrived_bytes: usize,
+    receive_queue: VecDeque<(Vec<u8>, usize)>,
+    receive_queue_bytes: usize,
     in_flight: VecDeque<Segment>,
     pub(super) in_flight_bytes: usize,
     last_arrival: u64,
@@ -56,7 +56,7 @@ pub struct Stream {
     pub(super) is_broken: bool,
     received_fin: bool,
     is_write_shutdown: bool,
-    wants_space: bool,
+    is_waiting_for_window: bool,
     /// World time at which the peer was first found to be silent.
     pub(super) silent_since: Option<u64>,
 }
@@ -70,10 +70,10 @@ impl Stream {
             remote: (0, 0),
             peer: None,
             error: None,
-            keeps_alive: false,
+            keepalive_enabled: false,
             peer_machine: machine,
-            arrived: VecDeque::new(),
-            arrived_bytes: 0,
+            receive_queue: VecDeque::new(),
+            receive_queue_bytes: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             last_arrival: 0,
@@ -81,7 +81,7 @@ impl Stream {
             is_broken: false,
             received_fin: false,
             is_write_shutdown: false,
-            wants_space: false,
+            is_waiting_for_window: false,
             silent_since: None,
         }
     }
@@ -93,7 +93,7 @@ impl Stream {
 
     /// Returns the bytes sent to this end and not yet read, including those in flight.
     pub fn unread_bytes(&self) -> usize {
-        self.arrived_bytes + self.in_flight_bytes
+        self.receive_queue_bytes + self.in_flight_bytes
     }
 
     /// Returns the `epoll` event mask. `unread_by_peer` is the number of bytes sent that the peer
@@ -107,7 +107,7 @@ impl Stream {
             ready |=
                 libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLERR | libc::EPOLLHUP | libc::EPOLLRDHUP;
         }
-        if self.arrived_bytes > 0 || self.received_fin {
+        if self.receive_queue_bytes > 0 || self.received_fin {
             ready |= libc::EPOLLIN;
         }
         if self.received_fin {
@@ -126,32 +126,33 @@ impl Stream {
         ready
     }
 
-    fn read(&mut self, into: &mut [u8]) -> usize {
+    fn read(&mut self, buffer: &mut [u8]) -> usize {
         let mut count = 0;
-        while count < into.len() {
-            let Some((bytes, from)) = self.arrived.front_mut() else {
+        while count < buffer.len() {
+            let Some((bytes, offset)) = self.receive_queue.front_mut() else {
                 break;
             };
-            let chunk = (bytes.len() - *from).min(into.len() - count);
-            into[count..count + chunk].copy_from_slice(&bytes[*from..*from + chunk]);
+            let chunk = (bytes.len() - *offset).min(buffer.len() - count);
+            buffer[count..count + chunk].copy_from_slice(&bytes[*offset..*offset + chunk]);
             count += chunk;
-            *from += chunk;
-            if *from == bytes.len() {
-                self.arrived.pop_front();
+            *offset += chunk;
+            if *offset == bytes.len() {
+                self.receive_queue.pop_front();
             }
         }
-        self.arrived_bytes -= count;
+        self.receive_queue_bytes -= count;
         count
     }
 
-    fn peek(&self, into: &mut [u8]) -> usize {
+    fn peek(&self, buffer: &mut [u8]) -> usize {
         let arrived = self
-            .arrived
+            .receive_queue
             .iter()
-            .flat_map(|(bytes, from)| &bytes[*from..]);
-        into.iter_mut()
+            .flat_map(|(bytes, offset)| &bytes[*offset..]);
+        buffer
+            .iter_mut()
             .zip(arrived)
-            .map(|(to, byte)| *to = *byte)
+            .map(|(slot, byte)| *slot = *byte)
             .count()
     }
 }
@@ -160,18 +161,18 @@ impl World {
     /// Creates a pair of connected streams on the current machine.
     pub fn socket_pair(&mut self) -> (usize, usize) {
         let machine = self.machine();
-        let one = self
+        let first = self
             .descriptors
             .create(FileKind::Stream(Stream::new(machine)));
-        let other = self
+        let second = self
             .descriptors
             .create(FileKind::Stream(Stream::new(machine)));
-        for (stream, peer) in [(one, other), (other, one)] {
+        for (stream, peer) in [(first, second), (second, first)] {
             if let Some(stream) = self.descriptors.stream(stream) {
                 stream.peer = Some(peer);
             }
         }
-        (one, other)
+        (first, second)
     }
 
     /// Sends as much as fits in the window. Returns the byte count or `-errno`.
@@ -194,7 +195,7 @@ impl World {
         };
         let space = WINDOW_BYTES.saturating_sub(unread);
         if space == 0 {
-            sender.wants_space = true;
+            sender.is_waiting_for_window = true;
             return -libc::EAGAIN as isize;
         }
         let mut data = Vec::new();
@@ -202,7 +203,7 @@ impl World {
             let count = part.len().min(space - data.len());
             data.extend_from_slice(&part[..count]);
         }
-        sender.wants_space = data.len() == space;
+        sender.is_waiting_for_window = data.len() == space;
         let sent = data.len();
         self.send_segment(stream, peer, Segment::Data(data));
         sent as isize
@@ -219,20 +220,20 @@ impl World {
 
     /// Reads the available bytes, without consuming them if `is_peek` is set. Returns the byte
     /// count or `-errno`.
-    pub fn receive(&mut self, stream: usize, into: &mut [u8], is_peek: bool) -> isize {
+    pub fn receive(&mut self, stream: usize, buffer: &mut [u8], is_peek: bool) -> isize {
         let Some(receiver) = self.descriptors.stream(stream) else {
             return -libc::ENOTSOCK as isize;
         };
         if let Some(error) = receiver.error.take() {
             return -error as isize;
         }
-        if into.is_empty() {
+        if buffer.is_empty() {
             return 0;
         }
         let count = if is_peek {
-            receiver.peek(into)
+            receiver.peek(buffer)
         } else {
-            receiver.read(into)
+            receiver.read(buffer)
         };
         if count == 0 {
             let is_closed = receiver.received_fin || receiver.is_broken;
@@ -251,7 +252,7 @@ impl World {
         if unread < WINDOW_BYTES / 3 * 2
             && let Some(peer) = peer
             && let Some(sender) = self.descriptors.stream(peer)
-            && std::mem::take(&mut sender.wants_space)
+            && std::mem::take(&mut sender.is_waiting_for_window)
         {
             self.notify_watchers(peer);
         }
@@ -262,7 +263,7 @@ impl World {
     pub fn is_drained(&mut self, stream: usize) -> bool {
         self.descriptors
             .stream(stream)
-            .is_none_or(|stream| stream.arrived_bytes == 0)
+            .is_none_or(|stream| stream.receive_queue_bytes == 0)
     }
 
     /// Shuts down the sending side, like `shutdown(SHUT_WR)`.
@@ -303,13 +304,13 @@ impl World {
         let Some(receiver) = self.descriptors.stream(to) else {
             return;
         };
-        let at = (now + delay).max(receiver.last_arrival);
-        receiver.last_arrival = at;
+        let arrival_time = (now + delay).max(receiver.last_arrival);
+        receiver.last_arrival = arrival_time;
         if let Segment::Data(data) = &segment {
             receiver.in_flight_bytes += data.len();
         }
         receiver.in_flight.push_back(segment);
-        self.schedule(at, Event::Arrive { stream: to });
+        self.schedule(arrival_time, Event::Arrive { stream: to });
     }
 
     pub(super) fn deliver(&mut self, stream: usize) {
@@ -334,8 +335,8 @@ impl World {
             Some(Segment::Data(data)) => {
                 receiver.in_flight_bytes -= data.len();
                 if !receiver.is_broken {
-                    receiver.arrived_bytes += data.len();
-                    receiver.arrived.push_back((data, 0));
+                    receiver.receive_queue_bytes += data.len();
+                    receiver.receive_queue.push_back((data, 0));
                 }
             }
             Some(Segment::Fin) => receiver.received_fin = true,
@@ -362,11 +363,11 @@ impl World {
     }
 
     /// Handles the last close of a stream: sends a FIN, or a reset if data is unread.
-    pub(super) fn stream_closed(&mut self, stream: &Stream) {
+    pub(super) fn on_stream_closed(&mut self, stream: &Stream) {
         let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else {
             return;
         };
-        let has_unread_data = stream.arrived_bytes > 0 || stream.in_flight_bytes > 0;
+        let has_unread_data = stream.receive_queue_bytes > 0 || stream.in_flight_bytes > 0;
         if stream.is_write_shutdown && !has_unread_data {
             return;
         }
@@ -402,10 +403,10 @@ impl World {
         0
     }
 
-    pub(super) fn listener_closed(&mut self, listener: &Listener) {
+    pub(super) fn on_listener_closed(&mut self, listener: &Listener) {
         self.network.listeners.remove(&listener.address);
-        for waiting in &listener.backlog {
-            self.release(*waiting);
+        for pending_stream in &listener.backlog {
+            self.release(*pending_stream);
         }
     }
 
@@ -442,17 +443,17 @@ impl World {
 
     pub(super) fn on_connect(&mut self, file_id: usize, tries: u32) {
         let now = self.now;
-        let Some(caller) = self
+        let Some(client) = self
             .descriptors
             .stream(file_id)
-            .filter(|caller| caller.is_connecting)
+            .filter(|client| client.is_connecting)
         else {
             return;
         };
-        let (from, to) = (caller.machine, caller.peer_machine);
-        let (local, remote) = (caller.local, caller.remote);
+        let (from, to) = (client.machine, client.peer_machine);
+        let (local, remote) = (client.local, client.remote);
         if self.network.is_cut(from, to) || self.network.is_cut(to, from) {
-            if tries < CONNECT_TRIES {
+            if tries < CONNECT_RETRIES_MAX {
                 self.schedule(
                     now + 1_000_000_000,
                     Event::Connect {
@@ -485,8 +486,8 @@ impl World {
             listener.backlog.push_back(accepted);
         }
         self.notify_watchers(listener);
-        if let Some(caller) = self.descriptors.stream(file_id) {
-            caller.peer = Some(accepted);
+        if let Some(client) = self.descriptors.stream(file_id) {
+            client.peer = Some(accepted);
         }
         self.enqueue(file_id, Segment::Connected, delay);
     }

@@ -13,7 +13,7 @@ use super::world::try_with;
 const SAMPLE_INTERVAL_US: i64 = 1_000;
 /// Words per sample: the registers, including the instruction pointer and flags, and a digest of
 /// the top of the stack, which may hold loop counters.
-const REGISTERS: usize = 19;
+const SAMPLE_WORDS: usize = 19;
 /// A sample covers `STACK_BYTES` of the stack, starting at the bottom of the red zone.
 const RED_ZONE_BYTES: usize = 128;
 const STACK_BYTES: usize = 1024;
@@ -29,9 +29,9 @@ const SAMPLES_KEPT: usize = 12;
 /// The most recent samples of one thread.
 #[derive(Default)]
 pub struct SpinDetector {
-    seen: [[i64; REGISTERS]; SAMPLES_KEPT],
+    samples: [[i64; SAMPLE_WORDS]; SAMPLES_KEPT],
     count: usize,
-    repeated: u32,
+    repeats: u32,
     suspensions: u32,
 }
 
@@ -39,20 +39,20 @@ impl SpinDetector {
     /// Discards the samples. Called when the thread makes a simulated call, which shows that it is
     /// not spinning.
     pub fn reset(&mut self) {
-        (self.count, self.repeated, self.suspensions) = (0, 0, 0);
+        (self.count, self.repeats, self.suspensions) = (0, 0, 0);
     }
 
     /// Records a sample. If the thread is spinning, returns how long to suspend it, in nanoseconds.
-    fn observe(&mut self, registers: [i64; REGISTERS]) -> Option<u64> {
-        if self.seen[..self.count.min(SAMPLES_KEPT)].contains(&registers) {
-            self.repeated += 1;
-            if self.repeated < REPEATS_MIN {
+    fn observe(&mut self, registers: [i64; SAMPLE_WORDS]) -> Option<u64> {
+        if self.samples[..self.count.min(SAMPLES_KEPT)].contains(&registers) {
+            self.repeats += 1;
+            if self.repeats < REPEATS_MIN {
                 return None;
             }
             self.suspensions += 1;
             return Some(SUSPEND_NS << (self.suspensions - 1).min(DOUBLINGS_MAX));
         }
-        self.seen[self.count % SAMPLES_KEPT] = registers;
+        self.samples[self.count % SAMPLES_KEPT] = registers;
         self.count += 1;
         None
     }
@@ -101,22 +101,22 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     }
     // The signal is sent to the process, so a parked thread may receive it. Forward it to the
     // running thread.
-    let running = threads::running();
-    if running != threads::thread_id() {
+    let running_thread = threads::running_thread_id();
+    if running_thread != threads::thread_id() {
         let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
         real_syscall(
             libc::SYS_tgkill,
-            [process, running as usize, signal as usize, 0, 0, 0],
+            [process, running_thread as usize, signal as usize, 0, 0, 0],
         );
         return;
     }
-    let mut registers = [0; REGISTERS];
+    let mut registers = [0; SAMPLE_WORDS];
     // SAFETY: the kernel passes the interrupted context.
-    registers[..REGISTERS - 1]
-        .copy_from_slice(unsafe { &(&(*context).uc_mcontext.gregs)[..REGISTERS - 1] });
+    registers[..SAMPLE_WORDS - 1]
+        .copy_from_slice(unsafe { &(&(*context).uc_mcontext.gregs)[..SAMPLE_WORDS - 1] });
     let stack = registers[libc::REG_RSP as usize] as usize - RED_ZONE_BYTES;
     let words = super::user::bytes(stack, STACK_BYTES).chunks_exact(8);
-    registers[REGISTERS - 1] = words.fold(0, |digest, word| {
+    registers[SAMPLE_WORDS - 1] = words.fold(0, |digest, word| {
         let word = i64::from_le_bytes(word.try_into().unwrap_or_default());
         (digest ^ word)
             .wrapping_mul(0x0000_0100_0000_01b3)
@@ -140,7 +140,7 @@ mod tests {
     fn only_repeating_state_counts_as_spinning() {
         let mut detector = SpinDetector::default();
         let registers = |counter| {
-            let mut registers = [7; REGISTERS];
+            let mut registers = [7; SAMPLE_WORDS];
             registers[3] = counter;
             registers
         };

@@ -11,11 +11,11 @@ use super::world::with;
 use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
-const REAL_BELOW: i32 = super::descriptors::FIRST_FD;
+const FIRST_SIMULATED_FD: i32 = super::descriptors::FIRST_FD;
 
 /// Name prefix of sled's pool threads. The pool is process-wide and serves all machines, so killing
 /// a machine must not kill these threads.
-const SHARED_POOL: &str = "sled-";
+const SHARED_POOL_PREFIX: &str = "sled-";
 
 /// A raw system call result: a negative value is `-errno`.
 pub type SyscallResult = isize;
@@ -24,7 +24,7 @@ pub type SyscallResult = isize;
 pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     let number = number as libc::c_long;
     match number {
-        libc::SYS_mmap if arguments[4] as i32 >= REAL_BELOW => return error(libc::ENODEV),
+        libc::SYS_mmap if arguments[4] as i32 >= FIRST_SIMULATED_FD => return error(libc::ENODEV),
         libc::SYS_mmap
         | libc::SYS_munmap
         | libc::SYS_mremap
@@ -51,18 +51,18 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
         _ => {}
     }
     threads::tick();
-    killed::exit_if_safe(number, arguments);
+    killed::park_if_safe(number, arguments);
     let result = dispatch(number, arguments);
     // The machine may have been killed while the call was blocked.
-    killed::exit_if_safe(number, arguments);
+    killed::park_if_safe(number, arguments);
     with(|world| {
         let (thread, now) = (world.threads.current() as u64, world.now);
         world
             .trace
-            .step([now, thread, number as u64, result as u64]);
+            .record_step([now, thread, number as u64, result as u64]);
         if world.trace.is_enabled() {
             let machine = world.machine();
-            world.trace.line(
+            world.trace.log_line(
                 now,
                 "",
                 format_args!("machine {machine} thread {thread} call {number} -> {result}"),
@@ -78,7 +78,7 @@ pub fn error(errno: i32) -> SyscallResult {
 }
 
 pub fn to_syscall_result(result: Result<usize, i32>) -> SyscallResult {
-    result.map_or_else(error, |done| done as SyscallResult)
+    result.map_or_else(error, |count| count as SyscallResult)
 }
 
 fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
@@ -90,10 +90,11 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
             threads::yield_now();
             0
         }
-        libc::SYS_nanosleep => sleep(user::nanoseconds(a), false),
-        libc::SYS_clock_nanosleep => {
-            sleep(user::nanoseconds(c), b as i32 & libc::TIMER_ABSTIME != 0)
-        }
+        libc::SYS_nanosleep => sleep(user::read_timespec_ns(a), false),
+        libc::SYS_clock_nanosleep => sleep(
+            user::read_timespec_ns(c),
+            b as i32 & libc::TIMER_ABSTIME != 0,
+        ),
         libc::SYS_getrandom => {
             with(|world| world.random.fill(user::bytes_mut(a, b)));
             b as SyscallResult
@@ -111,7 +112,7 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
             FileKind::Event(a as u64),
             b as i32 & libc::EFD_NONBLOCK == 0,
         ),
-        libc::SYS_close if descriptor < REAL_BELOW => real_syscall(number, arguments),
+        libc::SYS_close if descriptor < FIRST_SIMULATED_FD => real_syscall(number, arguments),
         libc::SYS_close => with(|world| world.close(descriptor).map_or(error(libc::EBADF), |()| 0)),
         libc::SYS_fcntl => fcntl(arguments),
         libc::SYS_ioctl if b as u64 == libc::FIONBIO => {
@@ -132,7 +133,7 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
         }
         libc::SYS_ioctl => error(libc::ENOTTY),
         libc::SYS_prctl => {
-            if a as i32 == libc::PR_SET_NAME && user::c_str(b).starts_with(SHARED_POOL) {
+            if a as i32 == libc::PR_SET_NAME && user::c_str(b).starts_with(SHARED_POOL_PREFIX) {
                 with(|world| world.threads.move_to(0));
             }
             0
@@ -173,8 +174,8 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
         libc::SYS_uname => {
             let mut system: libc::utsname = user::zeroed();
             let name = format!("machine-{}", with(|world| world.machine()));
-            for (into, from) in system.nodename.iter_mut().zip(name.bytes()) {
-                *into = from as i8;
+            for (slot, byte) in system.nodename.iter_mut().zip(name.bytes()) {
+                *slot = byte as i8;
             }
             user::put(a, system);
             0
@@ -192,8 +193,8 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
 /// Creates an open file of the given kind, and returns a new descriptor for it.
 pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
     with(|world| {
-        let (machine, open) = (world.machine(), world.descriptors.create(kind));
-        world.descriptors.assign_fd(open, machine, is_blocking) as SyscallResult
+        let (machine, file_id) = (world.machine(), world.descriptors.create(kind));
+        world.descriptors.assign_fd(file_id, machine, is_blocking) as SyscallResult
     })
 }
 
@@ -208,7 +209,7 @@ fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
             if user::get::<u32>(word) != Some(value as u32) {
                 return error(libc::EAGAIN);
             }
-            let until = user::nanoseconds(timeout).map(|timeout| {
+            let deadline = user::read_timespec_ns(timeout).map(|timeout| {
                 with(|world| {
                     let clock = world.clock();
                     match command {
@@ -223,7 +224,7 @@ fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
                 })
             });
             with(|world| world.threads.sleep_on(word, is_shared));
-            if wait(until) {
+            if wait(deadline) {
                 return 0;
             }
             with(|world| world.threads.stop_sleeping_on(word));
@@ -237,7 +238,7 @@ fn sleep(time: Option<u64>, is_absolute: bool) -> SyscallResult {
     let Some(time) = time else {
         return error(libc::EFAULT);
     };
-    let until = with(|world| {
+    let deadline = with(|world| {
         let clock = world.clock();
         clock.world_time_at(if is_absolute {
             time
@@ -245,15 +246,20 @@ fn sleep(time: Option<u64>, is_absolute: bool) -> SyscallResult {
             clock.reading_at(world.now) + time
         })
     });
-    wait(Some(until));
+    wait(Some(deadline));
     0
 }
 
-fn epoll_wait(fd: i32, into: usize, max_events: usize, milliseconds: i32) -> SyscallResult {
+fn epoll_wait(
+    fd: i32,
+    events_address: usize,
+    max_events: usize,
+    milliseconds: i32,
+) -> SyscallResult {
     let Some(set) = with(|world| world.descriptors.find(fd)) else {
         return error(libc::EBADF);
     };
-    let until = (milliseconds >= 0).then(|| {
+    let deadline = (milliseconds >= 0).then(|| {
         with(|world| {
             let clock = world.clock();
             clock.world_time_at(clock.reading_at(world.now) + milliseconds as u64 * 1_000_000)
@@ -265,38 +271,41 @@ fn epoll_wait(fd: i32, into: usize, max_events: usize, milliseconds: i32) -> Sys
         };
         if !events.is_empty() || milliseconds == 0 {
             for (index, event) in events.iter().enumerate() {
-                user::put(into + index * size_of::<libc::epoll_event>(), *event);
+                user::put(
+                    events_address + index * size_of::<libc::epoll_event>(),
+                    *event,
+                );
             }
             return events.len() as SyscallResult;
         }
         with(|world| world.add_epoll_waiter(set));
-        if !wait(until) {
+        if !wait(deadline) {
             with(|world| world.remove_epoll_waiter(set));
             return 0;
         }
     }
 }
 
-fn fcntl([fd, action, value, ..]: [usize; 6]) -> SyscallResult {
+fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
     let (fd, value) = (fd as i32, value as i32);
-    if fd < REAL_BELOW {
+    if fd < FIRST_SIMULATED_FD {
         return real_syscall(
             libc::SYS_fcntl,
-            [fd as usize, action, value as usize, 0, 0, 0],
+            [fd as usize, command, value as usize, 0, 0, 0],
         );
     }
     with(|world| {
-        let Some(open) = world.descriptors.find(fd) else {
+        let Some(file_id) = world.descriptors.find(fd) else {
             return error(libc::EBADF);
         };
         let machine = world.machine();
-        let Some(file) = world.descriptors.get(open) else {
+        let Some(file) = world.descriptors.get(file_id) else {
             return error(libc::EBADF);
         };
-        match action as i32 {
+        match command as i32 {
             libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => {
                 let is_blocking = file.is_blocking;
-                world.descriptors.assign_fd(open, machine, is_blocking) as SyscallResult
+                world.descriptors.assign_fd(file_id, machine, is_blocking) as SyscallResult
             }
             libc::F_GETFL => {
                 (libc::O_RDWR

@@ -45,16 +45,16 @@ struct Thread {
 
 /// The scheduler's state.
 pub struct Threads {
-    all: Vec<Thread>,
+    table: Vec<Thread>,
     ready: Vec<usize>,
     current: usize,
     /// A real thread that is exiting. The next thread waits until it is gone, so that its memory is
     /// reused deterministically.
     exiting: Option<i32>,
     /// Futex wait queues, by address.
-    sleepers: BTreeMap<usize, VecDeque<usize>>,
+    futex_waiters: BTreeMap<usize, VecDeque<usize>>,
     /// Futex words on which `pthread_join` waits. The real kernel clears them when a thread exits.
-    joined: Vec<usize>,
+    join_futexes: Vec<usize>,
     /// Frozen machines, each with its runnable threads that are being held back.
     frozen: BTreeMap<Machine, Vec<usize>>,
 }
@@ -70,24 +70,24 @@ impl Threads {
     /// Creates the scheduler, with the calling thread as the first thread, on machine 0.
     pub fn new() -> Self {
         let mut threads = Self {
-            all: Vec::with_capacity(4096),
+            table: Vec::with_capacity(4096),
             ready: Vec::with_capacity(4096),
             current: 0,
             exiting: None,
-            sleepers: BTreeMap::new(),
-            joined: Vec::new(),
+            futex_waiters: BTreeMap::new(),
+            join_futexes: Vec::new(),
             frozen: BTreeMap::new(),
         };
         threads.add(0, thread_id());
-        threads.run(0);
+        threads.set_current(0);
         threads.ready.clear();
         threads
     }
 
     fn add(&mut self, machine: Machine, id: i32) -> &'static AtomicU32 {
         let turn: &'static AtomicU32 = Box::leak(Box::default());
-        self.ready.push(self.all.len());
-        self.all.push(Thread {
+        self.ready.push(self.table.len());
+        self.table.push(Thread {
             machine,
             state: State::Ready,
             wait_id: 0,
@@ -101,18 +101,18 @@ impl Threads {
 
     /// Returns the current thread's machine.
     pub fn machine(&self) -> Machine {
-        self.all[self.current].machine
+        self.table[self.current].machine
     }
 
     /// Returns the current thread's spin detector.
     pub fn spin_detector(&mut self) -> &mut SpinDetector {
-        &mut self.all[self.current].spin_detector
+        &mut self.table[self.current].spin_detector
     }
 
-    fn run(&mut self, next: usize) -> &'static AtomicU32 {
+    fn set_current(&mut self, next: usize) -> &'static AtomicU32 {
         self.current = next;
-        RUNNING.store(self.all[next].id, Ordering::Relaxed);
-        self.all[next].turn
+        RUNNING.store(self.table[next].id, Ordering::Relaxed);
+        self.table[next].turn
     }
 
     pub fn current(&self) -> usize {
@@ -121,14 +121,14 @@ impl Threads {
 
     /// Moves the current thread to `machine`. Threads that it spawns inherit the machine.
     pub fn move_to(&mut self, machine: Machine) {
-        self.all[self.current].machine = machine;
+        self.table[self.current].machine = machine;
     }
 
     /// Wakes a thread. Does nothing if the thread is not waiting.
     pub fn wake(&mut self, thread: usize) {
-        if self.all[thread].state == State::Waiting {
-            self.all[thread].state = State::Ready;
-            self.all[thread].is_woken = true;
+        if self.table[thread].state == State::Waiting {
+            self.table[thread].state = State::Ready;
+            self.table[thread].is_woken = true;
             self.ready.push(thread);
         }
     }
@@ -137,14 +137,22 @@ impl Threads {
     pub fn wake_sleepers(&mut self, word: usize, limit: usize) -> usize {
         let mut woken = 0;
         while woken < limit {
-            let Some(thread) = self.sleepers.get_mut(&word).and_then(VecDeque::pop_front) else {
+            let Some(thread) = self
+                .futex_waiters
+                .get_mut(&word)
+                .and_then(VecDeque::pop_front)
+            else {
                 break;
             };
             self.wake(thread);
             woken += 1;
         }
-        if self.sleepers.get(&word).is_some_and(VecDeque::is_empty) {
-            self.sleepers.remove(&word);
+        if self
+            .futex_waiters
+            .get(&word)
+            .is_some_and(VecDeque::is_empty)
+        {
+            self.futex_waiters.remove(&word);
         }
         woken
     }
@@ -152,33 +160,33 @@ impl Threads {
     /// Queues the current thread on a futex word. `is_join` means that the real kernel changes the
     /// word, rather than another thread.
     pub fn sleep_on(&mut self, word: usize, is_join: bool) {
-        self.sleepers
+        self.futex_waiters
             .entry(word)
             .or_default()
             .push_back(self.current);
         if is_join {
-            self.joined.push(word);
+            self.join_futexes.push(word);
         }
     }
 
     /// Removes the current thread from a futex word's queue.
     pub fn stop_sleeping_on(&mut self, word: usize) {
         let current = self.current;
-        if let Some(sleepers) = self.sleepers.get_mut(&word) {
+        if let Some(sleepers) = self.futex_waiters.get_mut(&word) {
             sleepers.retain(|sleeper| *sleeper != current);
         }
     }
 
     /// Wakes the threads that are joining a thread that has exited.
     fn wake_joiners(&mut self) {
-        for word in std::mem::take(&mut self.joined) {
-            if !self.sleepers.contains_key(&word) {
+        for word in std::mem::take(&mut self.join_futexes) {
+            if !self.futex_waiters.contains_key(&word) {
                 continue;
             }
             if super::user::get::<u32>(word) == Some(0) {
                 self.wake_sleepers(word, usize::MAX);
             } else {
-                self.joined.push(word);
+                self.join_futexes.push(word);
             }
         }
     }
@@ -188,7 +196,7 @@ impl Threads {
     pub fn kill_machine(&mut self, machine: Machine) {
         self.freeze(machine, false);
         for thread in self
-            .all
+            .table
             .iter_mut()
             .filter(|thread| thread.machine == machine)
         {
@@ -201,10 +209,11 @@ impl Threads {
         if is_frozen {
             self.frozen.entry(machine).or_default();
         } else {
-            let held = self.frozen.remove(&machine).unwrap_or_default();
+            let suspended_threads = self.frozen.remove(&machine).unwrap_or_default();
             self.ready.extend(
-                held.into_iter()
-                    .filter(|thread| self.all[*thread].state == State::Ready),
+                suspended_threads
+                    .into_iter()
+                    .filter(|thread| self.table[*thread].state == State::Ready),
             );
         }
     }
@@ -212,9 +221,9 @@ impl Threads {
 
 impl World {
     pub(super) fn time_out(&mut self, thread: usize, wait: u64) {
-        let waiting = &mut self.threads.all[thread];
-        if waiting.state == State::Waiting && waiting.wait_id == wait {
-            waiting.state = State::Ready;
+        let waiter = &mut self.threads.table[thread];
+        if waiter.state == State::Waiting && waiter.wait_id == wait {
+            waiter.state = State::Ready;
             self.threads.ready.push(thread);
         }
     }
@@ -229,9 +238,9 @@ impl World {
                 match self
                     .threads
                     .frozen
-                    .get_mut(&self.threads.all[chosen].machine)
+                    .get_mut(&self.threads.table[chosen].machine)
                 {
-                    Some(held) => held.push(chosen),
+                    Some(suspended_threads) => suspended_threads.push(chosen),
                     None => return chosen,
                 }
                 continue;
@@ -247,17 +256,17 @@ impl World {
 /// Passes the turn to the next thread. The current thread must already be in the ready list, or be
 /// waiting.
 fn switch() {
-    let (mine, next) = with(|world| {
-        let me = world.threads.current;
+    let (own_turn, next) = with(|world| {
+        let current = world.threads.current;
         let next = world.pick_next();
         (
-            world.threads.all[me].turn,
-            (next != me).then(|| world.threads.run(next)),
+            world.threads.table[current].turn,
+            (next != current).then(|| world.threads.set_current(next)),
         )
     });
     if let Some(next) = next {
         hand_over(next);
-        await_turn(mine);
+        await_turn(own_turn);
     }
 }
 
@@ -291,17 +300,17 @@ fn reap() {
 
 /// Blocks the current thread until it is woken, or until world time `until`. Returns whether it was
 /// woken.
-pub fn wait(until: Option<u64>) -> bool {
+pub fn wait(deadline: Option<u64>) -> bool {
     with(|world| {
         let current = world.threads.current;
-        let thread = &mut world.threads.all[current];
+        let thread = &mut world.threads.table[current];
         thread.state = State::Waiting;
         thread.is_woken = false;
         thread.wait_id += 1;
         let wait = thread.wait_id;
-        if let Some(until) = until {
+        if let Some(deadline) = deadline {
             world.schedule(
-                until,
+                deadline,
                 Event::Timeout {
                     thread: current,
                     wait,
@@ -310,13 +319,13 @@ pub fn wait(until: Option<u64>) -> bool {
         }
     });
     switch();
-    with(|world| world.threads.all[world.threads.current].is_woken)
+    with(|world| world.threads.table[world.threads.current].is_woken)
 }
 
 /// Blocks the current thread for the given simulated time.
 pub fn pause(nanoseconds: u64) {
-    let until = with(|world| world.now + nanoseconds);
-    wait(Some(until));
+    let deadline = with(|world| world.now + nanoseconds);
+    wait(Some(deadline));
 }
 
 /// Advances time by the cost of a system call, and may preempt the current thread.
@@ -356,7 +365,7 @@ fn reschedule() {
 pub fn park_forever() -> ! {
     with(|world| {
         let current = world.threads.current;
-        world.threads.all[current].state = State::Dead;
+        world.threads.table[current].state = State::Dead;
     });
     loop {
         switch();
@@ -367,10 +376,10 @@ pub fn park_forever() -> ! {
 pub fn exit() -> ! {
     let next = with(|world| {
         let threads = &mut world.threads;
-        threads.all[threads.current].state = State::Dead;
-        threads.exiting = Some(threads.all[threads.current].id);
+        threads.table[threads.current].state = State::Dead;
+        threads.exiting = Some(threads.table[threads.current].id);
         let next = world.pick_next();
-        world.threads.run(next)
+        world.threads.set_current(next)
     });
     hand_over(next);
     loop {
@@ -394,7 +403,7 @@ pub fn is_active() -> bool {
 }
 
 /// Returns the id of the real thread that has the turn.
-pub fn running() -> i32 {
+pub fn running_thread_id() -> i32 {
     RUNNING.load(Ordering::Relaxed)
 }
 
@@ -403,11 +412,12 @@ pub fn thread_id() -> i32 {
     real_syscall(libc::SYS_gettid, [0; 6]) as i32
 }
 
-type Body = extern "C" fn(*mut c_void) -> *mut c_void;
-type Create = unsafe extern "C" fn(*mut u64, *const c_void, Body, *mut c_void) -> i32;
+type ThreadStartFn = extern "C" fn(*mut c_void) -> *mut c_void;
+type PthreadCreateFn =
+    unsafe extern "C" fn(*mut u64, *const c_void, ThreadStartFn, *mut c_void) -> i32;
 
 struct SpawnInfo {
-    body: Body,
+    body: ThreadStartFn,
     argument: *mut c_void,
     turn: &'static AtomicU32,
     has_started: AtomicBool,
@@ -422,13 +432,13 @@ struct SpawnInfo {
 unsafe extern "C" fn pthread_create(
     thread: *mut u64,
     attributes: *const c_void,
-    body: Body,
+    body: ThreadStartFn,
     argument: *mut c_void,
 ) -> i32 {
     gate::open();
     // SAFETY: the next definition of this symbol is glibc's, which has this type.
     let create = unsafe {
-        std::mem::transmute::<*mut c_void, Create>(libc::dlsym(
+        std::mem::transmute::<*mut c_void, PthreadCreateFn>(libc::dlsym(
             libc::RTLD_NEXT,
             c"pthread_create".as_ptr(),
         ))
@@ -474,7 +484,7 @@ extern "C" fn thread_main(spawn: *mut c_void) -> *mut c_void {
     await_turn(spawn.turn);
     with(|world| {
         let (current, id) = (world.threads.current, thread_id());
-        world.threads.all[current].id = id;
+        world.threads.table[current].id = id;
         RUNNING.store(id, Ordering::Relaxed);
     });
     gate::close();

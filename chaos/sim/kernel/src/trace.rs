@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 /// Descriptor for the text log: standard input, which the parent process opens for writing. Passing
 /// a path instead would make the memory layout depend on the path's length.
-pub const TRACE_FILE: usize = 0;
+pub const TRACE_FD: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;
 
@@ -31,7 +31,7 @@ impl Trace {
     }
 
     /// Adds a step to the digest.
-    pub fn step(&mut self, words: [u64; 4]) {
+    pub fn record_step(&mut self, words: [u64; 4]) {
         self.steps += 1;
         for word in words {
             self.digest = (self.digest ^ word)
@@ -46,14 +46,14 @@ impl Trace {
     }
 
     /// Appends a line to the text log.
-    pub fn line(&mut self, now: u64, source: &str, message: std::fmt::Arguments<'_>) {
+    pub fn log_line(&mut self, now: u64, source: &str, message: std::fmt::Arguments<'_>) {
         if !self.is_enabled {
             return;
         }
         if self.buffer.len() + LINE_BYTES_MAX > BUFFER_BYTES {
             self.flush();
         }
-        let mut line = Line {
+        let mut line = TruncatingWriter {
             buffer: &mut self.buffer,
             remaining: LINE_BYTES_MAX - 1,
         };
@@ -72,7 +72,7 @@ impl Trace {
         while !rest.is_empty() {
             let written = real_syscall(
                 libc::SYS_write,
-                [TRACE_FILE, rest.as_ptr().addr(), rest.len(), 0, 0, 0],
+                [TRACE_FD, rest.as_ptr().addr(), rest.len(), 0, 0, 0],
             );
             let Ok(written @ 1..) = usize::try_from(written) else {
                 break;
@@ -89,12 +89,12 @@ impl Trace {
 }
 
 /// A writer that truncates overlong lines.
-struct Line<'a> {
+struct TruncatingWriter<'a> {
     buffer: &'a mut Vec<u8>,
     remaining: usize,
 }
 
-impl Write for Line<'_> {
+impl Write for TruncatingWriter<'_> {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
         let count = text.len().min(self.remaining);
         self.buffer.extend_from_slice(&text.as_bytes()[..count]);

@@ -50,14 +50,14 @@ pub fn put<T>(address: usize, value: T) {
 
 /// Returns the address and length of each buffer of a vectored call.
 pub fn iovecs(address: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
-    (0..count).filter_map(move |number| {
-        let part: libc::iovec = get(address + number * size_of::<libc::iovec>())?;
-        Some((part.iov_base.addr(), part.iov_len))
+    (0..count).filter_map(move |index| {
+        let iovec: libc::iovec = get(address + index * size_of::<libc::iovec>())?;
+        Some((iovec.iov_base.addr(), iovec.iov_len))
     })
 }
 
 /// Reads a `timespec` as nanoseconds.
-pub fn nanoseconds(address: usize) -> Option<u64> {
+pub fn read_timespec_ns(address: usize) -> Option<u64> {
     get::<libc::timespec>(address)
         .map(|time| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }

@@ -55,7 +55,7 @@ pub struct Clock {
     /// Clock speed in 1024ths of world time; 1024 means no drift.
     pub rate: u64,
     /// World time and clock reading at the last change of rate.
-    pub since: (u64, u64),
+    pub last_rate_change: (u64, u64),
 }
 
 impl Default for Clock {
@@ -63,7 +63,7 @@ impl Default for Clock {
         Self {
             wall_offset: 0,
             rate: 1024,
-            since: (0, 0),
+            last_rate_change: (0, 0),
         }
     }
 }
@@ -71,14 +71,14 @@ impl Default for Clock {
 impl Clock {
     /// Returns the monotonic clock's reading at world time `now`.
     pub fn reading_at(&self, now: u64) -> u64 {
-        self.since.1 + (now - self.since.0) * self.rate / 1024
+        self.last_rate_change.1 + (now - self.last_rate_change.0) * self.rate / 1024
     }
 
     /// Returns the world time at which the monotonic clock reaches `reading`.
     pub fn world_time_at(&self, reading: u64) -> u64 {
-        self.since.0
+        self.last_rate_change.0
             + reading
-                .saturating_sub(self.since.1)
+                .saturating_sub(self.last_rate_change.1)
                 .saturating_mul(1024)
                 .div_ceil(self.rate)
     }

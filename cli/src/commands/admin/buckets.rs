@@ -64,7 +64,7 @@ pub(super) async fn run(command: BucketCommand) -> Result<()> {
 
 async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArguments) -> Result<()> {
     let section = cluster.section()?;
-    let created = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
+    let create_future = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         let metadata = gateway.metadata();
         let config = metadata.refresh_config().await?;
         if let Some(bucket) = config.buckets.get(&name) {
@@ -73,7 +73,7 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
                 display_name(&config, &bucket.owner)
             );
         }
-        let (owner, owner_id) = owner_of(&config, owner)?;
+        let (owner, owner_id) = resolve_owner(&config, owner)?;
         let mut settings = BucketSettings::default();
         let requester = Requester::new(&owner.access_key, &owner.secret_key);
         acls::init_bucket(
@@ -100,16 +100,16 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
                 settings,
             },
         };
-        super::change(metadata, command).await?;
+        super::commit_cluster_command(metadata, command).await?;
         Ok(display_name(&config, &requester.access_key))
     });
-    println!("created bucket {name}, owned by {}", created.await?);
+    println!("created bucket {name}, owned by {}", create_future.await?);
     Ok(())
 }
 
 async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
     let section = cluster.section()?;
-    let removed = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
+    let removal = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         let config = gateway.metadata().refresh_config().await?;
         let User {
             access_key,
@@ -117,11 +117,11 @@ async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
             ..
         } = root(&config).context("the cluster has no root user")?;
         let access = Requester::new(access_key, secret_key).access_request(name.clone(), None);
-        let removed =
+        let removal =
             buckets::remove(gateway, &access.for_actions(&["s3:DeleteBucket"], None)).await;
-        removed.map_err(|error| to_error(error.into()))
+        removal.map_err(|error| to_error(error.into()))
     });
-    removed
+    removal
         .await
         .with_context(|| format!("failed to remove the bucket {name}"))
 }
@@ -161,7 +161,7 @@ fn display_name(config: &Config, access_key: &str) -> String {
 
 /// Returns the credentials and owner id of the user with this access key or name; root's by
 /// default.
-fn owner_of<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
+fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
         let root = root(config).context("the cluster has no root user")?;
         return Ok((root, root.access_key.clone()));
@@ -184,7 +184,7 @@ fn owner_of<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a Us
         );
     };
     let keys = directory
-        .holder_of(id)
+        .user_for_key(id)
         .into_iter()
         .flat_map(|holder| holder.keys.keys());
     let enabled = keys

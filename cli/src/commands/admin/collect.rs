@@ -35,7 +35,7 @@ pub async fn run(command: CollectCommand) -> Result<()> {
         state_mark,
     };
     match metadata.cluster(set_mark).await? {
-        Ok(ClusterDone::StateMark(now)) if now == state_mark => {
+        Ok(ClusterDone::StateMark(current)) if current == state_mark => {
             println!(
                 "the nodes now accept the current metadata as authoritative, and resume garbage \
                  collection"

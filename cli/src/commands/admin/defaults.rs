@@ -25,7 +25,7 @@ pub enum Switch {
 pub struct DefaultsArguments {
     /// Object ownership for new buckets: BucketOwnerEnforced (ACLs disabled), BucketOwnerPreferred
     /// or ObjectWriter.
-    #[arg(long, value_name = "NAME", value_parser = ownership)]
+    #[arg(long, value_name = "NAME", value_parser = parse_ownership)]
     object_ownership: Option<Ownership>,
     /// Whether new buckets block all public access.
     #[arg(long, value_name = "SWITCH")]
@@ -35,7 +35,7 @@ pub struct DefaultsArguments {
     which: ClusterArguments,
 }
 
-fn ownership(name: &str) -> Result<Ownership> {
+fn parse_ownership(name: &str) -> Result<Ownership> {
     let text = "must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter";
     Ownership::from_name(name).ok_or_else(|| anyhow::Error::msg(text))
 }

@@ -56,19 +56,19 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
     let bar =
         ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
     bar.enable_steady_tick(Duration::from_millis(200));
-    let mut latest = Progress::default();
+    let mut last_progress = Progress::default();
     let result = with_gateway(config, async |gateway| {
-        rewrite(gateway, &arguments, &bar, &mut latest).await
+        encrypt_objects(gateway, &arguments, &bar, &mut last_progress).await
     })
     .await;
     bar.finish_and_clear();
-    let progress = result.with_context(|| match &latest.resume_after {
+    let progress = result.with_context(|| match &last_progress.resume_after {
         Some(key) => {
             format!(
                 "encryption is incomplete (run the command again, or resume with --after {key:?})"
             )
         }
-        None if latest.encrypted > 0 => {
+        None if last_progress.encrypted > 0 => {
             "encryption is incomplete (run the command again)".to_owned()
         }
         None => "nothing was encrypted".to_owned(),
@@ -80,11 +80,11 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
     }
 }
 
-async fn rewrite(
+async fn encrypt_objects(
     gateway: &Gateway,
     arguments: &EncryptArguments,
     bar: &ProgressBar,
-    latest: &mut Progress,
+    last_progress: &mut Progress,
 ) -> Result<Progress> {
     let config = gateway.metadata().refresh_config().await?;
     let root = root(&config).context("the cluster has no root user")?;
@@ -105,7 +105,7 @@ async fn rewrite(
             });
         }
         bar.set_message(summary(progress));
-        latest.clone_from(progress);
+        last_progress.clone_from(progress);
     };
     Ok(gateway.encrypt_bucket(&access, &scope, report).await?)
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use tenfour_access::Decision;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_ops::explain::{ExplainQuery, check_key, explain};
+use tenfour_ops::explain::{ExplainQuery, explain, validate_condition_key};
 use tenfour_ops::requester::Verdict;
 
 /// Options of `tenfour admin explain`.
@@ -24,7 +24,7 @@ pub struct ExplainArguments {
     /// Condition keys of the request, such as aws:SourceIp=10.0.0.1 or
     /// s3:ExistingObjectTag/team=red. The time is always the current time; the address defaults to
     /// 127.0.0.1.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     context: Vec<(String, String)>,
     /// Print JSON.
     #[arg(long)]
@@ -33,9 +33,9 @@ pub struct ExplainArguments {
     which: ClusterArguments,
 }
 
-fn key_and_value(text: &str) -> Result<(String, String)> {
+fn parse_key_value(text: &str) -> Result<(String, String)> {
     let (key, value) = text.split_once('=').unwrap_or_default();
-    check_key(key)?;
+    validate_condition_key(key)?;
     Ok((key.to_owned(), value.to_owned()))
 }
 

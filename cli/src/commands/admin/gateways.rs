@@ -5,7 +5,7 @@
 //! ends it immediately. This is safe even if the gateway is alive: its writes under the old lease
 //! are rejected, and it takes a new one.
 
-use super::change;
+use super::commit_cluster_command;
 use anyhow::{Result, bail};
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::table;
@@ -44,9 +44,12 @@ pub(super) async fn run(command: GatewayCommand) -> Result<()> {
     let status = cluster_status(&metadata).await?;
     let GatewayCommand::Forget { name, force, .. } = command else {
         let row = |lease: GatewayLease<'_>| {
-            let last_heard = lease.silent.map_or("-".to_owned(), |silent| {
-                format!("{} ago", format_elapsed(silent.as_secs()))
-            });
+            let last_heard =
+                lease
+                    .since_last_heartbeat
+                    .map_or("-".to_owned(), |since_last_heartbeat| {
+                        format!("{} ago", format_elapsed(since_last_heartbeat.as_secs()))
+                    });
             vec![lease.name.to_owned(), last_heard]
         };
         table::print(
@@ -64,7 +67,7 @@ pub(super) async fn run(command: GatewayCommand) -> Result<()> {
         bail!("{name:?} was heard from recently; stop it first, or use --force");
     }
     for lease in matching {
-        change(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
+        commit_cluster_command(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
     }
     println!(
         "{name:?} is forgotten: data deleted since it was last heard from can now be collected"

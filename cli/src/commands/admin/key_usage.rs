@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::table;
-use tenfour_kms::id_of;
+use tenfour_kms::key_id_from_name;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionsRequest};
@@ -60,8 +60,8 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<&Bucket> = match &arguments.bucket {
         Some(name) => {
-            let found = config.buckets.get(&BucketName::new(name)?);
-            vec![found.with_context(|| format!("no such bucket: {name}"))?]
+            let results = config.buckets.get(&BucketName::new(name)?);
+            vec![results.with_context(|| format!("no such bucket: {name}"))?]
         }
         None => config.buckets.values().collect(),
     };
@@ -69,11 +69,11 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
         ProgressStyle::with_template("{spinner} {human_pos} versions counted, now in {msg}")?;
     let bar = ProgressBar::new_spinner().with_style(style);
     bar.enable_steady_tick(Duration::from_millis(200));
-    let mut found = Vec::new();
+    let mut results = Vec::new();
     for bucket in buckets {
         bar.set_message(bucket.name.to_string());
-        let usage_by_key = count(&metadata, bucket, &bar).await;
-        found.extend(
+        let usage_by_key = count_bucket_usage(&metadata, bucket, &bar).await;
+        results.extend(
             usage_by_key
                 .with_context(|| format!("bucket {}", bucket.name))?
                 .into_values(),
@@ -81,17 +81,23 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     }
     bar.finish_and_clear();
     if let Some(id) = &arguments.id {
-        found.retain(|usage| usage.key.as_deref().map(id_of) == Some(id_of(id)));
+        results.retain(|usage| {
+            usage.key.as_deref().map(key_id_from_name) == Some(key_id_from_name(id))
+        });
     }
     if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&found)?);
+        println!("{}", serde_json::to_string_pretty(&results)?);
     } else {
-        print(&found, arguments.id.as_deref());
+        print_usage(&results, arguments.id.as_deref());
     }
     Ok(())
 }
 
-async fn count(metadata: &Metadata, bucket: &Bucket, bar: &ProgressBar) -> Result<UsageByKey> {
+async fn count_bucket_usage(
+    metadata: &Metadata,
+    bucket: &Bucket,
+    bar: &ProgressBar,
+) -> Result<UsageByKey> {
     let (mut usage_by_key, mut after) = (UsageByKey::new(), None);
     loop {
         let request = VersionsRequest {
@@ -108,7 +114,7 @@ async fn count(metadata: &Metadata, bucket: &Bucket, bar: &ProgressBar) -> Resul
             let VersionListEntry::Version(entry) = entry else {
                 continue;
             };
-            add(&mut usage_by_key, &bucket.name, &entry);
+            add_version(&mut usage_by_key, &bucket.name, &entry);
             after = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
         }
         if !page.is_truncated || after.is_none() {
@@ -117,7 +123,7 @@ async fn count(metadata: &Metadata, bucket: &Bucket, bar: &ProgressBar) -> Resul
     }
 }
 
-fn add(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry) {
+fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry) {
     if entry.attributes.is_marker {
         return;
     }
@@ -129,7 +135,7 @@ fn add(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry)
             EncryptionKind::Customer => ("SSE-C", None),
         },
     };
-    let new = || Usage {
+    let new_usage = || Usage {
         bucket: bucket.to_string(),
         encryption,
         key: key.clone(),
@@ -137,13 +143,13 @@ fn add(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry)
     };
     let usage = usage_by_key
         .entry((encryption, key.clone()))
-        .or_insert_with(new);
+        .or_insert_with(new_usage);
     usage.objects += u64::from(entry.is_latest);
     usage.noncurrent_versions += u64::from(!entry.is_latest);
     usage.bytes += entry.size;
 }
 
-fn print(usages: &[Usage], id: Option<&str>) {
+fn print_usage(usages: &[Usage], id: Option<&str>) {
     let row = |usage: &Usage| {
         vec![
             usage.bucket.clone(),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_daemon::config::{ClusterSection, GatewayKeys, gateway_keys, services};
 use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::report::keys::buckets_of;
+use tenfour_daemon::report::keys::buckets_using_key;
 use tenfour_daemon::table;
 use tenfour_kms::deletion::delete_after;
 use tenfour_kms::keyring::{
@@ -134,10 +134,10 @@ impl KmsArguments {
             Some(file) => file.clone(),
             None => self.which.data.join("gateway-1").join("config.toml"),
         };
-        let read = gateway_keys(&file)?;
+        let configured = gateway_keys(&file)?;
         Ok(GatewayKeys {
-            master_key_file: self.master_key_file.clone().or(read.master_key_file),
-            ..read
+            master_key_file: self.master_key_file.clone().or(configured.master_key_file),
+            ..configured
         })
     }
 
@@ -150,15 +150,15 @@ impl KmsArguments {
         self.keys()?.config()
     }
 
-    async fn metadata(&self) -> Result<Metadata> {
+    async fn connect_metadata(&self) -> Result<Metadata> {
         connect(&self.which.section()?).await
     }
 
-    async fn change(
+    async fn update_keyring(
         &self,
         decide: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
     ) -> Result<()> {
-        change(&self.metadata().await?, decide)
+        change(&self.connect_metadata().await?, decide)
             .await
             .context("nothing was changed")
             .map(drop)
@@ -167,9 +167,9 @@ impl KmsArguments {
     async fn update_key(
         &self,
         id: &str,
-        set: impl Fn(&RingKey) -> Result<RingKey, KeyError> + Send + Sync,
+        update: impl Fn(&RingKey) -> Result<RingKey, KeyError> + Send + Sync,
     ) -> Result<()> {
-        self.change(|ring| set(ring.find(id)?).map(|key| ring.put(&key)))
+        self.update_keyring(|keyring| update(keyring.find(id)?).map(|key| keyring.put(&key)))
             .await
     }
 }
@@ -184,13 +184,14 @@ pub(super) async fn run(command: KmsCommand) -> Result<()> {
             description,
             of: kms,
         } => {
-            let masters = kms.keys()?.master_keys()?;
-            kms.change(|ring| ring.create(&masters, &id, &description, now_s()))
+            let master_keys = kms.keys()?.master_keys()?;
+            kms.update_keyring(|keyring| keyring.create(&master_keys, &id, &description, now_s()))
                 .await
         }
         KmsCommand::Rotate { id, of: kms } => {
-            let masters = kms.keys()?.master_keys()?;
-            kms.change(|ring| ring.rotate(&masters, &id, now_s())).await
+            let master_keys = kms.keys()?.master_keys()?;
+            kms.update_keyring(|keyring| keyring.rotate(&master_keys, &id, now_s()))
+                .await
         }
         KmsCommand::Disable { id, of: kms } => kms.update_key(&id, RingKey::disabled).await,
         KmsCommand::Enable { id, of: kms } => kms.update_key(&id, RingKey::enabled).await,
@@ -219,9 +220,9 @@ pub(super) async fn run(command: KmsCommand) -> Result<()> {
 }
 
 async fn list(kms: &KmsArguments) -> Result<()> {
-    let metadata = kms.metadata().await?;
+    let metadata = kms.connect_metadata().await?;
     let config = metadata.refresh_config().await?;
-    let ring = Keyring::from_config(&config);
+    let keyring = Keyring::from_config(&config);
     let time_s = metadata.time_s().await?.unwrap_or_default();
     let row = |key: &RingKey| {
         let state = match (key.state, key.delete_at_s) {
@@ -231,19 +232,22 @@ async fn list(kms: &KmsArguments) -> Result<()> {
             (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) => {
                 "deletion incomplete: run delete again".to_owned()
             }
-            (KeyState::PendingDeletion, at) => {
-                let left = at.unwrap_or_default().saturating_sub(time_s);
-                format!("deleted in {}", tenfour_report::units::format_elapsed(left))
+            (KeyState::PendingDeletion, delete_at_s) => {
+                let remaining_s = delete_at_s.unwrap_or_default().saturating_sub(time_s);
+                format!(
+                    "deleted in {}",
+                    tenfour_report::units::format_elapsed(remaining_s)
+                )
             }
         };
-        let rotated = key.versions.last().map_or(0, |version| version.created_s);
+        let rotated_at_s = key.versions.last().map_or(0, |version| version.created_s);
         let cells = [
             &key.id,
             &state,
             &format!("{} ago", age(key.created_s * 1000)),
-            &format!("{} ago", age(rotated * 1000)),
+            &format!("{} ago", age(rotated_at_s * 1000)),
             &key.versions.len().to_string(),
-            &buckets_of(&config, &key.id).join(" "),
+            &buckets_using_key(&config, &key.id).join(" "),
             &key.description,
         ];
         cells
@@ -265,11 +269,11 @@ async fn list(kms: &KmsArguments) -> Result<()> {
         "default for buckets",
         "description",
     ];
-    table::print(&header, &ring.keys().map(row).collect::<Vec<_>>());
-    for id in ring.unreadable() {
+    table::print(&header, &keyring.keys().map(row).collect::<Vec<_>>());
+    for id in keyring.unreadable_ids() {
         println!("  {id}: its document was written by a newer version of tenfour, or is damaged");
     }
-    if ring.keys().next().is_none() {
+    if keyring.keys().next().is_none() {
         println!(
             "no keys yet: {DEFAULT_KEY:?} is created when the first object is encrypted with SSE-S3"
         );
@@ -279,10 +283,10 @@ async fn list(kms: &KmsArguments) -> Result<()> {
 
 async fn status(kms: &KmsArguments) -> Result<()> {
     let keys = kms.keys()?;
-    let masters = keys.master_keys()?;
-    let ring = Keyring::from_config(&*kms.metadata().await?.refresh_config().await?);
+    let master_keys = keys.master_keys()?;
+    let keyring = Keyring::from_config(&*kms.connect_metadata().await?.refresh_config().await?);
     let mut is_healthy = true;
-    let names: Vec<_> = masters.iter().map(MasterKey::name).collect();
+    let names: Vec<_> = master_keys.iter().map(MasterKey::name).collect();
     println!(
         "available master keys: {}",
         if names.is_empty() {
@@ -291,8 +295,8 @@ async fn status(kms: &KmsArguments) -> Result<()> {
             names.join(", ")
         }
     );
-    for key in ring.keys() {
-        match key.check(&masters) {
+    for key in keyring.keys() {
+        match key.check(&master_keys) {
             Ok(()) => println!("key {}: can be unsealed", key.id),
             Err(error) => {
                 is_healthy = false;
@@ -317,10 +321,10 @@ async fn status(kms: &KmsArguments) -> Result<()> {
 }
 
 async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArguments) -> Result<()> {
-    let config = kms.metadata().await?.refresh_config().await?;
-    let ring = Keyring::from_config(&config);
-    let key = ring.find(id)?;
-    let buckets = buckets_of(&config, id);
+    let config = kms.connect_metadata().await?.refresh_config().await?;
+    let keyring = Keyring::from_config(&config);
+    let key = keyring.find(id)?;
+    let buckets = buckets_using_key(&config, id);
     eprintln!(
         "All versions of every object encrypted with the key {id} will become permanently \
          unreadable in {wait}. After that, this cannot be undone. `tenfour admin kms usage {id}` \
@@ -353,7 +357,7 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
     if confirmation != id {
         bail!("{confirmation:?} does not match {id:?}; nothing was changed");
     }
-    delete_after(&kms.metadata().await?, id, wait.0)
+    delete_after(&kms.connect_metadata().await?, id, wait.0)
         .await
         .context("failed to schedule the deletion of the key")?;
     println!(
@@ -366,15 +370,16 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
 /// Reseals all keys with the newest master key. A gateway that lacks it can no longer use any key,
 /// and this command cannot check that all have it.
 async fn reseal(kms: &KmsArguments) -> Result<()> {
-    let masters = kms.keys()?.master_keys()?;
-    let Some(new_master) = masters.iter().next_back() else {
+    let master_keys = kms.keys()?.master_keys()?;
+    let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)
     };
-    kms.change(|ring| ring.reseal(&masters, new_master)).await?;
+    kms.update_keyring(|keyring| keyring.reseal(&master_keys, new_master_key))
+        .await?;
     println!(
         "all keys are now sealed with the master key {}; gateways no longer need any other master \
          key",
-        new_master.name()
+        new_master_key.name()
     );
     Ok(())
 }

@@ -28,7 +28,7 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let expected = cluster
         .config
         .as_deref()
-        .map(expected)
+        .map(expected_nodes)
         .transpose()?
         .unwrap_or_default();
     let (section, deadline) = (
@@ -42,7 +42,7 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let mut last_reported = Vec::new();
     loop {
         let map = metadata.refresh_map().await?;
-        let missing = missing(&expected, &map);
+        let missing = missing_hosts(&expected, &map);
         if !map.groups.is_empty() || missing.is_empty() {
             break;
         }
@@ -96,7 +96,7 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
 
 /// Returns the nodes listed in a configuration file for all hosts, with their host names. Empty for
 /// any other file.
-fn expected(path: &Path) -> Result<BTreeMap<NodeId, String>> {
+fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
         return Ok(BTreeMap::new());
@@ -108,8 +108,8 @@ fn expected(path: &Path) -> Result<BTreeMap<NodeId, String>> {
 }
 
 /// Returns the hosts whose nodes have not registered.
-fn missing(expected: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
-    let missing = expected
+fn missing_hosts(expected_nodes: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
+    let missing = expected_nodes
         .iter()
         .filter(|(id, _)| !map.nodes.contains_key(id));
     missing.map(|(_, host)| host.clone()).collect()
@@ -129,10 +129,10 @@ mod tests {
                     [[host]]\nname = \"store-{1...3}\"\nid = 4\nnode = true\n\
                     [[host]]\nname = \"other\"\nid = 9\nnode = { id = 70 }\n";
         std::fs::write(&file, text).unwrap();
-        let expected = expected(&file).unwrap();
+        let expected = expected_nodes(&file).unwrap();
         let mut map = ClusterMap::default();
         assert_eq!(
-            missing(&expected, &map),
+            missing_hosts(&expected, &map),
             ["store-1", "store-2", "store-3", "other"]
         );
         for id in [5, 70, 80] {
@@ -143,10 +143,10 @@ mod tests {
             };
             map.nodes.insert(NodeId(id), node);
         }
-        assert_eq!(missing(&expected, &map), ["store-1", "store-3"]);
+        assert_eq!(missing_hosts(&expected, &map), ["store-1", "store-3"]);
         std::fs::write(&file, "id = 1\n[cluster]\nid = \"00\"\n").unwrap();
         assert!(
-            super::expected(&file).unwrap().is_empty(),
+            super::expected_nodes(&file).unwrap().is_empty(),
             "a single-process configuration lists no nodes"
         );
     }

@@ -38,9 +38,9 @@ use defaults::DefaultsArguments;
 use encrypt::EncryptArguments;
 use explain::ExplainArguments;
 use level::LevelArguments;
-use move_group::MoveArguments;
+use move_group::MoveGroupArguments;
 use restore::RestoreArguments;
-use split_group::SplitArguments;
+use split_group::SplitGroupArguments;
 use tenfour_daemon::config::ClusterSection;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::internal_gateway::with_internal_gateway;
@@ -126,10 +126,10 @@ pub enum AdminCommand {
     },
     /// Show the metadata groups, or split one that has grown too large, while the cluster stays
     /// online.
-    SplitGroup(SplitArguments),
+    SplitGroup(SplitGroupArguments),
     /// Show which replicas host each metadata group, or move a group to another replica, while the
     /// cluster stays online.
-    MoveGroup(MoveArguments),
+    MoveGroup(MoveGroupArguments),
     /// Show what a cluster upgrade is waiting for, or finish it.
     Level(LevelArguments),
     /// Back up the metadata now, in addition to the gateways' automatic backups.
@@ -202,7 +202,7 @@ pub async fn run(command: AdminCommand) -> Result<()> {
         AdminCommand::BackupMetadata {
             which: cluster,
             fabric,
-        } => back_up(&cluster.section()?, fabric).await,
+        } => back_up_metadata(&cluster.section()?, fabric).await,
         AdminCommand::RestoreMetadata(arguments) => restore::run(arguments).await,
         AdminCommand::Scrub {
             which: cluster,
@@ -215,14 +215,14 @@ pub async fn run(command: AdminCommand) -> Result<()> {
     }
 }
 
-async fn change(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
+async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
     match metadata.cluster(command).await? {
         Ok(_) => Ok(()),
         Err(error) => bail!("rejected: {error}"),
     }
 }
 
-async fn back_up(section: &ClusterSection, fabric: Fabric) -> Result<()> {
+async fn back_up_metadata(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     let backup = with_internal_gateway(section, fabric, async |gateway| {
         gateway
             .back_up_metadata()

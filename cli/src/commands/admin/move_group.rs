@@ -1,7 +1,7 @@
 //! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups
 //! between replicas online.
 
-use super::change;
+use super::commit_cluster_command;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Options of `tenfour admin move-group`.
 #[derive(clap::Args, Clone, Debug)]
-pub struct MoveArguments {
+pub struct MoveGroupArguments {
     /// Group number, 1 or higher. If omitted, shows the replicas of all groups.
     #[arg(requires_all = ["from", "to"])]
     group: Option<u16>,
@@ -40,15 +40,15 @@ pub struct MoveArguments {
     which: ClusterArguments,
 }
 
-pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
+pub(super) async fn run(arguments: MoveGroupArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if arguments.cancel {
-        change(&metadata, ClusterCommand::CancelMove).await?;
+        commit_cluster_command(&metadata, ClusterCommand::CancelMove).await?;
         println!("the move is cancelled, unless the new replica is already a voter");
         return Ok(());
     }
     if let Some(spread) = &arguments.spread {
-        change(
+        commit_cluster_command(
             &metadata,
             ClusterCommand::SpreadGroups {
                 is_enabled: spread == "on",
@@ -59,12 +59,12 @@ pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
     let status = metadata.status().await?;
     let (Some(group), Some(from), Some(to)) = (arguments.group, arguments.from, arguments.to)
     else {
-        show(&status, locations::fetch(&metadata).await?.as_ref());
+        print_groups(&status, locations::fetch(&metadata).await?.as_ref());
         return Ok(());
     };
     let group = MetaGroupId(group);
-    check(&status, group, from, to)?;
-    change(&metadata, ClusterCommand::MoveGroup { group, from, to }).await?;
+    check_move(&status, group, from, to)?;
+    commit_cluster_command(&metadata, ClusterCommand::MoveGroup { group, from, to }).await?;
     println!(
         "moving metadata group {} from replica {from} to replica {to}",
         group.0
@@ -77,11 +77,11 @@ pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
 }
 
 /// Rejects a move that could never finish.
-fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Result<()> {
+fn check_move(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Result<()> {
     if group.0 == 0 {
         bail!("group 0 runs on every replica and cannot be moved");
     }
-    let group_status = status.group(group).filter(|view| !view.voters.is_empty());
+    let group_status = status.group(group).filter(|entry| !entry.voters.is_empty());
     let group_status = group_status.with_context(|| {
         format!(
             "there is no metadata group {}; `tenfour admin move-group` lists the groups",
@@ -126,16 +126,16 @@ fn format_ids(replicas: &[u64]) -> String {
         .join(", ")
 }
 
-fn show(status: &MetadataStatus, locations: Option<&Locations>) {
-    let row = |view: &tenfour_metadata_client::GroupStatus| {
+fn print_groups(status: &MetadataStatus, locations: Option<&Locations>) {
+    let row = |group_status: &tenfour_metadata_client::GroupStatus| {
         let leader = status
-            .leader(view.group)
+            .leader(group_status.group)
             .map_or("NONE".to_owned(), |leader| leader.to_string());
         vec![
-            view.group.0.to_string(),
+            group_status.group.0.to_string(),
             leader,
-            format_ids(&view.voters),
-            format_ids(&view.learners),
+            format_ids(&group_status.voters),
+            format_ids(&group_status.learners),
         ]
     };
     let rows: Vec<_> = status.groups().map(row).collect();
@@ -186,7 +186,7 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
         let Some((group, to)) = next_move(&status, replica) else {
             return Ok(());
         };
-        change(
+        commit_cluster_command(
             metadata,
             ClusterCommand::MoveGroup {
                 group,
@@ -205,27 +205,32 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
 
 /// Returns the next group to move off `replica`, and its destination.
 fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
-    let groups: Vec<_> = status.groups().filter(|view| view.group.0 > 0).collect();
+    let groups: Vec<_> = status
+        .groups()
+        .filter(|group_status| group_status.group.0 > 0)
+        .collect();
     let hosted_count = |host: u64| {
         groups
             .iter()
-            .filter(|view| view.voters.contains(&host))
+            .filter(|group_status| group_status.voters.contains(&host))
             .count()
     };
-    let mut others: Vec<u64> = status
+    let mut candidates: Vec<u64> = status
         .replicas
         .iter()
         .map(|(_, info)| info.replica)
         .collect();
-    others.retain(|other| *other != replica);
-    others.sort_by_key(|other| (hosted_count(*other), *other));
+    candidates.retain(|other| *other != replica);
+    candidates.sort_by_key(|other| (hosted_count(*other), *other));
     groups
         .iter()
-        .filter(|view| view.voters.contains(&replica))
-        .find_map(|view| {
+        .filter(|group_status| group_status.voters.contains(&replica))
+        .find_map(|group_status| {
             Some((
-                view.group,
-                *others.iter().find(|other| !view.voters.contains(other))?,
+                group_status.group,
+                *candidates
+                    .iter()
+                    .find(|other| !group_status.voters.contains(other))?,
             ))
         })
 }
@@ -237,7 +242,7 @@ mod tests {
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn status(groups: &[&[u64]]) -> MetadataStatus {
-        let view = |(group, voters): (u16, &&[u64])| GroupStatus {
+        let group_status = |(group, voters): (u16, &&[u64])| GroupStatus {
             group: MetaGroupId(group),
             leader: Some(1),
             term: 1,
@@ -251,7 +256,7 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let groups: Vec<_> = (0..).zip(groups).map(view).collect();
+        let groups: Vec<_> = (0..).zip(groups).map(group_status).collect();
         let replica = |replica| {
             (
                 ([127, 0, 0, 1], 9).into(),
@@ -309,17 +314,17 @@ mod tests {
     #[test]
     fn impossible_moves_are_rejected() {
         let status = status(&[&[1, 2, 3], &[1, 2, 3]]);
-        let rejected = |group, from, to| {
-            check(&status, MetaGroupId(group), from, to)
+        let error_for = |group, from, to| {
+            check_move(&status, MetaGroupId(group), from, to)
                 .unwrap_err()
                 .to_string()
         };
-        assert!(check(&status, MetaGroupId(1), 1, 4).is_ok());
-        assert!(rejected(0, 1, 4).contains("on every replica"));
-        assert!(rejected(7, 1, 4).contains("no metadata group 7"));
-        assert!(rejected(1, 5, 4).contains("its replicas are 1, 2, 3"));
-        assert!(rejected(1, 1, 2).contains("already hosts metadata group 1"));
-        assert!(rejected(1, 1, 8).contains("there is no replica 8"));
-        assert!(rejected(1, 1, 9).contains("is not responding"));
+        assert!(check_move(&status, MetaGroupId(1), 1, 4).is_ok());
+        assert!(error_for(0, 1, 4).contains("on every replica"));
+        assert!(error_for(7, 1, 4).contains("no metadata group 7"));
+        assert!(error_for(1, 5, 4).contains("its replicas are 1, 2, 3"));
+        assert!(error_for(1, 1, 2).contains("already hosts metadata group 1"));
+        assert!(error_for(1, 1, 8).contains("there is no replica 8"));
+        assert!(error_for(1, 1, 9).contains("is not responding"));
     }
 }

@@ -124,7 +124,7 @@ pub(super) async fn run(command: QuotaCommand) -> Result<()> {
                 buckets: buckets.map_or(current.buckets, |limit| limit.0),
             };
             change_quota(&metadata, &subject, change).await?;
-            show(&metadata, Some(&subject)).await
+            print_quotas(&metadata, Some(&subject)).await
         }
         QuotaCommand::Remove {
             whose: subject,
@@ -134,7 +134,7 @@ pub(super) async fn run(command: QuotaCommand) -> Result<()> {
             change_quota(&metadata, &subject, |_| Quota::default()).await
         }
         QuotaCommand::Show { which: cluster } => {
-            show(&connect(&cluster.section()?).await?, None).await
+            print_quotas(&connect(&cluster.section()?).await?, None).await
         }
     }
 }
@@ -158,7 +158,7 @@ async fn change_bucket_quota(
     change: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
-    let id = find(&config, name)?.id;
+    let id = find_bucket(&config, name)?.id;
     let quota = change(Quota::from_settings(&config.settings_of(id)));
     if !quota.is_unlimited() {
         fetch_usage(metadata, &config, Some(name)).await?;
@@ -168,18 +168,18 @@ async fn change_bucket_quota(
         name: Quota::BUCKET_DOCUMENT.to_owned(),
         text,
     };
-    super::change(
+    super::commit_cluster_command(
         metadata,
         ClusterCommand::ChangeBucket { bucket: id, change },
     )
     .await?;
-    let distributed = metadata.allocate_quota(id, quota, None).await;
-    match distributed
+    let allocation = metadata.allocate_quota(id, quota, None).await;
+    match allocation
         .context("the quota is set, but not yet enforced everywhere; run the command again")?
     {
         QuotaCheck::Available(_) | QuotaCheck::Full(_) => Ok(()),
         QuotaCheck::NotCounted if quota.is_unlimited() => Ok(()),
-        QuotaCheck::NotCounted => bail!(NOT_COUNTED),
+        QuotaCheck::NotCounted => bail!(USAGE_NOT_COUNTED_MESSAGE),
     }
 }
 
@@ -190,11 +190,11 @@ async fn change_user_quota(
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let name = Quota::user_document(&owner_id(&config, access_key)?);
+        let document_name = Quota::user_document(&owner_id(&config, access_key)?);
         let current = config
             .identities
             .documents
-            .get(&name)
+            .get(&document_name)
             .map(|text| Quota::parse(text))
             .unwrap_or_default();
         let quota = change(current);
@@ -204,7 +204,10 @@ async fn change_user_quota(
         if quota == current {
             return Ok(());
         }
-        let documents = vec![(name, (!quota.is_unlimited()).then(|| quota.to_string()))];
+        let documents = vec![(
+            document_name,
+            (!quota.is_unlimited()).then(|| quota.to_string()),
+        )];
         let revision = config.identities.revision;
         let change = IdentityChange {
             revision,
@@ -236,14 +239,14 @@ fn owner_id(config: &Config, access_key: &str) -> Result<String> {
     })
 }
 
-fn find<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
+fn find_bucket<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
     config
         .buckets
         .get(name)
         .with_context(|| format!("no such bucket: {name}"))
 }
 
-const NOT_COUNTED: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
+const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
      minutes";
 
 /// Returns the usage of all buckets, or of `only`. Waits for a new cluster to finish its initial
@@ -251,19 +254,19 @@ const NOT_COUNTED: &str = "bucket usage is still being counted, which happens on
 async fn fetch_usage(
     metadata: &Metadata,
     config: &Arc<Config>,
-    only: Option<&BucketName>,
+    bucket: Option<&BucketName>,
 ) -> Result<Vec<BucketUsageReport>> {
-    let end = Instant::now() + USAGE_COUNT_TIMEOUT.scaled();
+    let deadline = Instant::now() + USAGE_COUNT_TIMEOUT.scaled();
     loop {
-        if let Some(report) = usage::fetch(metadata, config, only).await? {
+        if let Some(report) = usage::fetch(metadata, config, bucket).await? {
             return Ok(report);
         }
-        ensure!(Instant::now() < end, NOT_COUNTED);
+        ensure!(Instant::now() < deadline, USAGE_NOT_COUNTED_MESSAGE);
         sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
-fn used_of_limit(used: String, limit: Option<String>) -> String {
+fn format_usage(used: String, limit: Option<String>) -> String {
     format!("{used} of {}", limit.unwrap_or_else(|| "any".to_owned()))
 }
 
@@ -272,14 +275,14 @@ fn row(name: String, used: Usage, quota: Quota) -> Vec<String> {
     let number = |number: u64| number.to_string();
     vec![
         name,
-        used_of_limit(size(used.bytes), quota.bytes.map(size)),
-        used_of_limit(number(used.objects), quota.objects.map(number)),
+        format_usage(size(used.bytes), quota.bytes.map(size)),
+        format_usage(number(used.objects), quota.objects.map(number)),
     ]
 }
 
-async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()> {
+async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()> {
     let config = metadata.refresh_config().await?;
-    let all = fetch_usage(metadata, &config, None).await?;
+    let reports = fetch_usage(metadata, &config, None).await?;
     let owner = subject
         .and_then(|subject| subject.user.as_deref())
         .map(|key| owner_id(&config, key))
@@ -292,7 +295,7 @@ async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()>
         bucket,
         used,
         quota,
-    } in all.iter().filter(|report| !report.quota.is_unlimited())
+    } in reports.iter().filter(|report| !report.quota.is_unlimited())
     {
         if is_selected(Some(&bucket.name), None) {
             rows.push(
@@ -305,7 +308,7 @@ async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()>
         }
     }
     let mut by_owner: BTreeMap<&str, Vec<&BucketUsageReport>> = BTreeMap::new();
-    all.iter().for_each(|report| {
+    reports.iter().for_each(|report| {
         by_owner
             .entry(&report.bucket.owner)
             .or_default()
@@ -314,12 +317,12 @@ async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()>
     for (key, quota) in
         Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
     {
-        let owned = by_owner.remove(key).unwrap_or_default();
-        let used = owned
+        let owned_buckets = by_owner.remove(key).unwrap_or_default();
+        let used = owned_buckets
             .iter()
             .fold(Usage::default(), |sum, report| sum.plus(report.used));
-        let buckets = used_of_limit(
-            owned.len().to_string(),
+        let buckets = format_usage(
+            owned_buckets.len().to_string(),
             quota.buckets.map(|limit| limit.to_string()),
         );
         rows.push([row(format!("user {key}"), used, quota), vec![buckets]].concat());
@@ -336,7 +339,7 @@ pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     let config = metadata.refresh_config().await?;
     if let Some(name) = &arguments.bucket {
-        find(&config, name)?;
+        find_bucket(&config, name)?;
     }
     let size = |bytes: u64| {
         if arguments.exact {
@@ -384,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_is_a_number_or_none() {
+    fn limit_parses_number_or_none() {
         assert_eq!("10TiB".parse(), Ok(Limit(Some(ByteSize(10 << 40)))));
         assert_eq!("none".parse(), Ok(Limit::<ByteSize>(None)));
         assert_eq!("5".parse(), Ok(Limit(Some(5u64))));

@@ -1,6 +1,6 @@
 //! `tenfour admin rebalance`: controls how fast shards move when the cluster grows or shrinks.
 
-use super::change;
+use super::commit_cluster_command;
 use anyhow::{Result, bail};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
@@ -20,17 +20,17 @@ pub(super) async fn set_rate(
     else {
         bail!("unexpected response type from the metadata service");
     };
-    let before = if resume {
+    let base_rate = if resume {
         RebalanceRate::default()
     } else {
         current.pace
     };
     let rate = RebalanceRate {
-        slots: slots.or(before.slots),
-        bytes_per_second: bytes_per_second.or(before.bytes_per_second),
+        slots: slots.or(base_rate.slots),
+        bytes_per_second: bytes_per_second.or(base_rate.bytes_per_second),
     };
     if rate != current.pace {
-        change(metadata, ClusterCommand::SetRebalanceRate { rate }).await?;
+        commit_cluster_command(metadata, ClusterCommand::SetRebalanceRate { rate }).await?;
     }
     let map = metadata.refresh_map().await?;
     let slots = match rate.slots {

@@ -83,7 +83,7 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 .replica_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            join(&metadata, &status, new, address).await?;
+            add_learner(&metadata, &status, new, address).await?;
             change_voters(&metadata, Some(new), None).await?;
             println!("replica {new} is now a voter\n{CONFIGURATION_NOTE}");
         }
@@ -97,11 +97,11 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
             if !is_member(&status, old) && !voters.contains(&new) {
                 bail!("{}", unknown_replica_message(old, &voters));
             }
-            let others = voters.iter().copied().filter(|voter| *voter != old);
-            let changed: BTreeSet<u64> = others.chain([new]).collect();
+            let remaining_voters = voters.iter().copied().filter(|voter| *voter != old);
+            let new_voters: BTreeSet<u64> = remaining_voters.chain([new]).collect();
             // Compare tolerances and not counts: an interrupted change leaves both replicas voting,
             // so there is one extra voter.
-            if new == old || tolerated_losses(changed.len()) < tolerated_losses(voters.len()) {
+            if new == old || tolerated_losses(new_voters.len()) < tolerated_losses(voters.len()) {
                 bail!(
                     "replica {new} at {address} is already a voter; give the address of a new \
                      replica"
@@ -130,22 +130,22 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                     metadata.status().await?
                 }
             };
-            let (before, after) = (
+            let (tolerance_before, tolerance_after) = (
                 status.tolerated_failures(),
                 tolerance_without(&status, replica),
             );
-            if after.is_none() {
+            if tolerance_after.is_none() {
                 bail!(
                     "without replica {replica} there is no majority; start the other replicas first"
                 );
             }
-            if after < before && !force {
+            if tolerance_after < tolerance_before && !force {
                 bail!(
                     "without replica {replica} the metadata would survive the loss of {} \
                      replicas, instead of {} now; add a replica first, use `replace`, or pass \
                      --force",
-                    after.unwrap_or(0),
-                    before.unwrap_or(0)
+                    tolerance_after.unwrap_or(0),
+                    tolerance_before.unwrap_or(0)
                 );
             }
             change_voters(&metadata, None, Some(replica)).await?;
@@ -162,34 +162,38 @@ const CONFIGURATION_NOTE: &str = "all processes learn of the change within a min
      files; where they cannot write there, update `metadata` in the file before restarting them";
 
 /// Adds a replica as a learner, and waits for it to catch up.
-async fn join(
+async fn add_learner(
     metadata: &Metadata,
     status: &MetadataStatus,
-    new: u64,
+    replica: u64,
     address: HostPort,
 ) -> Result<()> {
-    check_no_other_learner(metadata, status, new)?;
-    println!("replica {new} is catching up");
+    check_no_other_learner(metadata, status, replica)?;
+    println!("replica {replica} is catching up");
     metadata
-        .add_replica(new, address)
+        .add_replica(replica, address)
         .await
         .map_err(|error| with_retry_hint(&error))
 }
 
-async fn change_voters(metadata: &Metadata, joins: Option<u64>, leaves: Option<u64>) -> Result<()> {
+async fn change_voters(
+    metadata: &Metadata,
+    to_add: Option<u64>,
+    to_remove: Option<u64>,
+) -> Result<()> {
     metadata
-        .change_voters(joins, leaves)
+        .change_voters(to_add, to_remove)
         .await
         .map_err(|error| with_retry_hint(&error))
 }
 
 fn with_retry_hint(error: &MetadataError) -> anyhow::Error {
-    let help = if error.is_retryable() {
+    let hint = if error.is_retryable() {
         "; nothing was lost, run the same command again"
     } else {
         ""
     };
-    anyhow::anyhow!("{error}{help}")
+    anyhow::anyhow!("{error}{hint}")
 }
 
 fn no_replica_message(address: &HostPort) -> String {
@@ -251,15 +255,15 @@ fn tolerated_losses(voters: usize) -> usize {
 /// Returns how many further failures are tolerated once `replica` no longer votes, or `None` if the
 /// remaining voters have no live majority.
 fn tolerance_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
-    let mut changed = status.clone();
-    for group in changed
+    let mut status_after = status.clone();
+    for group in status_after
         .replicas
         .iter_mut()
         .flat_map(|(_, replica)| &mut replica.groups)
     {
         group.voters.retain(|voter| *voter != replica);
     }
-    changed.tolerated_failures()
+    status_after.tolerated_failures()
 }
 
 #[cfg(test)]

@@ -36,8 +36,8 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
         println!("scrub started on all nodes; `tenfour status` shows the progress");
         return Ok(());
     }
-    let read = wait_for_scrub(&metadata, scrub_id).await?;
-    let after = wait_for_repair(&metadata, read).await?;
+    let scrubbed = wait_for_scrub(&metadata, scrub_id).await?;
+    let after = wait_for_repair(&metadata, scrubbed).await?;
     let (bad, intact) = (
         bad_shards(&after).saturating_sub(bad_shards(&before)),
         after.whole.saturating_sub(before.whole),
@@ -55,9 +55,9 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     }
     match after.left {
         0 => Ok(()),
-        left => {
+        unrepaired => {
             bail!(
-                "{left} bad shards have not been repaired yet; see `tenfour status` and the \
+                "{unrepaired} bad shards have not been repaired yet; see `tenfour status` and the \
                  nodes' logs"
             )
         }
@@ -76,25 +76,26 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
                 .get(node)
                 .is_some_and(|progress| progress.fulfilled >= scrub_id)
         };
-        let up = status
+        let up_nodes = status
             .map
             .nodes
             .iter()
             .filter(|(_, node)| node.state == NodeState::Up)
             .map(|(id, _)| id);
-        let (done, left): (Vec<NodeId>, Vec<NodeId>) = up.copied().partition(is_done);
-        let all = sum(&status);
-        if left.is_empty() {
+        let (finished_nodes, pending_nodes): (Vec<NodeId>, Vec<NodeId>) =
+            up_nodes.copied().partition(is_done);
+        let totals = sum(&status);
+        if pending_nodes.is_empty() {
             bar.finish_and_clear();
-            return Ok(all);
+            return Ok(totals);
         }
-        bar.set_length(all.bytes_to_read);
-        bar.set_position(all.bytes_read);
+        bar.set_length(totals.bytes_to_read);
+        bar.set_position(totals.bytes_read);
         bar.set_message(format!(
             "{} nodes done, {} remaining, {} bad shards",
-            done.len(),
-            left.len(),
-            all.left
+            finished_nodes.len(),
+            pending_nodes.len(),
+            totals.left
         ));
         sleep(POLL_INTERVAL).await;
     }
@@ -105,14 +106,14 @@ async fn wait_for_repair(
     metadata: &Metadata,
     mut progress: ScrubProgress,
 ) -> Result<ScrubProgress> {
-    let mut since = Instant::now();
-    while progress.left > 0 && since.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {
+    let mut last_progress_at = Instant::now();
+    while progress.left > 0 && last_progress_at.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {
         sleep(POLL_INTERVAL).await;
-        let now = sum(&cluster_status(metadata).await?);
-        if now.left < progress.left {
-            since = Instant::now();
+        let current = sum(&cluster_status(metadata).await?);
+        if current.left < progress.left {
+            last_progress_at = Instant::now();
         }
-        progress = now;
+        progress = current;
     }
     Ok(progress)
 }
@@ -129,9 +130,9 @@ fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
 fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {
     let increase = |field: fn(&ScrubProgress) -> u64| field(after).saturating_sub(field(before));
     let (damaged, unreadable, missing) = (
-        increase(|all| all.damaged),
-        increase(|all| all.unreadable),
-        increase(|all| all.missing),
+        increase(|totals| totals.damaged),
+        increase(|totals| totals.unreadable),
+        increase(|totals| totals.missing),
     );
     format!(
         "{damaged} damaged, {unreadable} unreadable, {missing} missing; {} still to be repaired",

@@ -1,6 +1,6 @@
 //! `tenfour admin split-group`: splits a metadata group in two, online.
 
-use super::change;
+use super::commit_cluster_command;
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour admin split-group`.
 #[derive(clap::Args, Clone, Debug)]
-pub struct SplitArguments {
+pub struct SplitGroupArguments {
     /// Group number, 1 or higher. If omitted, lists the groups.
     group: Option<u16>,
     /// Start the split. Without this flag, only describes what would happen.
@@ -36,15 +36,15 @@ pub struct SplitArguments {
     which: ClusterArguments,
 }
 
-pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
+pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if arguments.cancel {
-        change(&metadata, ClusterCommand::CancelSplit).await?;
+        commit_cluster_command(&metadata, ClusterCommand::CancelSplit).await?;
         println!("the split is cancelled");
         return Ok(());
     }
     if let Some(above) = arguments.above {
-        change(
+        commit_cluster_command(
             &metadata,
             ClusterCommand::LimitGroups {
                 objects: Some(above),
@@ -57,7 +57,7 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
         objects(&metadata).await?,
     );
     let Some(group) = arguments.group.map(MetaGroupId) else {
-        show(&metadata, &splits, &objects);
+        print_groups(&metadata, &splits, &objects);
         return Ok(());
     };
     if !metadata.index_groups().contains(&group) {
@@ -97,7 +97,7 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
     }
 }
 
-fn show(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u64>) {
+fn print_groups(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u64>) {
     let config = metadata.config();
     let row = |group: &MetaGroupId| {
         let slots = config.slots.iter().filter(|slot| *slot == group).count();
@@ -118,10 +118,10 @@ fn show(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u6
 /// Waits until no split is in progress.
 async fn wait_for_split(metadata: &Metadata) -> Result<()> {
     let mut last_reported = String::new();
-    while let Some(now) = to_text(&splitting::fetch(metadata).await?) {
-        if now != last_reported {
-            eprintln!("{now}");
-            last_reported = now;
+    while let Some(progress) = to_text(&splitting::fetch(metadata).await?) {
+        if progress != last_reported {
+            eprintln!("{progress}");
+            last_reported = progress;
         }
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }

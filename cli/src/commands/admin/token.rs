@@ -5,12 +5,12 @@ use anyhow::{Context, Result, bail};
 use std::time::Duration;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::joining::tokens::{self, ROLES, Token};
-use tenfour_daemon::joining::{Documents, update};
+use tenfour_daemon::joining::{DocumentUpdates, update};
 use tenfour_daemon::table;
 use tenfour_metadata_client::JoinToken;
 use tenfour_report::units::{Period, age, format_elapsed, now_ms};
 
-const LIFETIME_DEFAULT: Period = Period(Duration::from_hours(1));
+const DEFAULT_LIFETIME: Period = Period(Duration::from_hours(1));
 /// Length of a token id in hexadecimal digits.
 const ID_DIGITS: usize = 16;
 
@@ -21,7 +21,7 @@ pub enum TokenCommand {
     /// cluster key.
     Create {
         /// How long the token is valid.
-        #[arg(long = "for", value_name = "TIME", default_value_t = LIFETIME_DEFAULT)]
+        #[arg(long = "for", value_name = "TIME", default_value_t = DEFAULT_LIFETIME)]
         lasts: Period,
         /// Roles that machines joining with the token may run. Only those that run gateways receive
         /// the master key.
@@ -54,25 +54,29 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
     let section = cluster.section()?;
     let metadata = connect(&section).await?;
     match command {
-        TokenCommand::Create { lasts, roles, .. } => {
+        TokenCommand::Create {
+            lasts: lifetime,
+            roles,
+            ..
+        } => {
             let (token, now) = (
                 JoinToken::new(&section.cluster_key()?, rand::random()),
                 now_ms(),
             );
-            let until_ms = now.saturating_add(lasts.0.as_millis() as u64);
+            let until_ms = now.saturating_add(lifetime.0.as_millis() as u64);
             let created = Token {
                 created_ms: now,
                 until_ms,
                 roles,
             };
             update(&metadata, |config| {
-                let expired = tokens::all(config)
+                let expired = tokens::list(config)
                     .into_iter()
-                    .filter(|(_, known)| known.until_ms <= now);
+                    .filter(|(_, stored_token)| stored_token.until_ms <= now);
                 let removals = expired.map(|(id, _)| tokens::document(id, None));
                 removals
                     .chain([tokens::document(token.id(), Some(&created))])
-                    .collect::<Result<Documents>>()
+                    .collect::<Result<DocumentUpdates>>()
             })
             .await?;
             println!("{}", token.reveal());
@@ -82,23 +86,30 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 .map(ToString::to_string)
                 .unwrap_or_default();
             eprintln!(
-                "the token is valid for {lasts}; on the new machine, run: tenfour join {address} \
+                "the token is valid for {lifetime}; on the new machine, run: tenfour join {address} \
                  --token …"
             );
         }
         TokenCommand::List { .. } => {
             let row = |(id, token): (u64, Token)| {
-                let left = match token.until_ms.checked_sub(now_ms()) {
-                    Some(left) if left > 0 => format!("in {}", format_elapsed(left / 1000)),
+                let remaining = match token.until_ms.checked_sub(now_ms()) {
+                    Some(remaining) if remaining > 0 => {
+                        format!("in {}", format_elapsed(remaining / 1000))
+                    }
                     _ => "expired".to_owned(),
                 };
                 let created = format!("{} ago", age(token.created_ms));
-                vec![format!("{id:016x}"), created, left, token.roles.join(" ")]
+                vec![
+                    format!("{id:016x}"),
+                    created,
+                    remaining,
+                    token.roles.join(" "),
+                ]
             };
-            let all = tokens::all(&*metadata.refresh_config().await?);
+            let all_tokens = tokens::list(&*metadata.refresh_config().await?);
             table::print(
                 &["token", "made", "expires", "for"],
-                &all.into_iter().map(row).collect::<Vec<_>>(),
+                &all_tokens.into_iter().map(row).collect::<Vec<_>>(),
             );
         }
         TokenCommand::Revoke { token, .. } => {
@@ -109,7 +120,7 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 "a token id must be 16 hexadecimal digits; see `tenfour admin token list`",
             )?;
             update(&metadata, |config| {
-                if !tokens::all(config).contains_key(&id) {
+                if !tokens::list(config).contains_key(&id) {
                     bail!("there is no token {id:016x}: it was revoked, or has expired");
                 }
                 Ok(vec![tokens::document(id, None)?])

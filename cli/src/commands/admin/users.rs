@@ -1,6 +1,6 @@
 //! `tenfour admin user`: manages users and their access keys.
 
-use super::change;
+use super::commit_cluster_command;
 use anyhow::{Context, Result, bail};
 use futures::StreamExt as _;
 use futures::future::join_all;
@@ -155,12 +155,12 @@ async fn add(
         root: false,
     };
     let metadata = connect(&cluster.section()?).await?;
-    submit(&metadata, |config| {
+    commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
         // If a user with this name exists, persist it, so that policies with that name keep
         // referring to it.
-        let same_name = directory(config).persist_user(&user.display_name);
-        let documents = same_name
+        let persist_changes = directory(config).persist_user(&user.display_name);
+        let documents = persist_changes
             .map(|changes| changes.documents)
             .unwrap_or_default();
         Ok(IdentityChange {
@@ -176,7 +176,7 @@ async fn add(
 
 fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result<()> {
     let (name, access_key) = (&user.display_name, &user.access_key);
-    if let Some(known) = config
+    if let Some(existing) = config
         .users
         .values()
         .find(|user| !has_explicit_key && user.display_name == *name)
@@ -186,7 +186,7 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
              rotate-secret {0}` to give it a new secret key. To create a separate user with the \
              same name and its own buckets, specify an access key: `tenfour admin user add {name} \
              --access-key KEY`",
-            known.access_key
+            existing.access_key
         );
     }
     if directory(config)
@@ -209,7 +209,7 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
 
 /// Builds a change from the current configuration and commits it. At levels that support IAM, the
 /// commit is conditional on the identities' revision, and the change is rebuilt after a conflict.
-async fn submit(
+async fn commit_identity_change(
     metadata: &Metadata,
     build_change: impl Fn(&Config) -> Result<IdentityChange>,
 ) -> Result<()> {
@@ -223,14 +223,15 @@ async fn submit(
             change: identity_change.clone(),
         };
         if metadata.refresh_level().await?.level < CLUSTER_COMMANDS.level_of(&batch_command) {
-            let put = identity_change
+            let put_commands = identity_change
                 .put_users
                 .into_iter()
                 .map(|user| ClusterCommand::PutUser { user });
-            let removed = identity_change.removed_users.into_iter();
-            let removed = removed.map(|access_key| ClusterCommand::RemoveUser { access_key });
-            for command in put.chain(removed) {
-                change(metadata, command).await?;
+            let remove_commands = identity_change.removed_users.into_iter();
+            let remove_commands =
+                remove_commands.map(|access_key| ClusterCommand::RemoveUser { access_key });
+            for command in put_commands.chain(remove_commands) {
+                commit_cluster_command(metadata, command).await?;
             }
             return Ok(());
         }
@@ -246,36 +247,36 @@ async fn submit(
 async fn list(cluster: &ClusterArguments) -> Result<()> {
     let metadata = connect(&cluster.section()?).await?;
     let config = metadata.refresh_config().await?;
-    let used = last_uses(&metadata, &config).await;
-    let owned = |key: &str| config.buckets_of(key).len().to_string();
+    let last_used = fetch_last_uses(&metadata, &config).await;
+    let bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
     let directory = directory(&config);
     let row = |user: &User| {
-        let holder = directory.holder_of(&user.access_key);
-        let state = match holder {
-            Some(holder) if holder.has_retired(&user.access_key) => "deleted",
+        let key_owner = directory.user_for_key(&user.access_key);
+        let state = match key_owner {
+            Some(key_owner) if key_owner.is_retired_key(&user.access_key) => "deleted",
             _ if user.enabled => "enabled",
             _ => "disabled",
         };
-        let kind = match holder {
+        let kind = match key_owner {
             _ if user.root => "root",
-            Some(holder) if holder.owner.is_none() => "IAM",
+            Some(key_owner) if key_owner.owner.is_none() => "IAM",
             _ => "owner",
         };
-        let used = used.get(&user.access_key).map_or("-", String::as_str);
+        let last_used = last_used.get(&user.access_key).map_or("-", String::as_str);
         let cells = [
             &user.display_name,
             &user.access_key,
             state,
-            &owned(&user.access_key),
+            &bucket_count(&user.access_key),
             kind,
-            used,
+            last_used,
         ];
         cells.map(str::to_owned).to_vec()
     };
     // IAM users may have no access key yet.
     let without_keys = directory
         .users()
-        .filter(|user| user.owner.is_none() && directory.keys_of(user).next().is_none());
+        .filter(|user| user.owner.is_none() && directory.user_keys(user).next().is_none());
     let without_keys = without_keys.map(|user| {
         [user.entity.name.as_str(), "-", "-", "0", "IAM", "-"]
             .map(str::to_owned)
@@ -298,7 +299,7 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
 
 /// Returns the time of last use of each access key. Omits unused keys, and those whose index group
 /// does not respond.
-async fn last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
+async fn fetch_last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut groups: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config
         .users
@@ -306,19 +307,19 @@ async fn last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, Str
         .filter_map(|access_key| ObjectKey::new(access_key).ok())
     {
         groups
-            .entry(metadata.group_of(key_usage::BUCKET, &key))
+            .entry(metadata.group_of(key_usage::USAGE_BUCKET, &key))
             .or_default()
             .push(key);
     }
     let queries = groups
         .into_iter()
-        .map(|(group, keys)| last_uses_in(metadata, group, keys));
+        .map(|(group, keys)| fetch_last_uses_in_group(metadata, group, keys));
     join_all(queries).await.into_iter().flatten().collect()
 }
 
 /// Queries one index group. Stops at the first error, since each query to a leaderless group takes
 /// long to time out.
-async fn last_uses_in(
+async fn fetch_last_uses_in_group(
     metadata: &Metadata,
     group: MetaGroupId,
     keys: Vec<ObjectKey>,
@@ -332,27 +333,27 @@ async fn last_uses_in(
             .map(query_last_use)
             .buffered(QUERY_CONCURRENCY)
     );
-    let mut found = Vec::new();
-    while let Some(Ok((key, used))) = responses.next().await {
-        if let Some(used) = used {
+    let mut last_uses = Vec::new();
+    while let Some(Ok((key, last_use))) = responses.next().await {
+        if let Some(last_use) = last_use {
             // Truncate to minutes: the time is only accurate to 15 minutes.
-            let date = iso_date(used.at_ms / 60_000 * 60_000).replace(":00.000Z", "Z");
-            found.push((key.as_str().to_owned(), date));
+            let date = iso_date(last_use.used_at_ms / 60_000 * 60_000).replace(":00.000Z", "Z");
+            last_uses.push((key.as_str().to_owned(), date));
         }
     }
-    found
+    last_uses
 }
 
 /// Removes a user with all its access keys and IAM state.
 async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
     let metadata = connect(&cluster.section()?).await?;
-    submit(&metadata, |config| {
-        if find(config, access_key)?.root {
+    commit_identity_change(&metadata, |config| {
+        if find_user(config, access_key)?.root {
             bail!("the root user cannot be removed");
         }
         let directory = directory(config);
-        let holder = directory
-            .holder_of(access_key)
+        let key_owner = directory
+            .user_for_key(access_key)
             .map(|user| user.entity.name.as_str());
         // The lookup by name ignores case, so it may find a different user.
         let belongs_to_user = |name: &&str| {
@@ -360,7 +361,7 @@ async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
                 .user(name)
                 .is_ok_and(|user| user.key_records().any(|key| key == access_key))
         };
-        let Some(name) = holder.filter(belongs_to_user) else {
+        let Some(name) = key_owner.filter(belongs_to_user) else {
             let removed_users = vec![access_key.to_owned()];
             return Ok(IdentityChange {
                 removed_users,
@@ -386,10 +387,10 @@ async fn rotate_secret(
     let secret_key = secret.or_generated();
     check_secret_key(&secret_key)?;
     let metadata = connect(&cluster.section()?).await?;
-    submit(&metadata, |config| {
-        let before = find(config, access_key)?;
-        reject_retired(config, access_key)?;
-        if before.secret_key == secret_key {
+    commit_identity_change(&metadata, |config| {
+        let existing = find_user(config, access_key)?;
+        reject_deleted_key(config, access_key)?;
+        if existing.secret_key == secret_key {
             bail!(
                 "{access_key} already has this secret key: specify a different one, or omit it to \
                  generate one"
@@ -397,7 +398,7 @@ async fn rotate_secret(
         }
         let user = User {
             secret_key: secret_key.clone(),
-            ..before.clone()
+            ..existing.clone()
         };
         Ok(IdentityChange {
             put_users: vec![user],
@@ -407,12 +408,13 @@ async fn rotate_secret(
     .await?;
     let user = User {
         secret_key,
-        ..find(&*metadata.refresh_config().await?, access_key)?.clone()
+        ..find_user(&*metadata.refresh_config().await?, access_key)?.clone()
     };
     // Save before printing, since the reader may close the pipe early.
-    let saved = save_root_credentials(cluster, &user);
+    let save_result = save_root_credentials(cluster, &user);
     print_keys(&user);
-    saved.context("the secret key was changed, but saving it in the cluster's directory failed")
+    save_result
+        .context("the secret key was changed, but saving it in the cluster's directory failed")
 }
 
 /// Updates the root credentials file of a `tenfour up` cluster, if it holds this user's keys.
@@ -442,21 +444,21 @@ fn print_keys(user: &User) {
 /// others may have been deactivated deliberately.
 async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
     let metadata = connect(&cluster.section()?).await?;
-    submit(&metadata, |config| {
-        if find(config, access_key)?.root && !enabled {
+    commit_identity_change(&metadata, |config| {
+        if find_user(config, access_key)?.root && !enabled {
             bail!(
                 "the root user cannot be disabled; `tenfour admin user rotate-secret` revokes its \
                  secret key"
             );
         }
         if enabled {
-            reject_retired(config, access_key)?;
+            reject_deleted_key(config, access_key)?;
         }
         let directory = directory(config);
-        let holder = directory.holder_of(access_key).filter(|_| !enabled);
+        let key_owner = directory.user_for_key(access_key).filter(|_| !enabled);
         let is_affected = |user: &&User| {
             user.access_key == access_key
-                || holder.is_some_and(|holder| holder.keys.contains_key(&user.access_key))
+                || key_owner.is_some_and(|key_owner| key_owner.keys.contains_key(&user.access_key))
         };
         let users = config.users.values().filter(is_affected).cloned();
         let put_users = users.map(|user| User { enabled, ..user }).collect();
@@ -468,10 +470,10 @@ async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool
     .await
 }
 
-fn reject_retired(config: &Config, access_key: &str) -> Result<()> {
+fn reject_deleted_key(config: &Config, access_key: &str) -> Result<()> {
     if let Some(user) = directory(config)
-        .holder_of(access_key)
-        .filter(|user| user.has_retired(access_key))
+        .user_for_key(access_key)
+        .filter(|user| user.is_retired_key(access_key))
     {
         bail!(
             "the access key {access_key} was deleted and only identifies its user; create a new \
@@ -482,7 +484,7 @@ fn reject_retired(config: &Config, access_key: &str) -> Result<()> {
     Ok(())
 }
 
-fn find<'a>(config: &'a Config, access_key: &str) -> Result<&'a User> {
+fn find_user<'a>(config: &'a Config, access_key: &str) -> Result<&'a User> {
     config
         .users
         .get(access_key)

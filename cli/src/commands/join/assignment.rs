@@ -66,7 +66,7 @@ impl UsedIds {
     fn is_active(&self, host: &Host) -> bool {
         let mut roles = host.roles();
         let has_replica = host
-            .replica()
+            .replica_id()
             .is_some_and(|replica| self.replicas.contains_key(&replica));
         has_replica || roles.any(|role| role == "node") && self.nodes.contains(&host.id)
     }
@@ -93,31 +93,35 @@ pub fn assign(
     used: &UsedIds,
     options: &JoinOptions,
 ) -> Result<HostAssignment> {
-    let mut joined = hosts(config);
-    joined.retain(|id, _| !used.is_removed(*id));
-    reject_duplicate_name(&joined, used, options)?;
-    let listed: BTreeSet<u32> = SharedConfig::read(parse_table(base)?)
-        .map_or_else(|_| BTreeSet::new(), |shared| shared.ids().collect());
-    joined.retain(|id, _| !listed.contains(id));
+    let mut joined_hosts = hosts(config);
+    joined_hosts.retain(|id, _| !used.is_removed(*id));
+    reject_duplicate_name(&joined_hosts, used, options)?;
+    let listed_ids: BTreeSet<u32> = SharedConfig::read(parse_table(base)?).map_or_else(
+        |_| BTreeSet::new(),
+        |shared_config| shared_config.host_ids().collect(),
+    );
+    joined_hosts.retain(|id, _| !listed_ids.contains(id));
     // An interrupted join resumes with the same id.
-    let resumed_id = joined
+    let resumed_id = joined_hosts
         .iter()
         .find(|(id, section)| !used.contains(**id) && has_name(section, &options.name));
     let resumed_id = resumed_id.map(|(id, _)| *id);
-    resumed_id.iter().for_each(|id| drop(joined.remove(id)));
-    let text = joined
+    resumed_id
+        .iter()
+        .for_each(|id| drop(joined_hosts.remove(id)));
+    let text = joined_hosts
         .values()
         .fold(base.trim_end().to_owned() + "\n", |text, section| {
             text + section
         });
-    let shared = SharedConfig::read(parse_table(&text)?)?;
+    let shared_config = SharedConfig::read(parse_table(&text)?)?;
     let replaced = options
         .replaces
         .as_ref()
-        .map(|name| find_replaced(&shared, used, name))
+        .map(|name| find_replaced(&shared_config, used, name))
         .transpose()?;
 
-    let listed_host = shared.host(&options.name).ok();
+    let listed_host = shared_config.host(&options.name).ok();
     if let Some(host) = listed_host.filter(|host| {
         replaced
             .as_ref()
@@ -153,19 +157,19 @@ pub fn assign(
             section: None,
         });
     }
-    let ids: BTreeSet<u32> = shared.ids().collect();
-    let last = ids
+    let ids: BTreeSet<u32> = shared_config.host_ids().collect();
+    let max_id = ids
         .iter()
         .chain(&used.nodes)
         .filter(|id| **id < HOST_ID_LIMIT)
         .max()
         .copied()
         .unwrap_or(0);
-    let free = (last + 1..HOST_ID_LIMIT)
-        .chain(1..=last)
+    let free_id = (max_id + 1..HOST_ID_LIMIT)
+        .chain(1..=max_id)
         .find(|id| !ids.contains(id) && !used.contains(*id));
     let id = resumed_id
-        .or(free)
+        .or(free_id)
         .context("the cluster already has the maximum of 999 hosts")?;
     let section = section(id, options, replaced.as_ref());
     Ok(HostAssignment {
@@ -178,13 +182,13 @@ pub fn assign(
 /// Rejects a name that another joining machine already has. Both would get the same host id, and
 /// thus the same disk ids.
 fn reject_duplicate_name(
-    joined: &BTreeMap<u32, String>,
+    joined_hosts: &BTreeMap<u32, String>,
     used: &UsedIds,
     options: &JoinOptions,
 ) -> Result<()> {
-    let is_new =
+    let is_pending_with_same_name =
         |(id, section): &(&u32, &String)| !used.contains(**id) && has_name(section, &options.name);
-    let Some((id, section)) = joined.iter().find(is_new) else {
+    let Some((id, section)) = joined_hosts.iter().find(is_pending_with_same_name) else {
         return Ok(());
     };
     match host_option(section, "address") {
@@ -217,22 +221,22 @@ fn has_name(section: &str, name: &str) -> bool {
     host_option(section, "name").is_some_and(|own_name| own_name.eq_ignore_ascii_case(name))
 }
 
-fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<ReplacedHost> {
+fn find_replaced(shared_config: &SharedConfig, used: &UsedIds, name: &str) -> Result<ReplacedHost> {
     let matches =
         |host: &&Host| host.id.to_string() == name || host.name.eq_ignore_ascii_case(name);
-    let Some(host) = shared.hosts.iter().find(matches) else {
+    let Some(host) = shared_config.hosts.iter().find(matches) else {
         let replica = name
             .parse::<u64>()
             .ok()
             .filter(|replica| used.replicas.contains_key(replica));
         if replica.is_none() {
-            let known = used
+            let known_replicas = used
                 .replicas
                 .iter()
                 .map(|(id, address)| format!("{id} at {address}"));
             bail!(
                 "--replace {name}: no such host, and no metadata replica with that id ({})",
-                known.collect::<Vec<_>>().join(", ")
+                known_replicas.collect::<Vec<_>>().join(", ")
             );
         }
         return Ok(ReplacedHost {
@@ -241,14 +245,14 @@ fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<Re
             is_renumbered: true,
         });
     };
-    let address = shared.replica(host);
-    let at_address = used
+    let address = shared_config.replica_address(host);
+    let replica_at_address = used
         .replicas
         .iter()
         .find(|(_, replica_address)| replica_address.to_string().eq_ignore_ascii_case(&address));
-    let configured_replica = host.replica();
+    let configured_replica = host.replica_id();
     let replica = configured_replica
-        .map(|configured_replica| at_address.map_or(configured_replica, |(id, _)| *id));
+        .map(|configured_replica| replica_at_address.map_or(configured_replica, |(id, _)| *id));
     Ok(ReplacedHost {
         host: Some(host.id),
         replica,
@@ -258,11 +262,14 @@ fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<Re
 
 /// Builds the `[[host]]` section for `cluster.toml`.
 fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> String {
-    let quoted = |text: &str| Value::String(text.to_owned()).to_string();
-    let mut text = format!("\n[[host]]\nname = {}\nid = {id}\n", quoted(&options.name));
-    text += &format!("address = {}\n", quoted(&options.address));
+    let toml_string = |text: &str| Value::String(text.to_owned()).to_string();
+    let mut text = format!(
+        "\n[[host]]\nname = {}\nid = {id}\n",
+        toml_string(&options.name)
+    );
+    text += &format!("address = {}\n", toml_string(&options.address));
     if let Some(rack) = &options.rack {
-        text += &format!("rack = {}\n", quoted(rack));
+        text += &format!("rack = {}\n", toml_string(rack));
     }
     if let Some(host) = replaced.and_then(|replaced| replaced.host) {
         text += &format!("replaces = {host}\n");
@@ -281,7 +288,7 @@ fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> S
         let disks = options
             .disks
             .iter()
-            .map(|dir| quoted(dir))
+            .map(|dir| toml_string(dir))
             .collect::<Vec<_>>()
             .join(", ");
         let disks = (!disks.is_empty()).then(|| format!("disks = [{disks}]"));
@@ -362,19 +369,19 @@ mod tests {
         .unwrap();
         assert_eq!(first.id, 5, "id 4 is taken by a leftover disk");
         let config = config_with(&[&first]);
-        let again = assign(BASE, &config, &used(), &options("new-a", &["node"], None)).unwrap();
-        assert_eq!((again.id, &again.text), (5, &first.text));
+        let rejoined = assign(BASE, &config, &used(), &options("new-a", &["node"], None)).unwrap();
+        assert_eq!((rejoined.id, &rejoined.text), (5, &first.text));
         let second = assign(BASE, &config, &used(), &options("new-b", &["node"], None)).unwrap();
-        let shared = SharedConfig::read(second.text.parse().unwrap()).unwrap();
-        let names: Vec<_> = shared
+        let shared_config = SharedConfig::read(second.text.parse().unwrap()).unwrap();
+        let names: Vec<_> = shared_config
             .hosts
             .iter()
             .skip(3)
             .map(|host| (host.id, &*host.name))
             .collect();
         assert_eq!(names, [(5, "new-a"), (6, "new-b")]);
-        let node: NodeFile = shared
-            .process_config(&shared.hosts[4], "node")
+        let node: NodeFile = shared_config
+            .process_config(&shared_config.hosts[4], "node")
             .unwrap()
             .try_into()
             .unwrap();
@@ -382,35 +389,37 @@ mod tests {
             (node.listen[0].as_str(), node.targets[1].id),
             ("10.0.0.9:9201", 6002)
         );
-        let elsewhere = JoinOptions {
+        let other_address = JoinOptions {
             address: "10.0.0.8".to_owned(),
             ..options("new-b", &["node"], None)
         };
-        let duplicate =
-            assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
+        let duplicate = assign(
+            BASE,
+            &config_with(&[&first, &second]),
+            &used(),
+            &other_address,
+        )
+        .unwrap_err();
         assert!(
             duplicate.to_string().contains("pass --address 10.0.0.9"),
             "{duplicate}"
         );
-        let known = assign(
+        let third = assign(
             &second.text,
             &config,
             &used(),
             &options("new-c", &["node"], None),
         )
         .unwrap();
-        assert_eq!(known.id, 7, "the file already lists all earlier hosts");
+        assert_eq!(third.id, 7, "the file already lists all earlier hosts");
     }
 
     #[test]
     fn replacement_may_reuse_host_name() {
         let (config, roles) = (Config::default(), ["meta"]);
-        let rejected =
+        let error =
             assign(BASE, &config, &used(), &options("storage-2", &roles, None)).unwrap_err();
-        assert!(
-            rejected.to_string().contains("pass --replace 2"),
-            "{rejected}"
-        );
+        assert!(error.to_string().contains("pass --replace 2"), "{error}");
         for (name, replaced) in [("storage-2", "2"), ("other", "storage-2")] {
             let assignment = assign(
                 BASE,
@@ -419,51 +428,64 @@ mod tests {
                 &options(name, &roles, Some(replaced)),
             )
             .unwrap();
-            let shared = SharedConfig::read(assignment.text.parse().unwrap()).unwrap();
-            let part = shared
-                .process_config(shared.host(name).unwrap(), "meta")
+            let shared_config = SharedConfig::read(assignment.text.parse().unwrap()).unwrap();
+            let process_config = shared_config
+                .process_config(shared_config.host(name).unwrap(), "meta")
                 .unwrap();
-            let replica: MetaFile = part.try_into().unwrap();
+            let replica: MetaFile = process_config.try_into().unwrap();
             assert_eq!((replica.id, replica.replaces), (5, Some(2)), "{name}");
         }
         // Replica 2 once lost its store, and now has id 4.
-        let mut taken = used();
-        let address = taken.replicas.remove(&2).unwrap();
-        taken.replicas.insert(4, address);
-        let renumbered =
-            assign(BASE, &config, &taken, &options("other", &roles, Some("2"))).unwrap();
+        let mut used_ids = used();
+        let address = used_ids.replicas.remove(&2).unwrap();
+        used_ids.replicas.insert(4, address);
+        let renumbered = assign(
+            BASE,
+            &config,
+            &used_ids,
+            &options("other", &roles, Some("2")),
+        )
+        .unwrap();
         assert!(
             renumbered
                 .section
                 .unwrap()
                 .contains("meta = { replaces = 4 }")
         );
-        let unknown =
-            assign(BASE, &config, &taken, &options("other", &roles, Some("9"))).unwrap_err();
+        let unknown_host_error = assign(
+            BASE,
+            &config,
+            &used_ids,
+            &options("other", &roles, Some("9")),
+        )
+        .unwrap_err();
         assert!(
-            unknown.to_string().contains("4 at storage-2:9101"),
-            "{unknown}"
+            unknown_host_error
+                .to_string()
+                .contains("4 at storage-2:9101"),
+            "{unknown_host_error}"
         );
     }
 
     #[test]
     fn listed_host_keeps_its_configuration() {
-        let (config, mut taken) = (Config::default(), used());
-        taken.nodes.remove(&3);
-        taken.replicas.remove(&3);
-        let listed = assign(BASE, &config, &taken, &options("storage-3", &[], None)).unwrap();
+        let (config, mut used_ids) = (Config::default(), used());
+        used_ids.nodes.remove(&3);
+        used_ids.replicas.remove(&3);
+        let listed = assign(BASE, &config, &used_ids, &options("storage-3", &[], None)).unwrap();
         assert_eq!((listed.id, listed.section), (3, None));
         assert!(
             assign(
                 BASE,
                 &config,
-                &taken,
+                &used_ids,
                 &options("storage-3", &["gateway"], None)
             )
             .is_err()
         );
-        taken.removed.insert(3);
-        let removed = assign(BASE, &config, &taken, &options("storage-3", &[], None)).unwrap_err();
+        used_ids.removed.insert(3);
+        let removed =
+            assign(BASE, &config, &used_ids, &options("storage-3", &[], None)).unwrap_err();
         assert!(removed.to_string().contains("was removed"), "{removed}");
     }
 
@@ -476,22 +498,22 @@ mod tests {
             &options("new-a", &[], None),
         )
         .unwrap();
-        let taken = UsedIds {
+        let used_ids = UsedIds {
             removed: [5].into(),
             ..used()
         };
-        let again = assign(
+        let rejoined = assign(
             BASE,
             &config_with(&[&first]),
-            &taken,
+            &used_ids,
             &options("new-a", &[], None),
         )
         .unwrap();
-        assert_eq!(again.id, 6);
+        assert_eq!(rejoined.id, 6);
         let next = assign(
             BASE,
-            &config_with(&[&first, &again]),
-            &taken,
+            &config_with(&[&first, &rejoined]),
+            &used_ids,
             &options("new-b", &[], None),
         )
         .unwrap();

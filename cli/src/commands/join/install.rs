@@ -14,7 +14,7 @@ use tenfour_types::HostPort;
 
 /// Returns `cluster.toml` with its paths rewritten from the replica host's configuration directory
 /// to `config_dir`.
-pub fn relocated_config(bundle: &JoinBundle, config_dir: &Path) -> String {
+pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (from, to) = (bundle.folder.display(), config_dir.display());
     let mut text = bundle.file.clone();
     for quote in ['"', '\''] {
@@ -27,12 +27,15 @@ pub fn relocated_config(bundle: &JoinBundle, config_dir: &Path) -> String {
 /// joining would overwrite.
 pub fn check_no_conflicts(
     config_dir: &Path,
-    shared: &SharedConfig,
+    shared_config: &SharedConfig,
     bundle: &JoinBundle,
 ) -> Result<()> {
-    let (file, cluster) = (config_dir.join("cluster.toml"), shared.section()?);
+    let (file, cluster) = (
+        config_dir.join("cluster.toml"),
+        shared_config.cluster_section()?,
+    );
     if file.try_exists().with_path(&file)?
-        && read_cluster_section(&file).map_or(true, |known| known.id != cluster.id)
+        && read_cluster_section(&file).map_or(true, |existing| existing.id != cluster.id)
     {
         bail!(
             "{} belongs to another cluster: move it away, or choose another directory with --into",
@@ -50,13 +53,13 @@ pub fn check_no_conflicts(
     }
     let keys = [
         (Some(cluster.key_file), Some(&bundle.cluster_key)),
-        (shared.master_key_file(), bundle.master_key.as_ref()),
+        (shared_config.master_key_file(), bundle.master_key.as_ref()),
     ];
     for (file, key) in keys {
         let (Some(file), Some(key)) = (file, key) else {
             continue;
         };
-        if fs::read_to_string(&file).is_ok_and(|known| known.trim() != key.trim()) {
+        if fs::read_to_string(&file).is_ok_and(|existing| existing.trim() != key.trim()) {
             bail!(
                 "{} contains a key that differs from the cluster's: move it away",
                 file.display()
@@ -101,13 +104,16 @@ pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
 pub fn write_files(
     config_dir: &Path,
     text: &str,
-    shared: &SharedConfig,
+    shared_config: &SharedConfig,
     bundle: &JoinBundle,
     replicas: &[HostPort],
 ) -> Result<PathBuf> {
-    let (cluster, file) = (shared.section()?, config_dir.join("cluster.toml"));
+    let (cluster, file) = (
+        shared_config.cluster_section()?,
+        config_dir.join("cluster.toml"),
+    );
     write_key(&cluster.key_file, &bundle.cluster_key)?;
-    if let (Some(file), Some(key)) = (shared.master_key_file(), &bundle.master_key) {
+    if let (Some(file), Some(key)) = (shared_config.master_key_file(), &bundle.master_key) {
         write_key(&file, key)?;
     }
     save_replicas(&file, &cluster.id, replicas)?;
@@ -123,6 +129,6 @@ fn write_key(file: &Path, key: &str) -> Result<()> {
 
 /// Creates the configuration directory, unless a package already did.
 pub fn create_config_dir(dir: &Path) -> Result<()> {
-    let created = DirBuilder::new().mode(0o700).recursive(true).create(dir);
-    created.with_context(|| format!("failed to create {}", dir.display()))
+    let result = DirBuilder::new().mode(0o700).recursive(true).create(dir);
+    result.with_context(|| format!("failed to create {}", dir.display()))
 }

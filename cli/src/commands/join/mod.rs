@@ -33,7 +33,7 @@ const SYSTEMD_RUN_DIR: &str = "/run/systemd/system";
 #[derive(clap::Args, Clone, Debug)]
 pub struct JoinArguments {
     /// Address of any running metadata replica of the cluster.
-    #[arg(value_name = "ADDRESS", value_parser = parse_replica)]
+    #[arg(value_name = "ADDRESS", value_parser = parse_replica_address)]
     address: HostPort,
     /// The token printed by `tenfour admin token create`. Prefer the environment variable, which
     /// `ps` does not show.
@@ -77,7 +77,7 @@ pub struct JoinArguments {
 }
 
 /// Parses a replica's address; the port defaults to `DEFAULT_REPLICA_PORT`.
-fn parse_replica(text: &str) -> Result<HostPort> {
+fn parse_replica_address(text: &str) -> Result<HostPort> {
     let text = text.trim();
     match text
         .trim_start_matches('[')
@@ -106,16 +106,21 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if options.address.is_empty() {
         options.address = own_address;
     }
-    let base = install::relocated_config(&bundle, &config_dir);
-    let shared =
-        SharedConfig::read(base.parse()?).context("the cluster's configuration file is invalid")?;
+    let base_config = install::relocate_config(&bundle, &config_dir);
+    let shared_config = SharedConfig::read(base_config.parse()?)
+        .context("the cluster's configuration file is invalid")?;
     install::create_config_dir(&config_dir)?;
-    install::check_no_conflicts(&config_dir, &shared, &bundle)?;
+    install::check_no_conflicts(&config_dir, &shared_config, &bundle)?;
 
-    let metadata = connect(&shared.section()?, &bundle, &arguments.address).await?;
-    let assignment = register_host(&metadata, &base, &options, &config_dir).await?;
-    let shared = SharedConfig::read(assignment.text.parse()?)?;
-    let this_host = shared
+    let metadata = connect(
+        &shared_config.cluster_section()?,
+        &bundle,
+        &arguments.address,
+    )
+    .await?;
+    let assignment = register_host(&metadata, &base_config, &options, &config_dir).await?;
+    let shared_config = SharedConfig::read(assignment.text.parse()?)?;
+    let this_host = shared_config
         .hosts
         .iter()
         .find(|host| host.id == assignment.id)
@@ -128,11 +133,15 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .values()
         .cloned()
         .collect();
-    let needs_master_key = roles.contains(&"gateway") && shared.master_key_file().is_some();
+    let needs_master_key = roles.contains(&"gateway") && shared_config.master_key_file().is_some();
     if needs_master_key && bundle.master_key.is_none() {
         // Only some of the replicas' hosts may have the master key.
-        for other in replicas.iter().filter(|other| **other != arguments.address) {
-            if let Ok((other_bundle, _)) = fetch_bundle(other, &arguments.token, &request).await
+        for other_replica in replicas
+            .iter()
+            .filter(|other_replica| **other_replica != arguments.address)
+        {
+            if let Ok((other_bundle, _)) =
+                fetch_bundle(other_replica, &arguments.token, &request).await
                 && other_bundle.master_key.is_some()
             {
                 bundle = other_bundle;
@@ -140,7 +149,13 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
             }
         }
     }
-    let file = install::write_files(&config_dir, &assignment.text, &shared, &bundle, &replicas)?;
+    let file = install::write_files(
+        &config_dir,
+        &assignment.text,
+        &shared_config,
+        &bundle,
+        &replicas,
+    )?;
 
     println!(
         "{} is host {} of the cluster and runs: {}",
@@ -148,7 +163,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         this_host.id,
         roles.join(", ")
     );
-    if let Some(key) = shared
+    if let Some(key) = shared_config
         .master_key_file()
         .filter(|_| needs_master_key && bundle.master_key.is_none())
     {
@@ -163,7 +178,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         &roles,
         has_systemd && config_dir == Path::new("/etc/tenfour"),
     )?;
-    print_next_steps(&shared, this_host, &file);
+    print_next_steps(&shared_config, this_host, &file);
     Ok(())
 }
 
@@ -171,11 +186,11 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
 fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool) -> Result<()> {
     let units: Vec<String> = roles.iter().map(|role| format!("tenfour@{role}")).collect();
     if arguments.start {
-        let started = Command::new("systemctl")
+        let status = Command::new("systemctl")
             .args(["enable", "--now"])
             .args(&units)
             .status();
-        if !started.context("failed to run systemctl")?.success() {
+        if !status.context("failed to run systemctl")?.success() {
             bail!(
                 "some processes failed to start: see `systemctl status {}`",
                 units.join(" ")
@@ -199,19 +214,21 @@ fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool
 }
 
 /// Prints what the operator must do once the processes are running.
-fn print_next_steps(shared: &SharedConfig, host: &Host, file: &Path) {
+fn print_next_steps(shared_config: &SharedConfig, host: &Host, file: &Path) {
     let file = file.display();
-    match shared
+    match shared_config
         .process_config(host, "meta")
         .map(|process_config| process_config.get("replaces").cloned())
     {
-        Ok(Some(old)) => {
-            println!("once it is running, its metadata replica replaces replica {old} as a voter");
+        Ok(Some(replaced_id)) => {
+            println!(
+                "once it is running, its metadata replica replaces replica {replaced_id} as a voter"
+            );
         }
         Ok(None) => println!(
             "once it is running, make its metadata replica a voter:\n  tenfour admin replica add \
              {} --config {file}",
-            shared.replica(host)
+            shared_config.replica_address(host)
         ),
         Err(_) => {}
     }
@@ -279,7 +296,7 @@ async fn connect(
 /// Assigns a host id, validates the resulting configuration, and records the host in the cluster.
 async fn register_host(
     metadata: &Metadata,
-    base: &str,
+    base_config: &str,
     options: &JoinOptions,
     config_dir: &Path,
 ) -> Result<HostAssignment> {
@@ -298,12 +315,12 @@ async fn register_host(
     let mut attempts = 0;
     loop {
         let config = metadata.refresh_config().await?;
-        let assignment = assign(base, &config, &used_ids, options)?;
+        let assignment = assign(base_config, &config, &used_ids, options)?;
         let Some(section) = &assignment.section else {
-            validate(&assignment, config_dir)?;
+            prepare_host(&assignment, config_dir)?;
             return Ok(assignment);
         };
-        validate(&assignment, config_dir)?;
+        prepare_host(&assignment, config_dir)?;
         if try_update(
             metadata,
             &config,
@@ -322,15 +339,15 @@ async fn register_host(
 
 /// Checks that the host's process configurations are valid and its disks are mounted, and creates
 /// missing disk directories.
-fn validate(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
-    let shared = SharedConfig::read(assignment.text.parse()?)?;
-    let this_host = shared
+fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
+    let shared_config = SharedConfig::read(assignment.text.parse()?)?;
+    let this_host = shared_config
         .hosts
         .iter()
         .find(|host| host.id == assignment.id)
         .context("this host is missing from the updated configuration")?;
     if this_host.roles().any(|role| role == "meta") {
-        let replica: MetaFile = shared
+        let replica: MetaFile = shared_config
             .process_config(this_host, "meta")?
             .try_into()
             .context("invalid metadata replica configuration")?;
@@ -339,7 +356,7 @@ fn validate(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
     if !this_host.roles().any(|role| role == "node") {
         return Ok(());
     }
-    let process_config = shared.process_config(this_host, "node")?;
+    let process_config = shared_config.process_config(this_host, "node")?;
     if !process_config.contains_key("target") {
         bail!(
             "the cluster's configuration lists no disks: pass --disks \
@@ -366,10 +383,14 @@ mod tests {
             ("meta-1.lan", "meta-1.lan:9101"),
             ("meta-1.lan:9", "meta-1.lan:9"),
         ] {
-            assert_eq!(parse_replica(text).unwrap().to_string(), address, "{text}");
+            assert_eq!(
+                parse_replica_address(text).unwrap().to_string(),
+                address,
+                "{text}"
+            );
         }
         assert!(
-            parse_replica("10.0.0.300")
+            parse_replica_address("10.0.0.300")
                 .unwrap_err()
                 .to_string()
                 .contains("expected a host and port")

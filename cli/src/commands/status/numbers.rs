@@ -41,16 +41,16 @@ impl UsedIds {
         Ok(used)
     }
 
-    fn next_node(&self) -> Option<u32> {
+    fn next_node_id(&self) -> Option<u32> {
         self.is_complete
             .then(|| self.nodes.last().map_or(1, |last| last + 1))
     }
 
     /// Avoids the range of directory-derived ids while lower ones are free.
-    fn next_disk(&self) -> Option<u32> {
-        let next_id_below = |below| {
+    fn next_disk_id(&self) -> Option<u32> {
+        let next_id_below = |limit| {
             self.disks
-                .range(..below)
+                .range(..limit)
                 .next_back()
                 .map_or(1, |last| last + 1)
         };
@@ -63,13 +63,13 @@ impl UsedIds {
 
     /// Returns `None` while the cluster is being upgraded.
     pub fn to_text(&self) -> Option<String> {
-        let (node, disk) = (self.next_node()?, self.next_disk()?);
+        let (node, disk) = (self.next_node_id()?, self.next_disk_id()?);
         Some(format!("next free ids: node {node}, disk {disk}"))
     }
 
     pub fn as_json(&self) -> Value {
         json!({
-            "nodes": self.nodes, "disks": self.disks, "next_node": self.next_node(), "next_disk": self.next_disk(),
+            "nodes": self.nodes, "disks": self.disks, "next_node": self.next_node_id(), "next_disk": self.next_disk_id(),
         })
     }
 }
@@ -84,7 +84,7 @@ mod tests {
             is_complete: true,
             ..UsedIds::default()
         }
-        .next_disk()
+        .next_disk_id()
     }
 
     #[test]

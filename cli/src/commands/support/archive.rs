@@ -8,21 +8,22 @@ use tenfour_daemon::tar::{BLOCK_BYTES, header};
 
 pub(super) struct Archive {
     out: GzEncoder<File>,
-    time: u64,
+    mtime: u64,
 }
 
 impl Archive {
-    /// `file` must be empty. `time` is the members' modification time, in seconds since the Unix
+    /// `file` must be empty. `mtime` is the members' modification time, in seconds since the Unix
     /// epoch.
-    pub(super) fn new(file: File, time: u64) -> Self {
+    pub(super) fn new(file: File, mtime: u64) -> Self {
         Self {
             out: GzEncoder::new(file, Compression::default()),
-            time,
+            mtime,
         }
     }
 
     pub(super) fn add(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.out.write_all(&header(name, bytes.len(), self.time)?)?;
+        self.out
+            .write_all(&header(name, bytes.len(), self.mtime)?)?;
         self.out.write_all(bytes)?;
         let padding = bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len();
         self.out.write_all(&[0; BLOCK_BYTES][..padding])
@@ -47,11 +48,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tar.gz");
         let mut archive = Archive::new(File::create(&path).unwrap(), 1_700_000_000);
-        let long = vec![b'x'; 70_000];
+        let long_content = vec![b'x'; 70_000];
         for (name, bytes) in [
             ("empty", &b""[..]),
             ("logs/one.log", b"one\n"),
-            ("long", &long),
+            ("long", &long_content),
         ] {
             archive.add(name, bytes).unwrap();
         }
@@ -68,7 +69,7 @@ mod tests {
         let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
         assert_eq!(
             (read("empty"), read("logs/one.log"), read("long")),
-            (vec![], b"one\n".to_vec(), long)
+            (vec![], b"one\n".to_vec(), long_content)
         );
     }
 }

@@ -27,7 +27,7 @@ const STATE_FILES: [&str; 8] = [
 /// Process id, thread id, process role and thread name.
 type Thread = (u32, u32, String, String);
 
-pub(super) fn state() -> String {
+pub(super) fn read_kernel_state() -> String {
     let mut output = String::new();
     for path in STATE_FILES {
         let text = fs::read_to_string(path).unwrap_or_else(|error| format!("{error}\n"));
@@ -38,25 +38,26 @@ pub(super) fn state() -> String {
 }
 
 /// Measures the CPU usage of each thread of tenfour's processes.
-pub(super) async fn threads() -> Result<String> {
+pub(super) async fn measure_thread_cpu() -> Result<String> {
     let before = ticks();
     sleep(SAMPLE_DURATION).await;
     let after = ticks();
     if after.is_empty() {
         bail!("no tenfour process is running on this host, or they belong to another user");
     }
-    let per_second = rustix::param::clock_ticks_per_second() as f64;
-    let used = |(thread, now): (Thread, u64)| {
-        let ticks = now.saturating_sub(before.get(&thread).copied().unwrap_or(now));
+    let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
+    let cpu_percent = |(thread, current_ticks): (Thread, u64)| {
+        let ticks =
+            current_ticks.saturating_sub(before.get(&thread).copied().unwrap_or(current_ticks));
         (
-            ticks as f64 / per_second / SAMPLE_DURATION.as_secs_f64() * 100.0,
+            ticks as f64 / ticks_per_second / SAMPLE_DURATION.as_secs_f64() * 100.0,
             thread,
         )
     };
-    let mut usage: Vec<_> = after.into_iter().map(used).collect();
+    let mut usage: Vec<_> = after.into_iter().map(cpu_percent).collect();
     usage.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let line = |(percent, (process, _, role, name)): &(f64, Thread)| {
-        format!("{percent:5.1} %  {role:<8} {process:>8}  {name}\n")
+    let line = |(percent, (pid, _, role, name)): &(f64, Thread)| {
+        format!("{percent:5.1} %  {role:<8} {pid:>8}  {name}\n")
     };
     Ok(usage.iter().take(THREADS_MAX).map(line).collect())
 }
@@ -64,13 +65,13 @@ pub(super) async fn threads() -> Result<String> {
 /// Returns the CPU time of each thread, in clock ticks.
 fn ticks() -> BTreeMap<Thread, u64> {
     let mut by_thread = BTreeMap::new();
-    for process in numeric_entries(Path::new("/proc")) {
-        let dir = Path::new("/proc").join(process.to_string());
+    for pid in numeric_entries(Path::new("/proc")) {
+        let dir = Path::new("/proc").join(pid.to_string());
         let Some(role) = role_of(&dir) else { continue };
         for thread in numeric_entries(&dir.join("task")) {
             let stat = fs::read_to_string(dir.join("task").join(thread.to_string()).join("stat"));
             if let Some((name, ticks)) = stat.ok().as_deref().and_then(parse_stat) {
-                by_thread.insert((process, thread, role.clone(), name), ticks);
+                by_thread.insert((pid, thread, role.clone(), name), ticks);
             }
         }
     }
@@ -85,15 +86,14 @@ fn numeric_entries(dir: &Path) -> Vec<u32> {
 }
 
 /// Returns `meta`, `node` or `gateway` for a tenfour process.
-fn role_of(process: &Path) -> Option<String> {
-    let command = fs::read(process.join("cmdline")).ok()?;
+fn role_of(process_dir: &Path) -> Option<String> {
+    let command = fs::read(process_dir.join("cmdline")).ok()?;
     let command = String::from_utf8_lossy(&command).into_owned();
-    let mut words = command.split('\0');
-    let is_tenfour = Path::new(words.next()?)
+    let mut args = command.split('\0');
+    let is_tenfour = Path::new(args.next()?)
         .file_name()
         .is_some_and(|name| name == "tenfour");
-    words
-        .next()
+    args.next()
         .filter(|role| is_tenfour && ["meta", "node", "gateway"].contains(role))
         .map(str::to_owned)
 }
@@ -119,8 +119,8 @@ mod tests {
         let text = "42 (read-t1) (x)) S 1 42 42 0 -1 4194560 10 0 0 0 7 5 0 0 20 0 1 0 99 1 2 3";
         assert_eq!(parse_stat(text), Some(("read-t1) (x)".to_owned(), 12)));
         assert_eq!(parse_stat("42 (x"), None);
-        let own = fs::read_to_string("/proc/self/stat").unwrap();
-        assert!(parse_stat(&own).is_some(), "{own}");
-        assert!(state().contains("MemTotal"));
+        let own_stat = fs::read_to_string("/proc/self/stat").unwrap();
+        assert!(parse_stat(&own_stat).is_some(), "{own_stat}");
+        assert!(read_kernel_state().contains("MemTotal"));
     }
 }

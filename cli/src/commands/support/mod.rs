@@ -32,9 +32,9 @@ const LOG_BYTES_MAX: u64 = 8 << 20;
 const LOGS_MAX: usize = 200;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The systemd units whose journals are included.
-const UNITS: &str = "tenfour*";
+const UNIT_PATTERN: &str = "tenfour*";
 /// The archive's first member, which lists the others.
-const CONTENTS: &str = "CONTENTS.txt";
+const CONTENTS_FILE: &str = "CONTENTS.txt";
 
 /// Options of `tenfour support`.
 #[derive(clap::Args, Clone, Debug)]
@@ -121,11 +121,11 @@ pub async fn run(
         .mode(0o600)
         .open(&path);
     let file = file.with_context(|| format!("failed to create {}", path.display()))?;
-    let bundle = gather(&cluster).await;
+    let bundle = collect_bundle(&cluster).await;
     let contents = bundle.contents();
     let mut archive = Archive::new(file, now_ms() / 1000);
     archive
-        .add(CONTENTS, contents.as_bytes())
+        .add(CONTENTS_FILE, contents.as_bytes())
         .with_path(&path)?;
     for member in &bundle.members {
         archive.add(&member.name, &member.bytes).with_path(&path)?;
@@ -141,7 +141,7 @@ pub async fn run(
     Ok(())
 }
 
-async fn gather(cluster: &ClusterArguments) -> Bundle {
+async fn collect_bundle(cluster: &ClusterArguments) -> Bundle {
     let mut bundle = Bundle::default();
     bundle.add(
         "version.txt",
@@ -171,12 +171,12 @@ async fn gather(cluster: &ClusterArguments) -> Bundle {
     bundle.add_or_note_missing(
         "threads.txt",
         "CPU usage per thread of this host's processes",
-        host::threads().await,
+        host::measure_thread_cpu().await,
     );
     bundle.add(
         "host.txt",
         "memory, load, disks and pressure of this host",
-        host::state(),
+        host::read_kernel_state(),
     );
     add_configuration(&mut bundle, cluster);
     match &cluster.config {
@@ -185,7 +185,7 @@ async fn gather(cluster: &ClusterArguments) -> Bundle {
             bundle.add_or_note_missing(
                 "journal.txt",
                 "systemd journal of the last day",
-                journal().await,
+                read_journal().await,
             );
         }
     }
@@ -204,7 +204,7 @@ async fn run_subcommand(cluster: &ClusterArguments, arguments: &[&str]) -> Resul
     output(command).await
 }
 
-async fn journal() -> Result<String> {
+async fn read_journal() -> Result<String> {
     let mut command = Command::new("journalctl");
     command.args([
         "--no-pager",
@@ -212,7 +212,7 @@ async fn journal() -> Result<String> {
         "--since=-24h",
         "--lines=200000",
         "--unit",
-        UNITS,
+        UNIT_PATTERN,
     ]);
     output(command).await
 }
@@ -237,7 +237,10 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
             .flatten()
             .map(|entry| entry.path());
         entries
-            .filter(|path| path.extension().is_some_and(|end| end == "toml"))
+            .filter(|path| {
+                path.extension()
+                    .is_some_and(|extension| extension == "toml")
+            })
             .collect::<Vec<_>>()
     };
     let mut files = match &cluster.config {
@@ -348,14 +351,16 @@ mod tests {
                 "logs/gateway-1.log"
             ]
         );
-        let all = bundle
+        let all_text = bundle
             .members
             .iter()
             .map(|member| String::from_utf8_lossy(&member.bytes))
             .collect::<String>();
         assert!(
-            all.contains("region = \"r\"") && all.contains("ready") && !all.contains("never"),
-            "{all}"
+            all_text.contains("region = \"r\"")
+                && all_text.contains("ready")
+                && !all_text.contains("never"),
+            "{all_text}"
         );
         assert!(
             bundle.contents().lines().count() == 3 && bundle.contents().contains("secrets removed")

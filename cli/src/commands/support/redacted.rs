@@ -5,7 +5,7 @@ use tenfour_report::units::ByteSize;
 use toml::{Table, Value};
 
 /// Placeholder for a redacted value.
-const HIDDEN: &str = "HIDDEN";
+const REDACTED_PLACEHOLDER: &str = "HIDDEN";
 /// Options whose names contain one of these are secret, unless they hold a file name or a size.
 const SECRET_OPTIONS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
@@ -28,7 +28,9 @@ fn redact_value(name: &str, value: Value) -> Value {
                 .map(|value| redact_value(name, value))
                 .collect(),
         ),
-        Value::String(text) if is_secret && !is_size(&text) => Value::String(HIDDEN.to_owned()),
+        Value::String(text) if is_secret && !is_size(&text) => {
+            Value::String(REDACTED_PLACEHOLDER.to_owned())
+        }
         Value::String(text) => Value::String(redact_urls(&text)),
         other => other,
     }
@@ -62,17 +64,17 @@ fn redact_url(text: &str) -> String {
     };
     let (authority, path) = rest
         .find(['/', '?', '#'])
-        .map_or((rest, ""), |at| rest.split_at(at));
+        .map_or((rest, ""), |index| rest.split_at(index));
     let host = authority
         .rsplit_once('@')
         .map_or(authority, |(_, host)| host);
     let user = if host.len() < authority.len() {
-        format!("{HIDDEN}@")
+        format!("{REDACTED_PLACEHOLDER}@")
     } else {
         String::new()
     };
     let path = if path.len() > 1 {
-        format!("/{HIDDEN}")
+        format!("/{REDACTED_PLACEHOLDER}")
     } else {
         path.to_owned()
     };
@@ -111,9 +113,9 @@ mod tests {
     fn only_secret_options_are_redacted() {
         let text = "secret_key = 'aiB'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = '/t'\nwebhook \
              = 'https://h/x'\n[[kms]]\nvault_token = ['b']\nkeys = ['k']";
-        let shown = redacted(text.parse().unwrap());
+        let actual = redacted(text.parse().unwrap());
         let expected = "secret_key = 'HIDDEN'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = \
              '/t'\nwebhook = 'https://h/HIDDEN'\n[[kms]]\nvault_token = ['HIDDEN']\nkeys = ['k']";
-        assert_eq!(shown, expected.parse::<Table>().unwrap());
+        assert_eq!(actual, expected.parse::<Table>().unwrap());
     }
 }

@@ -55,10 +55,10 @@ pub async fn run(arguments: TopArguments) -> Result<()> {
         );
     }
     let metadata = connect(&cluster.section()?).await?;
-    let mut before = sample(&metadata, &cluster).await?;
+    let mut before = take_sample(&metadata, &cluster).await?;
     loop {
         sleep(every.0).await;
-        let after = sample(&metadata, &cluster).await?;
+        let after = take_sample(&metadata, &cluster).await?;
         let rates = Rates::between(&before, &after);
         if json {
             println!("{}", serde_json::to_string(&rates)?);
@@ -75,7 +75,7 @@ pub async fn run(arguments: TopArguments) -> Result<()> {
     }
 }
 
-async fn sample(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Sample> {
+async fn take_sample(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Sample> {
     let status = cluster_status(metadata).await?;
     let disks = status.figures.into_iter().flat_map(|(node, disks)| {
         disks
@@ -89,7 +89,7 @@ async fn sample(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Sampl
             .into_iter()
             .collect();
     Ok(Sample {
-        at: Instant::now(),
+        taken_at: Instant::now(),
         gateways,
         disks: disks.collect(),
         replicas: metadata.metrics().await,

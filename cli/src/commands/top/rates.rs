@@ -17,7 +17,7 @@ const SLOW_MARGIN_SECONDS: f64 = 0.01;
 
 /// A cluster's metrics at one point in time.
 pub(super) struct Sample {
-    pub(super) at: Instant,
+    pub(super) taken_at: Instant,
     pub(super) gateways: BTreeMap<String, RequestMetrics>,
     pub(super) disks: BTreeMap<(NodeId, TargetId), DiskMetrics>,
     pub(super) replicas: BTreeMap<u64, ReplicaMetrics>,
@@ -87,7 +87,11 @@ pub(super) struct ReplicaRate {
 
 impl Rates {
     pub(super) fn between(before: &Sample, after: &Sample) -> Self {
-        let seconds = after.at.duration_since(before.at).as_secs_f64().max(0.001);
+        let seconds = after
+            .taken_at
+            .duration_since(before.taken_at)
+            .as_secs_f64()
+            .max(0.001);
         let requests = after
             .gateways
             .values()
@@ -110,29 +114,31 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
     let mut totals = BTreeMap::<String, OperationMetrics>::new();
     for (gateway, metrics) in &after.gateways {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
-        let Some(old) = before.gateways.get(gateway) else {
+        let Some(previous) = before.gateways.get(gateway) else {
             continue;
         };
-        let mut old = old.by_operation();
-        for (operation, new) in metrics.by_operation() {
-            let old = old.remove(&operation).unwrap_or_default();
-            let sum = totals.entry(operation).or_default();
-            sum.times.add(&new.times.since(&old.times));
-            sum.first_byte.add(&new.first_byte.since(&old.first_byte));
-            sum.errors += counter_delta(old.errors, new.errors);
-            sum.received += counter_delta(old.received, new.received);
-            sum.sent += counter_delta(old.sent, new.sent);
+        let mut previous = previous.by_operation();
+        for (operation, current) in metrics.by_operation() {
+            let previous = previous.remove(&operation).unwrap_or_default();
+            let total = totals.entry(operation).or_default();
+            total.times.add(&current.times.since(&previous.times));
+            total
+                .first_byte
+                .add(&current.first_byte.since(&previous.first_byte));
+            total.errors += counter_delta(previous.errors, current.errors);
+            total.received += counter_delta(previous.received, current.received);
+            total.sent += counter_delta(previous.sent, current.sent);
         }
     }
-    let rate = |(operation, sum): (String, OperationMetrics)| OperationRate {
+    let rate = |(operation, total): (String, OperationMetrics)| OperationRate {
         operation,
-        per_second: sum.times.count() as f64 / seconds,
-        errors_per_second: sum.errors as f64 / seconds,
-        first_byte_p50_seconds: sum.first_byte.quantile(0.5),
-        first_byte_p99_seconds: sum.first_byte.quantile(0.99),
-        p99_seconds: sum.times.quantile(0.99),
-        received_bytes_per_second: sum.received as f64 / seconds,
-        sent_bytes_per_second: sum.sent as f64 / seconds,
+        per_second: total.times.count() as f64 / seconds,
+        errors_per_second: total.errors as f64 / seconds,
+        first_byte_p50_seconds: total.first_byte.quantile(0.5),
+        first_byte_p99_seconds: total.first_byte.quantile(0.99),
+        p99_seconds: total.times.quantile(0.99),
+        received_bytes_per_second: total.received as f64 / seconds,
+        sent_bytes_per_second: total.sent as f64 / seconds,
     };
     let mut rates: Vec<_> = totals
         .into_iter()
@@ -149,7 +155,7 @@ fn counter_delta(before: u64, after: u64) -> u64 {
 }
 
 /// Returns the mean latency over the interval, or the overall mean if the interval has no samples.
-fn mean(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
+fn mean_latency(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
     before
         .and_then(|before| after.since(before).mean())
         .or_else(|| after.mean())
@@ -161,20 +167,20 @@ fn per_second(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot, sec
 
 fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
     let rate = |(key, disk): (&(NodeId, TargetId), &DiskMetrics)| {
-        let old = before.disks.get(key);
+        let previous = before.disks.get(key);
         let (writes, flushes, reads) = (
-            old.map(|old| &old.writes),
-            old.map(|old| &old.flushes),
-            old.map(|old| &old.reads),
+            previous.map(|previous| &previous.writes),
+            previous.map(|previous| &previous.flushes),
+            previous.map(|previous| &previous.reads),
         );
         DiskRate {
             node: key.0.0,
             disk: key.1.0,
             writes_per_second: per_second(writes, &disk.writes, seconds),
             reads_per_second: per_second(reads, &disk.reads, seconds),
-            write_seconds: mean(writes, &disk.writes),
-            flush_seconds: mean(flushes, &disk.flushes),
-            read_seconds: mean(reads, &disk.reads),
+            write_seconds: mean_latency(writes, &disk.writes),
+            flush_seconds: mean_latency(flushes, &disk.flushes),
+            read_seconds: mean_latency(reads, &disk.reads),
             busy_seconds: disk.busy_ms as f64 / 1e3,
             waiting: disk.waiting,
             errors: disk.errors,
@@ -183,17 +189,17 @@ fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
     };
     let mut rates: Vec<_> = after.disks.iter().map(rate).collect();
     // A hung disk completes no operations, so the age of its current one counts too.
-    let slowness = |disk: &DiskRate| {
-        let writing = disk.write_seconds.unwrap_or(0.0) + disk.flush_seconds.unwrap_or(0.0);
-        writing
+    let latency = |disk: &DiskRate| {
+        let write_latency = disk.write_seconds.unwrap_or(0.0) + disk.flush_seconds.unwrap_or(0.0);
+        write_latency
             .max(disk.read_seconds.unwrap_or(0.0))
             .max(disk.busy_seconds)
     };
-    rates.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
-    let limit = slow_threshold(&rates.iter().map(slowness).collect::<Vec<_>>());
+    rates.sort_by(|a, b| latency(b).total_cmp(&latency(a)));
+    let threshold = slow_threshold(&rates.iter().map(latency).collect::<Vec<_>>());
     rates
         .iter_mut()
-        .for_each(|disk| disk.is_slow = slowness(disk) > limit);
+        .for_each(|disk| disk.is_slow = latency(disk) > threshold);
     rates
 }
 
@@ -204,23 +210,23 @@ fn replicas(before: &Sample, after: &Sample, seconds: f64) -> Vec<ReplicaRate> {
         sum
     };
     let rate = |(id, metrics): (&u64, &ReplicaMetrics)| {
-        let old = before.replicas.get(id);
-        let flushes = old.map(|old| &old.flushes);
+        let previous = before.replicas.get(id);
+        let flushes = previous.map(|previous| &previous.flushes);
         ReplicaRate {
             replica: *id,
             flushes_per_second: per_second(flushes, &metrics.flushes, seconds),
-            flush_seconds: mean(flushes, &metrics.flushes),
-            commit_seconds: mean(old.map(commits).as_ref(), &commits(metrics)),
+            flush_seconds: mean_latency(flushes, &metrics.flushes),
+            commit_seconds: mean_latency(previous.map(commits).as_ref(), &commits(metrics)),
             is_slow: false,
         }
     };
     let mut rates: Vec<_> = after.replicas.iter().map(rate).collect();
-    let slowness = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
-    rates.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
-    let limit = slow_threshold(&rates.iter().map(slowness).collect::<Vec<_>>());
+    let latency = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
+    rates.sort_by(|a, b| latency(b).total_cmp(&latency(a)));
+    let threshold = slow_threshold(&rates.iter().map(latency).collect::<Vec<_>>());
     rates
         .iter_mut()
-        .for_each(|replica| replica.is_slow = slowness(replica) > limit);
+        .for_each(|replica| replica.is_slow = latency(replica) > threshold);
     rates
 }
 
@@ -260,7 +266,7 @@ mod tests {
             )
         };
         Sample {
-            at: start + Duration::from_secs(seconds),
+            taken_at: start + Duration::from_secs(seconds),
             gateways: BTreeMap::new(),
             disks: disks.iter().map(metrics).collect(),
             replicas: BTreeMap::new(),
@@ -318,10 +324,10 @@ mod tests {
             transport: RequestTransport::Http,
             status: Some(200),
             error: None,
-            first_byte: Some(Duration::from_millis(2)),
+            time_to_first_byte: Some(Duration::from_millis(2)),
             duration: Duration::from_millis(20),
-            received: 0,
-            sent: 1000,
+            bytes_received: 0,
+            bytes_sent: 1000,
             bucket: None,
         };
         let sample_at = |seconds| {

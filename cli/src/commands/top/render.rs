@@ -59,7 +59,7 @@ pub(super) fn print(rates: &Rates) {
                 .collect::<Vec<_>>(),
         );
     }
-    println!("\n{}", slow_disks(&rates.disks));
+    println!("\n{}", slow_disk_summary(&rates.disks));
     table::print(
         &[
             "disk", "node", "writes/s", "write ms", "flush ms", "reads/s", "read ms", "busy ms",
@@ -80,7 +80,7 @@ pub(super) fn print(rates: &Rates) {
 }
 
 /// Returns a one-line summary of the slow disks.
-fn slow_disks(disks: &[DiskRate]) -> String {
+fn slow_disk_summary(disks: &[DiskRate]) -> String {
     let slow: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
     match slow.as_slice() {
         [] => format!(
@@ -99,11 +99,11 @@ fn slow_disks(disks: &[DiskRate]) -> String {
     }
 }
 
-fn ms(seconds: Option<f64>) -> String {
+fn format_ms(seconds: Option<f64>) -> String {
     seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{:.1}", seconds * 1e3))
 }
 
-fn bytes(per_second: f64) -> String {
+fn format_bytes(per_second: f64) -> String {
     ByteSize(per_second as u64).to_string()
 }
 
@@ -112,29 +112,29 @@ fn operation_row(rate: &OperationRate) -> Vec<String> {
         rate.operation.clone(),
         format!("{:.1}", rate.per_second),
         format!("{:.1}", rate.errors_per_second),
-        ms(rate.first_byte_p50_seconds),
-        ms(rate.first_byte_p99_seconds),
-        ms(rate.p99_seconds),
-        bytes(rate.received_bytes_per_second),
-        bytes(rate.sent_bytes_per_second),
+        format_ms(rate.first_byte_p50_seconds),
+        format_ms(rate.first_byte_p99_seconds),
+        format_ms(rate.p99_seconds),
+        format_bytes(rate.received_bytes_per_second),
+        format_bytes(rate.sent_bytes_per_second),
     ]
 }
 
 fn request_row(slow: &SlowRequest) -> Vec<String> {
     vec![
-        ms(Some(slow.seconds)),
-        ms(slow.first_byte_seconds),
+        format_ms(Some(slow.seconds)),
+        format_ms(slow.first_byte_seconds),
         slow.status
             .map_or_else(|| "-".to_owned(), |status| status.to_string()),
         slow.operation.clone(),
         slow.id.clone(),
-        printable(&slow.path),
+        sanitize_path(&slow.path),
     ]
 }
 
 /// Replaces control characters, and truncates to `PATH_MAX` characters.
-fn printable(text: &str) -> String {
-    let mut shown: String = text
+fn sanitize_path(text: &str) -> String {
+    let mut sanitized: String = text
         .chars()
         .take(PATH_MAX)
         .map(|character| {
@@ -146,9 +146,9 @@ fn printable(text: &str) -> String {
         })
         .collect();
     if text.chars().nth(PATH_MAX).is_some() {
-        shown.push('…');
+        sanitized.push('…');
     }
-    shown
+    sanitized
 }
 
 fn disk(rate: &DiskRate) -> Vec<String> {
@@ -156,11 +156,11 @@ fn disk(rate: &DiskRate) -> Vec<String> {
         format!("t{}", rate.disk),
         format!("n{}", rate.node),
         format!("{:.1}", rate.writes_per_second),
-        ms(rate.write_seconds),
-        ms(rate.flush_seconds),
+        format_ms(rate.write_seconds),
+        format_ms(rate.flush_seconds),
         format!("{:.1}", rate.reads_per_second),
-        ms(rate.read_seconds),
-        ms(Some(rate.busy_seconds)),
+        format_ms(rate.read_seconds),
+        format_ms(Some(rate.busy_seconds)),
         rate.waiting.to_string(),
         rate.errors.to_string(),
     ]
@@ -170,8 +170,8 @@ fn replica(rate: &ReplicaRate) -> Vec<String> {
     vec![
         rate.replica.to_string(),
         format!("{:.1}", rate.flushes_per_second),
-        ms(rate.flush_seconds),
-        ms(rate.commit_seconds),
+        format_ms(rate.flush_seconds),
+        format_ms(rate.commit_seconds),
         if rate.is_slow {
             "slow".to_owned()
         } else {
@@ -185,11 +185,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_in_keys_are_removed() {
+    fn control_characters_in_keys_are_replaced() {
         assert_eq!(
-            printable("/b/\u{1b}[2Jé\u{9b}m"),
+            sanitize_path("/b/\u{1b}[2Jé\u{9b}m"),
             "/b/\u{fffd}[2Jé\u{fffd}m"
         );
-        assert_eq!(printable(&"é".repeat(100)).chars().count(), PATH_MAX + 1);
+        assert_eq!(
+            sanitize_path(&"é".repeat(100)).chars().count(),
+            PATH_MAX + 1
+        );
     }
 }

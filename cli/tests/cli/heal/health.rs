@@ -92,7 +92,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let url = lines.next().expect("a line").expect("text");
     let address = url.split('/').nth(2).expect("an address");
-    let all_report = |state: &str, gauge: u8, disks: usize, out: usize| {
+    let assert_all_outputs_report = |state: &str, gauge: u8, disks: usize, out: usize| {
         let status = wait_until(&up, state, |status| {
             status["health"]["state"] == state
                 && status["disks_that_may_be_lost"] == disks
@@ -118,12 +118,12 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         });
         status
     };
-    all_report("ok", 0, 1, 0);
+    assert_all_outputs_report("ok", 0, 1, 0);
 
     drop(node);
     std::fs::rename(disk(21), temp_dir.path().join("unmounted")).expect("unmounted");
     let _node = start_node();
-    let degraded = all_report("critical", 2, 0, 1);
+    let degraded = assert_all_outputs_report("critical", 2, 0, 1);
     assert!(
         degraded["stripes_below_full_width"].as_u64() > Some(0),
         "{degraded:#}"
@@ -135,13 +135,13 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
             .await
             .expect("metadata");
-        let lost = metadata
+        let result = metadata
             .cluster(ClusterCommand::PoisonTarget {
                 target: TargetId(21),
             })
             .await;
-        lost.expect("metadata").expect("accepted");
+        result.expect("metadata").expect("accepted");
     });
     wait_until(&up, "rebuilt", is_full_width);
-    all_report("warning", 1, 1, 1);
+    assert_all_outputs_report("warning", 1, 1, 1);
 }

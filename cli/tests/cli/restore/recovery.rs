@@ -15,14 +15,14 @@ use tenfour_types::ClusterId;
 
 const CLUSTER: ClusterId = ClusterId([0x7d; 16]);
 /// `timeout_scale` of all processes.
-const SCALE: &str = "1.0";
+const TIMEOUT_SCALE: &str = "1.0";
 
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
         assert!(
             started.elapsed() < Duration::from_secs(120),
-            "timed out: {what}"
+            "timed out: {description}"
         );
         sleep(Duration::from_millis(100));
     }
@@ -73,7 +73,7 @@ impl Hosts {
             ready_address(role, host),
         );
         command.env("TENFOUR__META__REPLACE_LOST", "true");
-        self.spawn(command, role, host, SCALE)
+        self.spawn(command, role, host, TIMEOUT_SCALE)
     }
 
     fn start_ready(&self, role: &str, hosts: &[u32]) -> Vec<Process> {
@@ -120,9 +120,9 @@ impl Hosts {
 
     /// Lays out the placement groups and starts a gateway. Returns it and a client with a new
     /// bucket.
-    fn serve(&self) -> (Process, S3) {
+    fn start_serving(&self) -> (Process, S3) {
         self.admin_ok(&["lay-groups"]);
-        let gateway = self.start("gateway", 3, SCALE);
+        let gateway = self.start("gateway", 3, TIMEOUT_SCALE);
         self.wait_for("gateway", 3, "tenfour: ready");
         let client = S3::new(
             "http://127.79.0.3:9000",
@@ -138,7 +138,7 @@ impl Hosts {
 }
 
 #[test]
-fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written() {
+fn restore_discovers_hosts_missing_from_config_file() {
     let hosts = Hosts::new();
     let root = hosts.test_dir.path();
     let mut metas = hosts.start_ready("meta", &[1, 2, 3]);
@@ -157,14 +157,14 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     let first_disk = root.join("1/disk-1");
     wait_until(
         "a disk knows the new nodes while the replicas are the initial ones",
-        || topology_of(&first_disk, CLUSTER).is_some_and(|found| found.nodes.len() == 5),
+        || topology_of(&first_disk, CLUSTER).is_some_and(|topology| topology.nodes.len() == 5),
     );
     drop(metas.remove(1));
     let joined = hosts.join(6, &["--replace", "host-2"]);
     assert!(joined.status.success(), "{}", output_text(&joined));
     // With `replace_lost`, the new replica starts under the next free id, 7, which no file names.
     metas.extend(hosts.start_ready("meta", &[6]));
-    let (gateway, client) = hosts.serve();
+    let (gateway, client) = hosts.start_serving();
     block_on(eventually(async || client.put("old", body(3)).await));
     hosts.admin_ok(&["backup-metadata"]);
     let disks: Vec<PathBuf> = (1..=5)
@@ -179,9 +179,10 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
         .collect();
     wait_until("all disks have the new topology", || {
         let mut stored = disks.iter().map(|disk| topology_of(disk, CLUSTER));
-        stored.all(|found| {
-            found
-                .is_some_and(|found| found.nodes.len() == 5 && found.replicas.keys().eq(&[1, 3, 7]))
+        stored.all(|topology| {
+            topology.is_some_and(|topology| {
+                topology.nodes.len() == 5 && topology.replicas.keys().eq(&[1, 3, 7])
+            })
         })
     });
 
@@ -191,7 +192,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
         fs::remove_dir_all(root.join(lost)).expect("removed");
     }
     fs::remove_file(root.join("metadata-replicas")).expect("removed");
-    let (all, into) = (
+    let (disk_paths, output_dir) = (
         disks
             .iter()
             .map(|disk| disk.display().to_string())
@@ -204,15 +205,15 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
             &restore[..],
             &[
                 "--targets",
-                &all.join(","),
+                &disk_paths.join(","),
                 "--into",
-                &into.display().to_string(),
+                &output_dir.display().to_string(),
             ],
         ]
         .concat(),
     );
     assert_eq!(
-        [1, 2, 3, 7].map(|id| into.join(format!("replica-{id}")).exists()),
+        [1, 2, 3, 7].map(|id| output_dir.join(format!("replica-{id}")).exists()),
         [true, false, true, true]
     );
 
@@ -258,7 +259,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
             == 3
             && !text.contains("no response")
     });
-    let _gateway = hosts.start("gateway", 3, SCALE);
+    let _gateway = hosts.start("gateway", 3, TIMEOUT_SCALE);
     hosts.wait_for("gateway", 3, "tenfour: ready");
     assert_eq!(
         block_on(eventually(async || client.get_bytes("old", None).await)),
@@ -306,7 +307,7 @@ fn restarted_processes_are_ready_only_when_caught_up() {
     );
     assert!(joined.status.success(), "{}", output_text(&joined));
     let mut nodes = hosts.start_ready("node", &[1, 2, 3, 4]);
-    let (_gateway, client) = hosts.serve();
+    let (_gateway, client) = hosts.start_serving();
 
     drop((nodes.pop(), metas.pop()));
     for key in 6..12 {
@@ -335,24 +336,24 @@ fn restarted_processes_are_ready_only_when_caught_up() {
 
 #[test]
 fn moved_directory_starts_and_decrypts() {
-    let (first, between) = (
+    let (first, staging_dir) = (
         TestDirectory::new(),
         tempfile::tempdir().expect("a temporary directory"),
     );
-    let up = TestCluster::start(&first, 1, &["--nodes", "1", "--encrypt"]);
-    let client = up.client(0, "kept");
+    let cluster = TestCluster::start(&first, 1, &["--nodes", "1", "--encrypt"]);
+    let client = cluster.client(0, "kept");
     block_on(async {
         eventually(async || client.create_bucket().await).await;
         eventually(async || client.put("secret", body(2)).await).await;
     });
-    up.stop();
-    fs::rename(first.path().join("data"), between.path().join("data")).expect("moved");
+    cluster.stop();
+    fs::rename(first.path().join("data"), staging_dir.path().join("data")).expect("moved");
     drop(first);
 
     let second = TestDirectory::new();
-    fs::rename(between.path().join("data"), second.path().join("data")).expect("moved");
-    let up = TestCluster::start(&second, 1, &[]);
-    let client = up.client(0, "kept");
+    fs::rename(staging_dir.path().join("data"), second.path().join("data")).expect("moved");
+    let cluster = TestCluster::start(&second, 1, &[]);
+    let client = cluster.client(0, "kept");
     assert_eq!(
         block_on(eventually(async || client.get_bytes("secret", None).await)),
         body(2)

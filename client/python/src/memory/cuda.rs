@@ -13,9 +13,9 @@ use std::ffi::CStr;
 use tenfour_client::native::CudaMemory;
 
 /// `kDLCUDA` and `kDLCUDAManaged`
-const CUDA: [i32; 2] = [2, 13];
+const CUDA_DEVICE_TYPES: [i32; 2] = [2, 13];
 /// `DLPACK_FLAG_BITMASK_READ_ONLY`
-const READ_ONLY: u64 = 1;
+const READ_ONLY_FLAG: u64 = 1;
 const CAPSULE_NAME: &CStr = c"dltensor";
 const VERSIONED_CAPSULE_NAME: &CStr = c"dltensor_versioned";
 /// The stream to wait on for arrays that name none.
@@ -83,8 +83,8 @@ impl CudaArray {
             return Ok(Some(tensor));
         }
         if let Some(device) = object.getattr_opt("__dlpack_device__")? {
-            let (kind, _) = device.call0()?.extract::<(i32, i32)>()?;
-            if !CUDA.contains(&kind) {
+            let (device_type, _) = device.call0()?.extract::<(i32, i32)>()?;
+            if !CUDA_DEVICE_TYPES.contains(&device_type) {
                 return Ok(None);
             }
             let capsule = export_dlpack(object)?;
@@ -105,7 +105,7 @@ impl CudaArray {
 
     /// Reads a DLPack capsule; returns `None` if `object` is not one.
     fn from_capsule(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
-        let pointer = |name: &CStr| {
+        let capsule_pointer = |name: &CStr| {
             // SAFETY: a live object, checked to be a capsule of that name before its pointer is
             // read.
             unsafe {
@@ -113,11 +113,11 @@ impl CudaArray {
                 is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
-        let (tensor, is_writable) = if let Some(contents) = pointer(CAPSULE_NAME) {
+        let (tensor, is_writable) = if let Some(contents) = capsule_pointer(CAPSULE_NAME) {
             // SAFETY: the contents of a capsule of that name start with this structure, and live as
             // long as the capsule.
             (unsafe { &*contents.cast::<Tensor>() }, true)
-        } else if let Some(contents) = pointer(VERSIONED_CAPSULE_NAME) {
+        } else if let Some(contents) = capsule_pointer(VERSIONED_CAPSULE_NAME) {
             // SAFETY: as above.
             let versioned = unsafe { &*contents.cast::<VersionedTensor>() };
             if versioned.major != 1 {
@@ -126,20 +126,20 @@ impl CudaArray {
                     versioned.major
                 )));
             }
-            (&versioned.tensor, versioned.flags & READ_ONLY == 0)
+            (&versioned.tensor, versioned.flags & READ_ONLY_FLAG == 0)
         } else {
             return Ok(None);
         };
-        if !CUDA.contains(&tensor.device_type) {
+        if !CUDA_DEVICE_TYPES.contains(&tensor.device_type) {
             return Err(PyBufferError::new_err(
                 "a tensor in a capsule must be on a CUDA device",
             ));
         }
         let dimensions = usize::try_from(tensor.dimensions).unwrap_or(0);
-        let read_array = |from: *const i64| {
+        let read_array = |array: *const i64| {
             // SAFETY: the array has one element per dimension.
             (0..dimensions)
-                .map(|index| unsafe { *from.add(index) })
+                .map(|index| unsafe { *array.add(index) })
                 .collect::<Vec<i64>>()
         };
         let shape = read_array(tensor.shape);
@@ -172,11 +172,13 @@ impl CudaArray {
             ));
         }
         let (address, is_read_only) = required("data")?.extract::<(u64, bool)>()?;
-        let kind = required("typestr")?.extract::<String>()?;
-        let size = kind.get(2..).and_then(|size| size.parse::<usize>().ok());
-        let size = size.ok_or_else(|| {
+        let typestr = required("typestr")?.extract::<String>()?;
+        let element_bytes = typestr
+            .get(2..)
+            .and_then(|element_bytes| element_bytes.parse::<usize>().ok());
+        let element_bytes = element_bytes.ok_or_else(|| {
             PyTypeError::new_err(format!(
-                "cannot determine the element size of type {kind:?}"
+                "cannot determine the element size of type {typestr:?}"
             ))
         })?;
         let shape = required("shape")?.extract::<Vec<i64>>()?;
@@ -189,7 +191,7 @@ impl CudaArray {
             .transpose()?;
         Ok(Self {
             address,
-            bytes: element_count(&shape, strides.as_deref(), size as i64)? * size,
+            bytes: element_count(&shape, strides.as_deref(), element_bytes as i64)? * element_bytes,
             is_writable: !is_read_only,
             filled_by: if has_stream {
                 stream
@@ -218,7 +220,7 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
 
 /// Returns the number of elements; fails unless the array is contiguous in C or Fortran order.
 /// `unit` is the stride of one element.
-fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<usize> {
+fn element_count(shape: &[i64], strides: Option<&[i64]>, element_stride: i64) -> PyResult<usize> {
     let count = shape
         .iter()
         .try_fold(1_i64, |count, length| count.checked_mul(*length));
@@ -226,7 +228,7 @@ fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<
     let count = count.ok_or_else(|| PyTypeError::new_err(format!("invalid shape {shape:?}")))?;
     let is_contiguous = strides.is_none_or(|strides| {
         let pairs = || shape.iter().zip(strides);
-        is_dense(pairs().rev(), unit) || is_dense(pairs(), unit)
+        is_dense(pairs().rev(), element_stride) || is_dense(pairs(), element_stride)
     });
     if count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
@@ -238,11 +240,14 @@ fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<
 }
 
 /// Returns whether the dimensions, given innermost first, have no gaps between them.
-fn is_dense<'a>(mut dimensions: impl Iterator<Item = (&'a i64, &'a i64)>, unit: i64) -> bool {
-    let mut expected = unit;
+fn is_dense<'a>(
+    mut dimensions: impl Iterator<Item = (&'a i64, &'a i64)>,
+    element_stride: i64,
+) -> bool {
+    let mut expected_stride = element_stride;
     dimensions.all(|(length, stride)| {
-        let is_next = *length == 1 || *stride == expected;
-        expected = expected.saturating_mul(*length);
-        is_next
+        let is_adjacent = *length == 1 || *stride == expected_stride;
+        expected_stride = expected_stride.saturating_mul(*length);
+        is_adjacent
     })
 }

@@ -16,16 +16,16 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
             let reported_code = text_of(&text, "Code");
             let is_s3_error = reported_code.is_some();
             let message = text_of(&text, "Message").unwrap_or_else(|| status.to_string());
-            let mut rejected = rejection(
+            let mut s3_error = rejection(
                 reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
                 message,
             );
             // A 503 from a gateway means that nothing happened. A 503 from a proxy may mean that it
             // lost the gateway mid-request.
             if status == StatusCode::SERVICE_UNAVAILABLE && !is_s3_error {
-                rejected.retry = Retry::OutcomeUnknown;
+                s3_error.retry = Retry::OutcomeUnknown;
             }
-            rejected.into()
+            s3_error.into()
         }
         ClientError::Unreachable(_) => Failure::broken(false),
         ClientError::Connection(_) | ClientError::TimedOut => Failure::broken(is_mutation),

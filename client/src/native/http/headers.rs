@@ -1,7 +1,7 @@
 //! Formats and parses S3's HTTP headers: conditions, ranges, ETags, checksums and dates.
 
 use crate::native::config::GetOptions;
-use crate::native::error::{Failure, unexpected};
+use crate::native::error::{Failure, unexpected_response};
 use ::base64::Engine as _;
 use ::base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderName};
@@ -14,7 +14,7 @@ use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, NameError};
 /// Name-value pairs.
 pub(super) type HeaderList = Vec<(String, String)>;
 
-pub(super) const KINDS: [ChecksumKind; 5] = [
+pub(super) const CHECKSUM_KINDS: [ChecksumKind; 5] = [
     ChecksumKind::Crc32,
     ChecksumKind::Crc32c,
     ChecksumKind::Crc64Nvme,
@@ -72,7 +72,7 @@ pub(super) fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-pub(super) fn type_name(full_object: bool) -> &'static str {
+pub(super) fn checksum_type_name(full_object: bool) -> &'static str {
     if full_object {
         "FULL_OBJECT"
     } else {
@@ -84,20 +84,20 @@ pub(super) fn checksum_header(kind: ChecksumKind) -> String {
     format!("x-amz-checksum-{}", checksum_name(kind))
 }
 
-fn quoted(tags: &[ETag]) -> String {
+fn quote_etags(tags: &[ETag]) -> String {
     tags.iter()
         .map(|tag| format!("\"{tag}\""))
         .collect::<Vec<_>>()
         .join(", ")
 }
 
-pub(super) fn precondition(condition: &Precondition) -> Option<(String, String)> {
+pub(super) fn precondition_header(condition: &Precondition) -> Option<(String, String)> {
     let header = |name: &str, value: String| Some((name.to_owned(), value));
     match condition {
         Precondition::None => None,
         Precondition::Absent => header("if-none-match", "*".to_owned()),
         Precondition::Present => header("if-match", "*".to_owned()),
-        Precondition::Match(tags) => header("if-match", quoted(tags)),
+        Precondition::Match(tags) => header("if-match", quote_etags(tags)),
     }
 }
 
@@ -106,7 +106,7 @@ pub(super) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
 
 /// Builds the range, condition and checksum-mode headers. HTTP would return the whole object for an
 /// empty or inverted range, so it is rejected here, as in the native protocol.
-pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
+pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
         matches,
         none_matches,
@@ -115,7 +115,7 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
     } = &options.conditions;
     let tag = |tag: &Tag| match tag {
         Tag::Any => "*".to_owned(),
-        Tag::OneOf(tags) => quoted(tags),
+        Tag::OneOf(tags) => quote_etags(tags),
     };
     let range = match options.range {
         Range::All | Range::Part(_) => None,
@@ -131,18 +131,21 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
     };
     let if_range = options.if_range.map(|condition| match condition {
         IfRange::Is(etag) => format!("\"{etag}\""),
-        IfRange::Date(seconds) => http_date(seconds),
+        IfRange::Date(seconds) => format_http_date(seconds),
     });
-    let all = [
+    let headers = [
         (CHECKSUM_MODE, Some("ENABLED".to_owned())),
         ("range", range),
         ("if-match", matches.as_ref().map(tag)),
         ("if-none-match", none_matches.as_ref().map(tag)),
-        ("if-modified-since", modified_since.map(http_date)),
-        ("if-unmodified-since", unmodified_since.map(http_date)),
+        ("if-modified-since", modified_since.map(format_http_date)),
+        (
+            "if-unmodified-since",
+            unmodified_since.map(format_http_date),
+        ),
         ("if-range", if_range),
     ];
-    Ok(all
+    Ok(headers
         .into_iter()
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
         .collect())
@@ -198,10 +201,10 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
     let value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let length: u64 = value("content-length")
         .and_then(|text| text.parse().ok())
-        .ok_or_else(unexpected)?;
+        .ok_or_else(unexpected_response)?;
     let (range, size) = match value("content-range") {
         None => ((0, length), length),
-        Some(text) => content_range(text).ok_or_else(unexpected)?,
+        Some(text) => parse_content_range(text).ok_or_else(unexpected_response)?,
     };
     let is_reported = |name: &str| is_stored_header(name) || VERSION_HEADERS.contains(&name);
     let stored_headers = headers
@@ -214,8 +217,10 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
         stored_headers.map(|(name, value)| (name.to_string(), text(value.as_bytes())));
     let object = ObjectInfo {
         size,
-        etag: etag(headers).ok_or_else(unexpected)?,
-        modified_ms: value("last-modified").and_then(http_date_ms).unwrap_or(0),
+        etag: etag(headers).ok_or_else(unexpected_response)?,
+        modified_ms: value("last-modified")
+            .and_then(parse_http_date_ms)
+            .unwrap_or(0),
         headers: Headers(stored_headers.collect()),
         checksums: checksums(headers),
         parts: value("x-amz-mp-parts-count").and_then(|text| text.parse().ok()),
@@ -230,7 +235,7 @@ fn decode_rfc2047(value: &[u8]) -> Option<String> {
 }
 
 /// Parses a `Content-Range` such as `bytes 2-4/10` into a half-open range and the object size.
-fn content_range(text: &str) -> Option<((u64, u64), u64)> {
+fn parse_content_range(text: &str) -> Option<((u64, u64), u64)> {
     let (bounds, size) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = bounds.split_once('-')?;
     let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
@@ -265,7 +270,10 @@ pub(super) fn checksums(headers: &HeaderMap) -> Vec<Checksum> {
     let checksum_for = |kind: ChecksumKind| {
         parse_checksum(kind, headers.get(checksum_header(kind))?.to_str().ok()?)
     };
-    KINDS.into_iter().filter_map(checksum_for).collect()
+    CHECKSUM_KINDS
+        .into_iter()
+        .filter_map(checksum_for)
+        .collect()
 }
 
 pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
@@ -286,7 +294,7 @@ const MONTHS: [&str; 12] = [
 ];
 
 /// Formats Unix seconds as an HTTP date.
-fn http_date(seconds: i64) -> String {
+fn format_http_date(seconds: i64) -> String {
     let (day, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
     let date = tenfour_types::native::login::format_date(day);
     let field = |range: std::ops::Range<usize>| date.get(range).unwrap_or_default();
@@ -308,20 +316,20 @@ fn http_date(seconds: i64) -> String {
 }
 
 /// Parses a date such as `Sun, 06 Nov 1994 08:49:37 GMT` into Unix milliseconds.
-fn http_date_ms(text: &str) -> Option<u64> {
+fn parse_http_date_ms(text: &str) -> Option<u64> {
     let mut words = text.split_whitespace().skip(1);
     let (day, month, year) = (words.next()?, words.next()?, words.next()?);
-    let month = MONTHS.iter().position(|known| *known == month)? + 1;
-    clock_ms(&format!("{year}{month:02}{day}"), words.next()?)
+    let month = MONTHS.iter().position(|name| *name == month)? + 1;
+    to_unix_ms(&format!("{year}{month:02}{day}"), words.next()?)
 }
 
 /// Parses a date such as `2026-11-28T03:04:05.678Z` into Unix milliseconds.
-pub(super) fn iso_ms(text: &str) -> Option<u64> {
+pub(super) fn parse_iso_date_ms(text: &str) -> Option<u64> {
     let (date, time) = text.split_once('T')?;
-    clock_ms(&date.replace('-', ""), time.trim_end_matches('Z'))
+    to_unix_ms(&date.replace('-', ""), time.trim_end_matches('Z'))
 }
 
-fn clock_ms(date: &str, time: &str) -> Option<u64> {
+fn to_unix_ms(date: &str, time: &str) -> Option<u64> {
     let (clock, fraction) = time.split_once('.').unwrap_or((time, "0"));
     let mut fields = clock.split(':').map(|field| field.parse::<u64>().ok());
     let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next()??);
@@ -337,18 +345,24 @@ mod tests {
     #[test]
     fn dates_round_trip() {
         assert_eq!(
-            http_date_ms("Sun, 06 Nov 1994 08:49:37 GMT"),
+            parse_http_date_ms("Sun, 06 Nov 1994 08:49:37 GMT"),
             Some(784_111_777_000)
         );
-        assert_eq!(http_date(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
-        assert_eq!(iso_ms("1994-11-06T08:49:37.250Z"), Some(784_111_777_250));
-        assert_eq!(iso_ms("nonsense"), None);
+        assert_eq!(
+            format_http_date(784_111_777),
+            "Sun, 06 Nov 1994 08:49:37 GMT"
+        );
+        assert_eq!(
+            parse_iso_date_ms("1994-11-06T08:49:37.250Z"),
+            Some(784_111_777_250)
+        );
+        assert_eq!(parse_iso_date_ms("nonsense"), None);
     }
 
     #[test]
     fn response_headers_are_parsed() {
-        assert_eq!(content_range("bytes 2-4/10"), Some(((2, 5), 10)));
-        assert_eq!(content_range("bytes */10"), None);
+        assert_eq!(parse_content_range("bytes 2-4/10"), Some(((2, 5), 10)));
+        assert_eq!(parse_content_range("bytes */10"), None);
         let etag = parse_etag(&format!("\"{}-3\"", "0a".repeat(16))).unwrap();
         assert_eq!((etag.md5, etag.parts), ([10; 16], Some(3)));
         assert_eq!(parse_etag("\"abc\""), None);
@@ -375,7 +389,10 @@ mod tests {
                 range: Range::From(first, Some(end)),
                 ..GetOptions::default()
             };
-            assert_eq!(code(conditions(&options).unwrap_err()), "InvalidArgument");
+            assert_eq!(
+                code(read_request_headers(&options).unwrap_err()),
+                "InvalidArgument"
+            );
         }
         let header = |name: &str, value: &str| {
             stored_headers(&Headers(vec![(name.to_owned(), value.to_owned())]))

@@ -7,22 +7,23 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-const RESPONSE_DEADLINE: Duration = Duration::from_millis(300);
-const STORED: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: \
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: \
      0\r\nconnection: close\r\n\r\n";
-const FAILED: &str = "HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+const BAD_GATEWAY_RESPONSE: &str =
+    "HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 /// A proxy's response when it lost its upstream, possibly mid-request.
-const UPSTREAM_LOST: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: \
+const UPSTREAM_LOST_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: \
      19\r\nconnection: close\r\n\r\nupstream disconnect";
 
 /// Starts a mock server that sends `response` after `delay` on each connection and then stays
 /// silent. Returns a client for it.
-async fn server(response: &'static str, delay: Duration) -> Client {
-    server_with(move |_| response, delay).await
+async fn mock_server_client(response: &'static str, delay: Duration) -> Client {
+    mock_server_client_with(move |_| response, delay).await
 }
 
-/// Like `server`, with a response that depends on the request.
-async fn server_with(
+/// Like `mock_server_client`, with a response that depends on the request.
+async fn mock_server_client_with(
     respond: impl Fn(&str) -> &'static str + Clone + Send + 'static,
     delay: Duration,
 ) -> Client {
@@ -49,7 +50,7 @@ async fn server_with(
 async fn client(url: &str) -> Client {
     let mut config = ClientConfig::new("user", "secret");
     config.fallback_http = Some(url.to_owned());
-    config.answer_deadline = RESPONSE_DEADLINE;
+    config.answer_deadline = RESPONSE_TIMEOUT;
     config.retry.attempts_max = 2;
     (config.retry.patience, config.retry.pause) = (Duration::ZERO, Duration::from_millis(1));
     Client::connect(config).await.unwrap()
@@ -72,22 +73,25 @@ async fn head(client: &Client) -> Result<(), Error> {
 
 #[tokio::test]
 async fn timeout_grows_only_with_transfer_size() {
-    let late = server(STORED, 3 * RESPONSE_DEADLINE).await;
+    let slow_client = mock_server_client(OK_RESPONSE, 3 * RESPONSE_TIMEOUT).await;
     let started = Instant::now();
-    put(&late, 1 << 20).await.unwrap();
-    assert!(started.elapsed() > 2 * RESPONSE_DEADLINE);
-    let small = put(&late, 100).await;
-    assert!(matches!(small, Err(Error::OutcomeUnknown)), "{small:?}");
-    let read = head(&late).await;
+    put(&slow_client, 1 << 20).await.unwrap();
+    assert!(started.elapsed() > 2 * RESPONSE_TIMEOUT);
+    let small_put = put(&slow_client, 100).await;
+    assert!(
+        matches!(small_put, Err(Error::OutcomeUnknown)),
+        "{small_put:?}"
+    );
+    let read = head(&slow_client).await;
     assert!(matches!(read, Err(Error::Broken)), "{read:?}");
 }
 
 #[tokio::test]
 async fn silent_gateway_does_not_block_http_fallback() {
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut client = server(STORED, Duration::ZERO).await;
+    let silent_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = mock_server_client(OK_RESPONSE, Duration::ZERO).await;
     let config = &mut Arc::get_mut(&mut client.inner).unwrap().config;
-    config.endpoints = vec![Endpoint::Tcp(silent.local_addr().unwrap())];
+    config.endpoints = vec![Endpoint::Tcp(silent_listener.local_addr().unwrap())];
     config.connect_deadline = Duration::from_secs(3600);
     for _ in 0..3 {
         timeout(Duration::from_secs(60), put(&client, 100))
@@ -132,43 +136,49 @@ async fn never_reached_address_gets_shorter_timeout() {
         matches!(read, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
         "{read:?}"
     );
-    let failing = server(FAILED, Duration::ZERO).await;
-    head(&failing).await.unwrap_err();
-    assert!(failing.has_reached_server());
+    let failing_client = mock_server_client(BAD_GATEWAY_RESPONSE, Duration::ZERO).await;
+    head(&failing_client).await.unwrap_err();
+    assert!(failing_client.has_reached_server());
 }
 
 #[tokio::test]
 async fn proxy_failure_makes_only_writes_outcome_unknown() {
     for (response, code) in [
-        (FAILED, "InternalError"),
-        (UPSTREAM_LOST, "ServiceUnavailable"),
+        (BAD_GATEWAY_RESPONSE, "InternalError"),
+        (UPSTREAM_LOST_RESPONSE, "ServiceUnavailable"),
     ] {
-        let failing = server(response, Duration::ZERO).await;
-        let stored = put(&failing, 100).await;
-        assert!(matches!(stored, Err(Error::OutcomeUnknown)), "{stored:?}");
-        let removed = failing
+        let failing_client = mock_server_client(response, Duration::ZERO).await;
+        let put_result = put(&failing_client, 100).await;
+        assert!(
+            matches!(put_result, Err(Error::OutcomeUnknown)),
+            "{put_result:?}"
+        );
+        let delete_result = failing_client
             .delete_object("bucket", "key", &Precondition::None)
             .await;
-        assert!(matches!(removed, Err(Error::OutcomeUnknown)), "{removed:?}");
-        let read = head(&failing).await.unwrap_err();
+        assert!(
+            matches!(delete_result, Err(Error::OutcomeUnknown)),
+            "{delete_result:?}"
+        );
+        let read = head(&failing_client).await.unwrap_err();
         assert_eq!((read.code(), read.is_retryable()), (Some(code), true));
     }
 }
 
 #[tokio::test]
 async fn head_succeeds_without_checksum_permission() {
-    const REJECTED: &str =
+    const FORBIDDEN_RESPONSE: &str =
         "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     let respond = |request: &str| {
         if request.contains("x-amz-checksum-mode") {
-            REJECTED
+            FORBIDDEN_RESPONSE
         } else {
-            STORED
+            OK_RESPONSE
         }
     };
-    let client = server_with(respond, Duration::ZERO).await;
+    let client = mock_server_client_with(respond, Duration::ZERO).await;
     head(&client).await.unwrap();
-    let rejected = head(&server(REJECTED, Duration::ZERO).await)
+    let rejected = head(&mock_server_client(FORBIDDEN_RESPONSE, Duration::ZERO).await)
         .await
         .unwrap_err();
     assert_eq!(rejected.code(), Some("AccessDenied"));
@@ -176,14 +186,14 @@ async fn head_succeeds_without_checksum_permission() {
 
 #[tokio::test]
 async fn response_for_wrong_range_is_rejected() {
-    const WHOLE: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: \
+    const WHOLE_OBJECT_RESPONSE: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: \
          3\r\nconnection: close\r\n\r\nabc";
-    let client = server(WHOLE, Duration::ZERO).await;
-    let into = client.buffer(3).await.unwrap();
+    let client = mock_server_client(WHOLE_OBJECT_RESPONSE, Duration::ZERO).await;
+    let buffer = client.buffer(3).await.unwrap();
     let options = GetOptions {
         range: super::Range::From(1, Some(2)),
         ..GetOptions::default()
     };
-    let (_, got) = client.get_object("bucket", "key", into, &options).await;
-    assert!(matches!(got, Err(Error::Untrusted(_))), "{got:?}");
+    let (_, result) = client.get_object("bucket", "key", buffer, &options).await;
+    assert!(matches!(result, Err(Error::Untrusted(_))), "{result:?}");
 }

@@ -1,13 +1,13 @@
 //! Minimal parsing and generation of S3's XML.
 
-use super::headers::{iso_ms, parse_etag};
+use super::headers::{parse_etag, parse_iso_date_ms};
 use crate::native::results::Bucket;
 use crate::xml::{check_root, elements, text_of, url_decode};
 use tenfour_types::ETag;
 use tenfour_types::native::{NamedPart, VersionEntry};
 
 /// Returns an element's text, URL-decoded.
-fn decoded(xml: &str, name: &str) -> Option<String> {
+fn url_decoded_text(xml: &str, name: &str) -> Option<String> {
     url_decode(&text_of(xml, name)?)
 }
 
@@ -17,7 +17,7 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
     let bucket = |entry| {
         let created_ms = text_of(entry, "CreationDate")
             .as_deref()
-            .and_then(iso_ms)
+            .and_then(parse_iso_date_ms)
             .unwrap_or(0);
         Some(Bucket {
             name: text_of(entry, "Name")?,
@@ -35,7 +35,7 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
     for (name, is_marker) in [("Version", false), ("DeleteMarker", true)] {
         for entry in elements(xml, name) {
             entries.push(VersionEntry::Version {
-                key: decoded(entry, "Key")?,
+                key: url_decoded_text(entry, "Key")?,
                 version: text_of(entry, "VersionId")?,
                 is_latest: text_of(entry, "IsLatest")? == "true",
                 is_marker,
@@ -49,13 +49,15 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
                 },
                 modified_ms: text_of(entry, "LastModified")
                     .as_deref()
-                    .and_then(iso_ms)
+                    .and_then(parse_iso_date_ms)
                     .unwrap_or(0),
             });
         }
     }
     for prefix in elements(xml, "CommonPrefixes") {
-        entries.push(VersionEntry::CommonPrefix(decoded(prefix, "Prefix")?));
+        entries.push(VersionEntry::CommonPrefix(url_decoded_text(
+            prefix, "Prefix",
+        )?));
     }
     let sort_key = |entry: &VersionEntry| match entry {
         VersionEntry::Version {
@@ -67,14 +69,14 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
         VersionEntry::CommonPrefix(prefix) => (prefix.clone(), false, 0),
     };
     entries.sort_by_cached_key(sort_key);
-    let next = (text_of(xml, "IsTruncated")? == "true").then(|| {
+    let next_token = (text_of(xml, "IsTruncated")? == "true").then(|| {
         let id = text_of(xml, "NextVersionIdMarker").unwrap_or_default();
-        Some(format!("{id} {}", decoded(xml, "NextKeyMarker")?))
+        Some(format!("{id} {}", url_decoded_text(xml, "NextKeyMarker")?))
     });
     Some((
         entries,
-        match next {
-            Some(next) => Some(next?),
+        match next_token {
+            Some(next_token) => Some(next_token?),
             None => None,
         },
     ))
@@ -119,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_are_read() {
+    fn bucket_list_is_parsed() {
         let xml = "<ListAllMyBucketsResult><Owner><ID>1</ID></Owner><Buckets><Bucket><Name>photos</Name>\
                    <CreationDate>1970-01-01T00:00:01.000Z</CreationDate></Bucket></Buckets></ListAllMyBucketsResult>";
         assert_eq!(
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_read() {
+    fn version_list_is_parsed() {
         let etag = "0a".repeat(16);
         let xml = format!(
             "<ListVersionsResult><IsTruncated>true</IsTruncated><NextKeyMarker>b%2B</NextKeyMarker>\
@@ -143,7 +145,7 @@ mod tests {
              <Size>3</Size></Version><DeleteMarker><Key>a%20b</Key><VersionId>2</VersionId><IsLatest>true</IsLatest>\
              </DeleteMarker><CommonPrefixes><Prefix>a/</Prefix></CommonPrefixes></ListVersionsResult>"
         );
-        let (entries, next) = parse_versions(&xml).unwrap();
+        let (entries, next_token) = parse_versions(&xml).unwrap();
         let summary: Vec<_> = entries
             .iter()
             .map(|entry| match entry {
@@ -165,7 +167,7 @@ mod tests {
                 ("a/", "", false, 0)
             ]
         );
-        assert_eq!(next.as_deref(), Some("7 b+"));
+        assert_eq!(next_token.as_deref(), Some("7 b+"));
         assert!(parse_versions("<Error/>").is_none());
     }
 

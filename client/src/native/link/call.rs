@@ -20,12 +20,12 @@ pub(in crate::native) struct Call {
     pub(super) link: Arc<Link>,
     pub(in crate::native) id: u32,
     pub(super) events: mpsc::UnboundedReceiver<Event>,
-    pub(super) sent: bool,
+    pub(super) is_sent: bool,
 }
 
 impl Call {
     /// Builds the request's message, with the customer key if it applies.
-    pub(in crate::native) fn message(&self, request: Request) -> ToGateway {
+    pub(in crate::native) fn build_message(&self, request: Request) -> ToGateway {
         match self
             .link
             .customer_key
@@ -46,26 +46,26 @@ impl Call {
 
     /// Sends the request.
     pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), Failure> {
-        let message = self.message(request);
+        let message = self.build_message(request);
         self.link
             .send(&message)
             .await
             .map_err(|error| self.send_failure(error))?;
-        self.sent = true;
+        self.is_sent = true;
         Ok(())
     }
 
     /// Sends the request in a slot, with the object's bytes.
     pub(in crate::native) async fn send_in_slot(
         &mut self,
-        into: Buffer,
+        staging: Buffer,
         slot: SlotGuard<'_>,
         message: &[u8],
         content: &[u8],
     ) -> Result<(), Failure> {
-        let written = self.link.write_slot(into, slot, message, content).await;
-        written.map_err(|error| self.send_failure(error))?;
-        self.sent = true;
+        let result = self.link.write_slot(staging, slot, message, content).await;
+        result.map_err(|error| self.send_failure(error))?;
+        self.is_sent = true;
         Ok(())
     }
 
@@ -79,7 +79,7 @@ impl Call {
                 match self.events.recv().await {
                     Some(Event::Reply(reply)) => break reply.grants,
                     Some(Event::Broken(grants)) => break grants,
-                    Some(Event::WriteHere(..) | Event::Entries(_) | Event::Versions(_)) => {}
+                    Some(Event::ChunkDestination(..) | Event::Entries(_) | Event::Versions(_)) => {}
                     None => break RequestGrants::default(),
                 }
             },
@@ -98,18 +98,18 @@ impl Call {
     pub(in crate::native) async fn write(
         &self,
         source: Frozen,
-        to: Remote,
+        remote: Remote,
         chunk: u32,
     ) -> Result<(), OperationError> {
         self.link
-            .write_then_send(source, to, &ToGateway::Written { id: self.id, chunk })
+            .write_then_send(source, remote, &ToGateway::Written { id: self.id, chunk })
             .await
     }
 
     /// Waits for the request's next event. A timeout closes the connection, since nothing else
     /// reliably stops the gateway from using the grants.
-    pub(in crate::native) async fn next_event(&mut self, deadline: Duration) -> Event {
-        match timeout(deadline.scaled(), self.events.recv()).await {
+    pub(in crate::native) async fn next_event(&mut self, time_limit: Duration) -> Event {
+        match timeout(time_limit.scaled(), self.events.recv()).await {
             Ok(Some(event)) => event,
             Ok(None) => Event::Broken(RequestGrants::default()),
             Err(_) => {
@@ -123,16 +123,16 @@ impl Call {
     }
 
     /// Waits for the final response. Returns the grants if the connection dies first.
-    pub(in crate::native) async fn reply(
+    pub(in crate::native) async fn wait_for_reply(
         &mut self,
-        deadline: Duration,
+        time_limit: Duration,
     ) -> Result<Reply, RequestGrants> {
         loop {
-            match self.next_event(deadline).await {
+            match self.next_event(time_limit).await {
                 Event::Reply(reply) => return Ok(*reply),
                 Event::Broken(grants) => return Err(grants),
                 // Unexpected for this request; keep waiting for the response.
-                Event::WriteHere(..) | Event::Entries(_) | Event::Versions(_) => {}
+                Event::ChunkDestination(..) | Event::Entries(_) | Event::Versions(_) => {}
             }
         }
     }
@@ -152,7 +152,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        if !self.sent {
+        if !self.is_sent {
             let removed = self.link.core.state().pending.remove(&self.id);
             // Deregistration is slow, so drop the grants outside the lock.
             drop(removed);

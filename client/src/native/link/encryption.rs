@@ -18,12 +18,12 @@ pub(super) fn transport_binding(
     connection: &Connection,
     peer_greeting: &Greeting,
 ) -> Result<TransportBinding, Error> {
-    let (name, binding) = (
+    let (provider_name, binding) = (
         connection.provider().to_string(),
         connection.channel_binding(),
     );
     let transport = TransportBinding::new(
-        &name,
+        &provider_name,
         binding,
         connection.wanted_encryption(),
         peer_greeting,

@@ -1,6 +1,6 @@
 //! Dispatches a gateway's messages to the pending requests.
 
-use super::{Core, Event, Pending, Reply, open};
+use super::{Event, LinkCore, PendingRequest, Reply, open};
 use crate::native::error::Error;
 use std::sync::Arc;
 use tenfour_rdma::Received;
@@ -8,25 +8,25 @@ use tenfour_types::native::{Opener, SHUTTING_DOWN_MESSAGE, ToClient};
 use tokio::time::Instant;
 
 /// Runs until the connection ends, then fails all pending requests.
-pub(super) async fn run(core: Arc<Core>, mut opener: Opener) {
-    let end = receive(&core, &mut opener).await;
-    if let Error::Untrusted(reason) = end {
+pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
+    let error = receive(&core, &mut opener).await;
+    if let Error::Untrusted(reason) = error {
         tracing::warn!(
             connection = core.connection.id(),
             why = reason,
             "closing a connection to a gateway"
         );
     }
-    core.state().dead = true;
+    core.state().is_dead = true;
     core.connection.close().await;
     let pending = std::mem::take(&mut core.state().pending);
-    for (_, Pending { events, grants, .. }) in pending {
+    for (_, PendingRequest { events, grants, .. }) in pending {
         // If the caller is gone, the grants are dropped with the event.
         drop(events.send(Event::Broken(grants)));
     }
 }
 
-async fn receive(core: &Core, opener: &mut Opener) -> Error {
+async fn receive(core: &LinkCore, opener: &mut Opener) -> Error {
     loop {
         let frame = match core.connection.recv().await {
             Ok(Received::Message(frame)) => frame,
@@ -43,7 +43,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
             ToClient::Welcome(_) => return Error::Untrusted("it sent a second welcome message"),
             ToClient::Closing(rejection) => return Error::Refused(rejection),
             ToClient::WriteHere { id, chunk, remote } => {
-                dispatch(core, id, Event::WriteHere(chunk, remote));
+                dispatch(core, id, Event::ChunkDestination(chunk, remote));
             }
             ToClient::Entries { id, entries } => dispatch(core, id, Event::Entries(entries)),
             ToClient::Versions { id, entries } => dispatch(core, id, Event::Versions(entries)),
@@ -61,7 +61,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
                     matches!(&result, Err(rejection) if rejection.code == "ServiceUnavailable");
                 state.failing_since =
                     is_unavailable.then(|| state.failing_since.unwrap_or_else(Instant::now));
-                let Some(Pending { events, grants, .. }) = state.pending.remove(&id) else {
+                let Some(PendingRequest { events, grants, .. }) = state.pending.remove(&id) else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
@@ -77,7 +77,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
 }
 
 /// Delivers an event to a request; drops it if the request is unknown or abandoned.
-fn dispatch(core: &Core, id: u32, event: Event) {
+fn dispatch(core: &LinkCore, id: u32, event: Event) {
     if let Some(pending) = core.state().pending.get(&id) {
         drop(pending.events.send(event));
     }

@@ -39,7 +39,7 @@ impl Fixture {
             .await
             .unwrap();
         let endpoint = listener.local_endpoint();
-        let accepted = async {
+        let accept_future = async {
             listener
                 .accept()
                 .await
@@ -50,14 +50,14 @@ impl Fixture {
         };
         let (connection, gateway) = tokio::join!(
             domain.connect(&endpoint, ConnectOptions::default()),
-            accepted
+            accept_future
         );
         drop(listener);
         let slot = gateway
             .grant_write(
                 server.pool().try_lease(SLOT_BYTES).unwrap(),
                 0..SLOT_BYTES,
-                GRANT_EXPIRES,
+                GRANT_TTL,
             )
             .unwrap();
         let slots = vec![Slot {
@@ -105,10 +105,10 @@ impl Fixture {
 
     /// Like `new`, but with a listener at the client's endpoint.
     async fn with_listener() -> (TcpListener, Self) {
-        let next = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = ClientConfig::new("user", "secret");
-        config.endpoints = vec![Endpoint::Tcp(next.local_addr().unwrap())];
-        (next, Self::with_config(config).await)
+        config.endpoints = vec![Endpoint::Tcp(listener.local_addr().unwrap())];
+        (listener, Self::with_config(config).await)
     }
 
     /// The next request that arrives at the gateway.
@@ -139,18 +139,18 @@ impl Fixture {
         sealer.advance();
     }
 
-    fn counts(&self) -> (usize, usize) {
+    fn pending_and_free_slots(&self) -> (usize, usize) {
         let state = self.link.core.state();
         (state.pending.len(), state.slots.len())
     }
 
     async fn wait_for_counts(&self, counts: (usize, usize)) {
-        let waiting = async {
-            while self.counts() != counts {
+        let poll_counts = async {
+            while self.pending_and_free_slots() != counts {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        timeout(TIMEOUT, waiting)
+        timeout(TIMEOUT, poll_counts)
             .await
             .expect("pending requests and free slots reach the expected counts");
     }
@@ -168,48 +168,53 @@ async fn has_no_connection(listener: &TcpListener) -> bool {
 async fn unsent_get_is_retried_with_its_buffer() {
     let fixture = Fixture::new().await;
     let send_lock = fixture.link.sealer.lock().await;
-    let (client, into) = (
+    let (client, destination) = (
         fixture.client.clone(),
         fixture.client.buffer(4096).await.unwrap(),
     );
     let get = tokio::spawn(async move {
         client
-            .get_object("bucket", "key", into, &GetOptions::default())
+            .get_object("bucket", "key", destination, &GetOptions::default())
             .await
     });
     fixture.wait_for_counts((1, 1)).await;
     fixture.link.core.connection.close().await;
     drop(send_lock);
-    let (buffer, got) = timeout(TIMEOUT, get).await.unwrap().unwrap();
+    let (buffer, result) = timeout(TIMEOUT, get).await.unwrap().unwrap();
     assert_eq!(buffer.map(|buffer| buffer.len()), Some(4096));
     assert!(
-        matches!(got, Err(Error::Connect(_))),
-        "the retry should have reconnected: {got:?}"
+        matches!(result, Err(Error::Connect(_))),
+        "the retry should have reconnected: {result:?}"
     );
-    assert_eq!(fixture.counts().0, 0);
+    assert_eq!(fixture.pending_and_free_slots().0, 0);
 }
 
 #[tokio::test]
 async fn unsendable_get_returns_its_buffer() {
     let fixture = Fixture::new().await;
-    let into = fixture.client.buffer(100).await.unwrap();
-    let (buffer, got) = fixture
+    let destination = fixture.client.buffer(100).await.unwrap();
+    let (buffer, result) = fixture
         .client
-        .get_object(&"b".repeat(1 << 17), "key", into, &GetOptions::default())
+        .get_object(
+            &"b".repeat(1 << 17),
+            "key",
+            destination,
+            &GetOptions::default(),
+        )
         .await;
-    assert!(matches!(got, Err(Error::Buffer(_))), "{got:?}");
+    assert!(matches!(result, Err(Error::Buffer(_))), "{result:?}");
     // A buffer from another client is returned too.
     let foreign_buffer = Fixture::new().await.client.buffer(10).await.unwrap();
-    let (foreign_buffer, got) = fixture
+    let (foreign_buffer, result) = fixture
         .client
         .get_object("bucket", "key", foreign_buffer, &GetOptions::default())
         .await;
-    assert!(matches!(got, Err(Error::Buffer(_))), "{got:?}");
+    assert!(matches!(result, Err(Error::Buffer(_))), "{result:?}");
     assert_eq!(
         (buffer.unwrap().len(), foreign_buffer.unwrap().len()),
         (100, 10)
     );
-    assert_eq!(fixture.counts(), (0, 1));
+    assert_eq!(fixture.pending_and_free_slots(), (0, 1));
 }
 
 #[tokio::test]
@@ -221,9 +226,13 @@ async fn cancelled_small_put_releases_its_slot() {
     for _ in 0..3 {
         let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
         assert!(timeout(Duration::from_millis(20), &mut put).await.is_err());
-        assert_eq!(fixture.counts(), (1, 0), "the PUT is waiting to be sent");
+        assert_eq!(
+            fixture.pending_and_free_slots(),
+            (1, 0),
+            "the PUT is waiting to be sent"
+        );
         drop(put);
-        assert_eq!(fixture.counts(), (0, 1));
+        assert_eq!(fixture.pending_and_free_slots(), (0, 1));
     }
     drop(send_lock);
     // The next PUT uses the slot.
@@ -238,7 +247,7 @@ async fn cancelled_small_put_releases_its_slot() {
     );
     drop(put);
     assert_eq!(
-        fixture.counts(),
+        fixture.pending_and_free_slots(),
         (1, 0),
         "a written request stays pending until the gateway responds"
     );
@@ -246,13 +255,13 @@ async fn cancelled_small_put_releases_its_slot() {
 
 #[tokio::test]
 async fn connection_is_replaced_before_session_expiry() {
-    let (next, mut fixture) = Fixture::with_listener().await;
+    let (listener, mut fixture) = Fixture::with_listener().await;
     let other_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
     config
         .endpoints
         .push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
-    let accept_and_close = async { drop(next.accept().await.unwrap()) };
+    let accept_and_close = async { drop(listener.accept().await.unwrap()) };
     fixture.client.inner.shared_link().replace_at = Some(tokio::time::Instant::now());
     let (route, ()) = timeout(TIMEOUT, async {
         tokio::join!(fixture.client.route(), accept_and_close)
@@ -268,7 +277,7 @@ async fn connection_is_replaced_before_session_expiry() {
 
 #[tokio::test]
 async fn fails_over_on_shutdown_but_not_on_request_error() {
-    let (next, fixture) = Fixture::with_listener().await;
+    let (listener, fixture) = Fixture::with_listener().await;
     let (mut opener, mut sealer) = (Opener::new([1; 32]), Sealer::new([2; 32]));
     let options = GetOptions::default();
     let mut reject_next = async |message: &str| {
@@ -290,12 +299,12 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
         .unwrap();
     assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
     assert!(
-        has_no_connection(&next).await,
+        has_no_connection(&listener).await,
         "there is no other gateway to fail over to"
     );
     let accept_and_close = async {
         reject_next(SHUTTING_DOWN_MESSAGE).await;
-        drop(next.accept().await.unwrap());
+        drop(listener.accept().await.unwrap());
     };
     let head = fixture.client.head_object("bucket", "key", &options);
     let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, accept_and_close) })
@@ -359,19 +368,19 @@ async fn timeout_grows_only_with_transfer_size() {
         "it waits"
     );
     assert!(fixture.link.is_usable());
-    let (_, got) = timeout(
+    let (_, result) = timeout(
         TIMEOUT,
         fixture.client.get_object("bucket", "key", small, &options),
     )
     .await
     .unwrap();
-    assert!(got.is_err() && !fixture.link.is_usable());
+    assert!(result.is_err() && !fixture.link.is_usable());
 }
 
 #[tokio::test]
 async fn oversized_get_is_split_into_ranges() {
     let fixture = Fixture::new().await;
-    let bytes: Vec<u8> = (0..2500).map(|at| (at % 251) as u8).collect();
+    let bytes: Vec<u8> = (0..2500).map(|index| (index % 251) as u8).collect();
     let etag = ETag {
         md5: [3; 16],
         parts: None,
@@ -396,7 +405,7 @@ async fn oversized_get_is_split_into_ranges() {
                 },
                 Operation::Get {
                     read,
-                    into: Some(into),
+                    into: Some(destination),
                 } => {
                     let Range::From(first, Some(end)) = read.range else {
                         panic!("{read:?}")
@@ -406,10 +415,10 @@ async fn oversized_get_is_split_into_ranges() {
                     source.copy_from_slice(part);
                     fixture
                         .gateway
-                        .write(source.freeze(), into, None)
+                        .write(source.freeze(), destination, None)
                         .await
                         .unwrap();
-                    ranges.push((first, end, into.bytes));
+                    ranges.push((first, end, destination.bytes));
                     Response::Read {
                         object,
                         range: (first, end),
@@ -422,19 +431,23 @@ async fn oversized_get_is_split_into_ranges() {
         }
         ranges
     };
-    let (into, options) = (
+    let (destination, options) = (
         fixture.client.buffer(3000).await.unwrap(),
         GetOptions::default(),
     );
-    let reading =
-        fixture
-            .client
-            .get_by_ranges(&fixture.link, ("bucket", "key"), into, &options, 1000);
-    let ((buffer, got), ranges) = timeout(TIMEOUT, async { tokio::join!(reading, mock_gateway) })
-        .await
-        .unwrap();
+    let read_future = fixture.client.get_by_ranges(
+        &fixture.link,
+        ("bucket", "key"),
+        destination,
+        &options,
+        1000,
+    );
+    let ((buffer, result), ranges) =
+        timeout(TIMEOUT, async { tokio::join!(read_future, mock_gateway) })
+            .await
+            .unwrap();
     assert_eq!(
-        got.map(|got| (got.range, got.bytes)).ok(),
+        result.map(|result| (result.range, result.bytes)).ok(),
         Some(((0, 2500), 2500))
     );
     assert!(buffer.unwrap()[..2500] == bytes);

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 const ATTEMPTS: u32 = 3;
 /// Longer than any test takes.
-const LONG: Duration = Duration::from_secs(24 * 3600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Starts a mock gateway, and returns its endpoint and its connection counter.
 async fn disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
@@ -35,11 +35,11 @@ fn config(endpoints: Vec<Endpoint>) -> ClientConfig {
 
 /// Returns a client that has connected before, but whose gateways are now all down.
 async fn client(endpoints: Vec<Endpoint>) -> Client {
-    let over_http = ClientConfig {
+    let http_config = ClientConfig {
         fallback_http: Some("http://127.0.0.1:1".to_owned()),
         ..config(Vec::new())
     };
-    let mut client = Client::connect(over_http).await.unwrap();
+    let mut client = Client::connect(http_config).await.unwrap();
     let inner = Arc::get_mut(&mut client.inner).unwrap();
     (inner.config, inner.http) = (config(endpoints), None);
     inner.shared_link().has_connected = true;
@@ -96,11 +96,11 @@ async fn concurrent_calls_share_one_connect() {
     let (endpoint, count) = disconnecting_gateway().await;
     let mut client = client(vec![endpoint]).await;
     let retry = &mut Arc::get_mut(&mut client.inner).unwrap().config.retry;
-    (retry.attempts_max, retry.patience) = (1, LONG);
+    (retry.attempts_max, retry.patience) = (1, LONG_TIMEOUT);
     let options = GetOptions::default();
     let head = || client.head_object("bucket", "key", &options);
-    let (one, two, three) = tokio::join!(head(), head(), head());
-    for error in [one, two, three].map(Result::unwrap_err) {
+    let (first, second, third) = tokio::join!(head(), head(), head());
+    for error in [first, second, third].map(Result::unwrap_err) {
         assert!(error.is_retryable(), "{error}");
     }
     assert_eq!(count.load(Ordering::Relaxed), 1);
@@ -114,15 +114,15 @@ async fn waits_for_unavailable_gateway() {
         .unwrap()
         .config
         .retry
-        .patience = LONG;
+        .patience = LONG_TIMEOUT;
     let options = GetOptions::default();
-    let tried = async {
+    let enough_attempts = async {
         while count.load(Ordering::Relaxed) <= 3 * ATTEMPTS {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::select! {
         result = client.head_object("bucket", "key", &options) => panic!("{result:?}"),
-        () = tried => {}
+        () = enough_attempts => {}
     }
 }

@@ -36,11 +36,11 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         })
         .transpose()?;
     let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
-    let (mut targets, mut known) = (Vec::new(), BTreeSet::new());
+    let (mut targets, mut existing) = (Vec::new(), BTreeSet::new());
     for dir in &dirs {
-        let by_number = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
-        let id = ids.remove(dir).or_else(by_number);
-        let Some(id) = id.filter(|id| known.insert(*id)) else {
+        let id_from_name = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
+        let id = ids.remove(dir).or_else(id_from_name);
+        let Some(id) = id.filter(|id| existing.insert(*id)) else {
             bail!(
                 "cannot derive a unique id from the name of disk {dir:?}: assign an id that the \
                  cluster has never used, such as disk_ids = {{ {dir:?} = {} }}",
@@ -60,7 +60,7 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         .entry("target")
         .or_insert_with(|| Value::Array(Vec::new()))
     {
-        Value::Array(known) => known.extend(targets),
+        Value::Array(existing) => existing.extend(targets),
         _ => bail!("`target` must be a list: write [[host.node.target]]"),
     }
     Ok(())
@@ -71,7 +71,7 @@ fn disk_number(dir: &str) -> Option<u32> {
     let digits = dir.trim_end_matches(|character: char| !character.is_ascii_digit());
     let start = digits
         .rfind(|character: char| !character.is_ascii_digit())
-        .map_or(0, |at| at + 1);
+        .map_or(0, |index| index + 1);
     let number = digits.get(start..)?.parse().ok()?;
     (1..DISKS_PER_NODE).contains(&number).then_some(number)
 }
@@ -81,9 +81,9 @@ mod tests {
     use super::*;
 
     fn ids(text: &str) -> Result<Vec<i64>> {
-        let mut part: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
-        expand_disks(&mut part, 7)?;
-        let targets = part["target"].as_array().context("targets")?;
+        let mut config: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
+        expand_disks(&mut config, 7)?;
+        let targets = config["target"].as_array().context("targets")?;
         Ok(targets
             .iter()
             .filter_map(|target| target.get("id")?.as_integer())
@@ -92,10 +92,11 @@ mod tests {
 
     #[test]
     fn disk_id_is_stable_when_others_change() {
-        let all = ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
-        assert_eq!(all, [7001, 7002, 7003, 7004]);
-        let without = ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']").unwrap();
-        assert_eq!(without, [7001, 7002, 7004]);
+        let all_ids = ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
+        assert_eq!(all_ids, [7001, 7002, 7003, 7004]);
+        let after_removal =
+            ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']").unwrap();
+        assert_eq!(after_removal, [7001, 7002, 7004]);
         let replaced =
             "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
         assert_eq!(ids(replaced).unwrap(), [7101, 7002]);

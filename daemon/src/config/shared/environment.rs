@@ -8,7 +8,7 @@ const PREFIX: &str = "TENFOUR__";
 
 /// Applies `TENFOUR__ROLE__OPTION` variables for this role, and `TENFOUR__CLUSTER__OPTION`
 /// variables for any role. `__` also separates nested options.
-pub(super) fn apply(
+pub(super) fn apply_overrides(
     table: &mut Table,
     role: &str,
     variables: impl Iterator<Item = (String, String)>,
@@ -30,7 +30,7 @@ pub(super) fn apply(
                  {PREFIX}GATEWAY__POOL or {PREFIX}CLUSTER__ID"
             ),
         };
-        set(table, path, parse_value(&text))
+        set_option(table, path, parse_value(&text))
             .with_context(|| format!("invalid environment variable {PREFIX}{name}"))?;
     }
     Ok(())
@@ -46,7 +46,7 @@ fn parse_value(text: &str) -> Value {
     parsed.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
-fn set(table: &mut Table, path: &[String], value: Value) -> Result<()> {
+fn set_option(table: &mut Table, path: &[String], value: Value) -> Result<()> {
     match path {
         [] => bail!("no option name given"),
         [name] => drop(table.insert(name.clone(), value)),
@@ -57,7 +57,7 @@ fn set(table: &mut Table, path: &[String], value: Value) -> Result<()> {
             let section = section
                 .as_table_mut()
                 .with_context(|| format!("{name} is not a section"))?;
-            set(section, rest, value)?;
+            set_option(section, rest, value)?;
         }
     }
     Ok(())
@@ -67,18 +67,18 @@ fn set(table: &mut Table, path: &[String], value: Value) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn applied(variables: &[(&str, &str)]) -> Result<String> {
+    fn with_overrides(variables: &[(&str, &str)]) -> Result<String> {
         let mut table: Table = "pool = \"1GiB\"\ndrain = \"5s\"".parse()?;
         let variables = variables
             .iter()
             .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
-        apply(&mut table, "gateway", variables)?;
+        apply_overrides(&mut table, "gateway", variables)?;
         Ok(table.to_string())
     }
 
     #[test]
     fn environment_variables_set_options() {
-        let text = applied(&[
+        let text = with_overrides(&[
             ("TENFOUR__GATEWAY__POOL", "512MiB"),
             ("TENFOUR__GATEWAY__CONNECTIONS_MAX", "64"),
             ("TENFOUR__GATEWAY__RDMA_LISTEN", "[\"10.0.0.4:9100\"]"),
@@ -98,7 +98,7 @@ mod tests {
             "TENFOUR__GATEWAY__POOL__SIZE",
             "TENFOUR__CLUSTER",
         ] {
-            let error = format!("{:#}", applied(&[(invalid, "1")]).unwrap_err());
+            let error = format!("{:#}", with_overrides(&[(invalid, "1")]).unwrap_err());
             assert!(error.contains(invalid), "{error}");
         }
     }

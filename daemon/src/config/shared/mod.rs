@@ -122,7 +122,7 @@ impl Host {
     }
 
     /// Returns the id of the host's metadata replica, if it runs one.
-    pub fn replica(&self) -> Option<u64> {
+    pub fn replica_id(&self) -> Option<u64> {
         let explicit = self
             .role_options
             .get("meta")?
@@ -174,7 +174,7 @@ impl SharedConfig {
         } = table.try_into()?;
         let mut hosts = Vec::new();
         for section in sections {
-            hosts.extend(section.hosts()?);
+            hosts.extend(section.expand_hosts()?);
         }
         let (mut names, mut ids) = (BTreeSet::new(), BTreeSet::new());
         for host in &hosts {
@@ -186,10 +186,10 @@ impl SharedConfig {
                 );
             }
         }
-        let replaced: BTreeSet<u32> = hosts.iter().filter_map(|host| host.replaces).collect();
+        let replaced_ids: BTreeSet<u32> = hosts.iter().filter_map(|host| host.replaces).collect();
         let (replaced_hosts, hosts): (Vec<_>, Vec<_>) = hosts
             .into_iter()
-            .partition(|host| replaced.contains(&host.id));
+            .partition(|host| replaced_ids.contains(&host.id));
         for host in &hosts {
             if !names.insert(&host.name) {
                 bail!("duplicate host name {:?}", host.name);
@@ -202,14 +202,14 @@ impl SharedConfig {
             hosts,
             replaced_hosts,
         };
-        if shared.replicas().next().is_none() && !shared.cluster.contains_key("metadata") {
+        if shared.replica_hosts().next().is_none() && !shared.cluster.contains_key("metadata") {
             bail!("no host has `meta = true`: set it on three or five hosts");
         }
         Ok(shared)
     }
 
     /// Returns all host ids, including those of replaced hosts, since ids are never reused.
-    pub fn ids(&self) -> impl Iterator<Item = u32> {
+    pub fn host_ids(&self) -> impl Iterator<Item = u32> {
         self.hosts
             .iter()
             .chain(&self.replaced_hosts)
@@ -233,14 +233,14 @@ impl SharedConfig {
         })
     }
 
-    fn replicas(&self) -> impl Iterator<Item = &Host> {
+    fn replica_hosts(&self) -> impl Iterator<Item = &Host> {
         self.hosts
             .iter()
             .filter(|host| host.role_options.contains_key("meta"))
     }
 
     /// Returns the address at which peers reach the host's metadata replica.
-    pub fn replica(&self, host: &Host) -> String {
+    pub fn replica_address(&self, host: &Host) -> String {
         let listen = |options: &Table| {
             options
                 .get("listen")
@@ -259,12 +259,12 @@ impl SharedConfig {
             .hosts
             .iter()
             .filter_map(|host| host.role_options.get("gateway"));
-        let mut all = self.options.get("gateway").into_iter().chain(per_host);
-        all.find_map(|options| Some(options.get("master_key_file")?.as_str()?.into()))
+        let mut gateway_options = self.options.get("gateway").into_iter().chain(per_host);
+        gateway_options.find_map(|options| Some(options.get("master_key_file")?.as_str()?.into()))
     }
 
     /// Returns the parsed `[cluster]` section.
-    pub fn section(&self) -> Result<ClusterSection> {
+    pub fn cluster_section(&self) -> Result<ClusterSection> {
         Value::Table(self.cluster()).try_into().context("[cluster]")
     }
 
@@ -272,8 +272,8 @@ impl SharedConfig {
     fn cluster(&self) -> Table {
         let mut cluster = self.cluster.clone();
         let addresses = || {
-            self.replicas()
-                .map(|host| Value::String(self.replica(host)))
+            self.replica_hosts()
+                .map(|host| Value::String(self.replica_address(host)))
                 .collect()
         };
         cluster
@@ -284,7 +284,7 @@ impl SharedConfig {
 
     /// Finds a host by its full name or, if unambiguous, by its name without the domain.
     pub fn host(&self, name: &str) -> Result<&Host> {
-        let short = |name: &str| {
+        let short_name = |name: &str| {
             name.split('.')
                 .next()
                 .unwrap_or_default()
@@ -297,7 +297,7 @@ impl SharedConfig {
         let mut short_matches = self
             .hosts
             .iter()
-            .filter(|host| short(&host.name) == short(name));
+            .filter(|host| short_name(&host.name) == short_name(name));
         match (exact_match, short_matches.next(), short_matches.next()) {
             (Some(host), ..) | (None, Some(host), None) => Ok(host),
             _ => {
@@ -324,66 +324,68 @@ impl SharedConfig {
             }
             .into());
         };
-        let mut part = self.options.get(role).cloned().unwrap_or_default();
-        part.extend(host_options.clone());
-        let mut add = |name: &str, value: Value| {
-            part.entry(name).or_insert(value);
+        let mut config = self.options.get(role).cloned().unwrap_or_default();
+        config.extend(host_options.clone());
+        let mut set_default = |name: &str, value: Value| {
+            config.entry(name).or_insert(value);
         };
         match role {
             "meta" => {
-                add("id", Value::Integer(host.id.into()));
-                add("listen", Value::String(self.replica(host)));
-                let peers = self.replicas().map(|peer| {
+                set_default("id", Value::Integer(host.id.into()));
+                set_default("listen", Value::String(self.replica_address(host)));
+                let peers = self.replica_hosts().map(|peer| {
                     (
-                        peer.replica().unwrap_or_default().to_string(),
-                        Value::String(self.replica(peer)),
+                        peer.replica_id().unwrap_or_default().to_string(),
+                        Value::String(self.replica_address(peer)),
                     )
                 });
-                add("peers", Value::Table(peers.collect()));
+                set_default("peers", Value::Table(peers.collect()));
                 if let Some(replaced_id) = host.replaces {
                     let replaced_host = self
                         .replaced_hosts
                         .iter()
                         .find(|host| host.id == replaced_id);
-                    let replica = replaced_host.map_or(Some(replaced_id.into()), Host::replica);
+                    let replica = replaced_host.map_or(Some(replaced_id.into()), Host::replica_id);
                     let replica = replica.and_then(|replica| i64::try_from(replica).ok());
                     replica
                         .into_iter()
-                        .for_each(|replica| add("replaces", Value::Integer(replica)));
+                        .for_each(|replica| set_default("replaces", Value::Integer(replica)));
                 }
                 // `bootstrap` is ignored once the cluster exists. A replica with an explicit id is
                 // a replacement, and never bootstraps.
-                let first = self
-                    .replicas()
+                let lowest_host_id = self
+                    .replica_hosts()
                     .chain(&self.replaced_hosts)
                     .map(|host| host.id)
                     .min();
-                add(
+                set_default(
                     "bootstrap",
-                    Value::Boolean(first == Some(host.id) && !host_options.contains_key("id")),
+                    Value::Boolean(
+                        lowest_host_id == Some(host.id) && !host_options.contains_key("id"),
+                    ),
                 );
             }
             "node" => {
-                add("id", Value::Integer(host.id.into()));
+                set_default("id", Value::Integer(host.id.into()));
                 let mut listen = vec![Value::String(host.endpoint(NODE_PORT))];
                 if host.role_options.contains_key("gateway") {
                     listen.insert(0, Value::String(NODE_SOCKET.to_owned()));
                 }
-                add("listen", Value::Array(listen));
+                set_default("listen", Value::Array(listen));
                 host.rack
                     .iter()
-                    .for_each(|rack| add("rack", Value::String(rack.clone())));
-                expand_disks(&mut part, host.id)?;
+                    .for_each(|rack| set_default("rack", Value::String(rack.clone())));
+                expand_disks(&mut config, host.id)?;
             }
-            _ => add("listen", Value::String(host.endpoint(GATEWAY_PORT))),
+            _ => set_default("listen", Value::String(host.endpoint(GATEWAY_PORT))),
         }
-        part.insert("cluster".to_owned(), Value::Table(self.cluster()));
-        Ok(part)
+        config.insert("cluster".to_owned(), Value::Table(self.cluster()));
+        Ok(config)
     }
 }
 
 impl HostSection {
-    fn hosts(self) -> Result<Vec<Host>> {
+    fn expand_hosts(self) -> Result<Vec<Host>> {
         let names = expand(&self.name)?;
         let addresses = match &self.address {
             Some(address) => expand(address)?,
@@ -397,16 +399,16 @@ impl HostSection {
                 addresses.len()
             );
         }
-        let parts = [
+        let role_options = [
             ("meta", &self.meta),
             ("node", &self.node),
             ("gateway", &self.gateway),
         ];
-        let parts = parts
+        let role_options = role_options
             .into_iter()
             .filter_map(|(role, part)| Some((role, part.options()?)));
-        let parts: BTreeMap<_, _> = parts.collect();
-        if parts.is_empty() {
+        let role_options: BTreeMap<_, _> = role_options.collect();
+        if role_options.is_empty() {
             bail!(
                 "host {:?} has no roles: set `meta = true`, `node = true` or `gateway = true`",
                 self.name
@@ -425,7 +427,7 @@ impl HostSection {
             address,
             rack: self.rack.clone(),
             replaces: self.replaces,
-            role_options: parts.clone(),
+            role_options: role_options.clone(),
         };
         if self.id == 0 || self.id as usize + names.len() > DISKS_PER_NODE as usize {
             bail!(
@@ -493,20 +495,21 @@ pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFile> {
 /// overrides.
 pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> Result<T> {
     let table = read_table(path)?;
-    let shown = path.display();
-    let mut part = if SharedConfig::is_shared(&table) {
+    let display_path = path.display();
+    let mut config = if SharedConfig::is_shared(&table) {
         let shared = SharedConfig::read(table)
-            .with_context(|| format!("{shown} is not a valid configuration"))?;
-        let part = shared.host(&host.map_or_else(hostname, str::to_owned));
-        part.and_then(|host| shared.process_config(host, T::ROLE))
-            .with_context(|| shown.to_string())?
+            .with_context(|| format!("{display_path} is not a valid configuration"))?;
+        let config = shared.host(&host.map_or_else(hostname, str::to_owned));
+        config
+            .and_then(|host| shared.process_config(host, T::ROLE))
+            .with_context(|| display_path.to_string())?
     } else {
         table
     };
-    environment::apply(&mut part, T::ROLE, std::env::vars())?;
-    part.try_into().with_context(|| {
+    environment::apply_overrides(&mut config, T::ROLE, std::env::vars())?;
+    config.try_into().with_context(|| {
         format!(
-            "{shown} is not a valid configuration for `tenfour {}`",
+            "{display_path} is not a valid configuration for `tenfour {}`",
             T::ROLE
         )
     })
@@ -515,13 +518,13 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> R
 /// Reads the `[cluster]` section from any kind of configuration file.
 pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let mut table = read_table(path)?;
-    let shown = path.display();
-    let context = || format!("{shown} is not a valid configuration");
+    let display_path = path.display();
+    let context = || format!("{display_path} is not a valid configuration");
     if SharedConfig::is_shared(&table) {
         let cluster = SharedConfig::read(table).with_context(context)?.cluster();
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
     }
-    environment::apply(&mut table, "", std::env::vars())?;
+    environment::apply_overrides(&mut table, "", std::env::vars())?;
     let section = table
         .remove("cluster")
         .context("missing [cluster] section")
@@ -630,10 +633,10 @@ gateway = { region = "us-1" }
 
     #[test]
     fn replacement_host_may_reuse_name() {
-        let new = "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta \
+        let replacement = "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta \
              = true\n";
-        let shared = SharedConfig::read(format!("{FILE}\n{new}").parse().unwrap()).unwrap();
-        assert_eq!((shared.hosts.len(), shared.ids().max()), (4, Some(21)));
+        let shared = SharedConfig::read(format!("{FILE}\n{replacement}").parse().unwrap()).unwrap();
+        assert_eq!((shared.hosts.len(), shared.host_ids().max()), (4, Some(21)));
         let meta = |host| {
             shared
                 .process_config(shared.host(host).unwrap(), "meta")
@@ -648,7 +651,7 @@ gateway = { region = "us-1" }
         let peers: Vec<_> = replica
             .peers
             .into_iter()
-            .map(|(id, at)| format!("{id} {at}"))
+            .map(|(id, address)| format!("{id} {address}"))
             .collect();
         assert_eq!(
             peers,
@@ -659,12 +662,12 @@ gateway = { region = "us-1" }
             !other.bootstrap && other.replaces.is_none(),
             "the bootstrap host was replaced, so no host may bootstrap"
         );
-        let section = shared.section().unwrap();
+        let section = shared.cluster_section().unwrap();
         assert!(
             section
                 .metadata
                 .iter()
-                .all(|at| at.to_string() != "10.0.0.1:9101"),
+                .all(|address| address.to_string() != "10.0.0.1:9101"),
             "{section:?}"
         );
         assert!(
@@ -679,17 +682,17 @@ gateway = { region = "us-1" }
         let error = |from: &str, to: &str| {
             let text = FILE.replacen(from, to, 1);
             assert_ne!(text, FILE);
-            let read = text
+            let shared_config = text
                 .parse::<Table>()
                 .map_err(Into::into)
                 .and_then(SharedConfig::read);
-            let parts = read.and_then(|shared| {
+            let result = shared_config.and_then(|shared| {
                 let host = shared.host("edge")?;
                 shared
                     .process_config(host, "node")
                     .and_then(|part| Ok(part.try_into::<NodeFile>()?))
             });
-            format!("{:#}", parts.err().unwrap())
+            format!("{:#}", result.err().unwrap())
         };
         assert!(error("id = 20", "id = 3").contains("duplicate host id 3"));
         assert!(error("edge.lan", "storage-1").contains("duplicate host name"));

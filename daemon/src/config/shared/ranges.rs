@@ -8,10 +8,10 @@ const NAMES_MAX: usize = 10_000;
 /// Expands all ranges in `text`, in order. Text without a range yields itself. A range that starts
 /// with 0 is zero-padded.
 pub fn expand(text: &str) -> Result<Vec<String>> {
-    let Some((before, rest)) = text.split_once('{') else {
+    let Some((prefix, rest)) = text.split_once('{') else {
         return Ok(vec![text.to_owned()]);
     };
-    let (range, after) = rest
+    let (range, suffix) = rest
         .split_once('}')
         .with_context(|| format!("{text:?}: `{{` has no matching `}}`"))?;
     let (first, last) = range
@@ -33,8 +33,8 @@ pub fn expand(text: &str) -> Result<Vec<String>> {
     }
     let mut names = Vec::new();
     for number in first..=last {
-        for rest in expand(after)? {
-            names.push(format!("{before}{number:0width$}{rest}"));
+        for rest in expand(suffix)? {
+            names.push(format!("{prefix}{number:0width$}{rest}"));
         }
         if names.len() > NAMES_MAX {
             bail!("{text:?} expands to more than {NAMES_MAX} names");
@@ -49,14 +49,20 @@ mod tests {
 
     #[test]
     fn ranges_are_expanded() {
-        let all = |text| expand(text).unwrap();
-        assert_eq!(all("storage"), ["storage"]);
-        assert_eq!(all("s-{9...11}.lan"), ["s-9.lan", "s-10.lan", "s-11.lan"]);
+        let expand_ok = |text| expand(text).unwrap();
+        assert_eq!(expand_ok("storage"), ["storage"]);
         assert_eq!(
-            all("/mnt/{08...10}/t"),
+            expand_ok("s-{9...11}.lan"),
+            ["s-9.lan", "s-10.lan", "s-11.lan"]
+        );
+        assert_eq!(
+            expand_ok("/mnt/{08...10}/t"),
             ["/mnt/08/t", "/mnt/09/t", "/mnt/10/t"]
         );
-        assert_eq!(all("r{1...2}-{1...2}"), ["r1-1", "r1-2", "r2-1", "r2-2"]);
+        assert_eq!(
+            expand_ok("r{1...2}-{1...2}"),
+            ["r1-1", "r1-2", "r2-1", "r2-2"]
+        );
         for invalid in [
             "a{1...",
             "a{1..3}",

@@ -15,7 +15,7 @@ use std::path::Path;
 /// Creates a cluster. The plan is written last, so that the next start redoes a creation
 /// interrupted by a crash.
 pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Plan> {
-    let unknown: Vec<String> = fs::read_dir(root)
+    let unexpected_entries: Vec<String> = fs::read_dir(root)
         .with_path(root)?
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
         .filter(|name| {
@@ -26,12 +26,12 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
         })
         .take(3)
         .collect();
-    if !unknown.is_empty() {
+    if !unexpected_entries.is_empty() {
         bail!(
             "{} is not empty ({}, …) and does not contain a cluster; choose a new directory with \
              --data",
             root.display(),
-            unknown.join(", ")
+            unexpected_entries.join(", ")
         );
     }
     let nodes = options.nodes.unwrap_or(14);
@@ -40,7 +40,7 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
             "invalid --nodes {nodes}: one machine can run between 1 and {NODES_MAX} node processes"
         );
     }
-    let mut random = rand::rng();
+    let mut rng = rand::rng();
     let credentials = options.credentials.clone().unwrap_or_else(|| Credentials {
         access_key: keys::access_key(),
         secret_key: keys::secret_key(),
@@ -48,12 +48,12 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
     config::write_private(&root.join("credentials"), &credentials)?;
     write_private_text(
         &root.join("cluster.key"),
-        &format!("{}\n", hex::encode(random.random::<[u8; 32]>())),
+        &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
     let metadata = round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
     let plan = Plan {
         format: 1,
-        cluster: hex::encode(random.random::<[u8; 16]>()),
+        cluster: hex::encode(rng.random::<[u8; 16]>()),
         region: options
             .region
             .clone()

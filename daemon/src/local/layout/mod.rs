@@ -168,21 +168,17 @@ impl Layout {
     }
 
     /// Names of all metadata replicas, in order.
-    pub fn metas(&self) -> Vec<String> {
+    pub fn meta_names(&self) -> Vec<String> {
         (1..=self.plan.metadata.len())
             .map(|number| format!("meta-{number}"))
             .collect()
     }
     /// Names of all nodes, in order.
-    pub fn nodes(&self) -> Vec<String> {
-        self.plan
-            .node_numbers()
-            .into_iter()
-            .map(node_name)
-            .collect()
+    pub fn node_names(&self) -> Vec<String> {
+        self.plan.node_ids().into_iter().map(node_name).collect()
     }
     /// Names of all gateways, in order.
-    pub fn gateways(&self) -> Vec<String> {
+    pub fn gateway_names(&self) -> Vec<String> {
         (1..=self.options.gateways)
             .map(|number| format!("gateway-{number}"))
             .collect()
@@ -210,7 +206,7 @@ impl Layout {
     pub fn rdma(&self) -> Result<Vec<RdmaEndpoints>> {
         Ok(rdma_endpoints(
             self.options.rdma,
-            &self.gateways(),
+            &self.gateway_names(),
             &create_socket_dir(&self.root, &self.plan)?,
         ))
     }
@@ -241,16 +237,16 @@ impl Layout {
         let sockets = create_socket_dir(&self.root, &self.plan)?;
         let logs = self.root.join("logs");
         fs::create_dir_all(&logs).with_path(&logs)?;
-        for (number, name) in (1u64..).zip(self.metas()) {
+        for (number, name) in (1u64..).zip(self.meta_names()) {
             let file = self.meta_file(number);
             if file.bootstrap {
                 self.remove_bootstrap_markers(&name, &file.folder)?;
             }
             self.write(&name, &file)?;
         }
-        self.write_nodes(&self.plan.node_numbers(), &sockets)?;
+        self.write_nodes(&self.plan.node_ids(), &sockets)?;
         let mut rdma = self.rdma()?.into_iter();
-        for (address, name) in self.s3_addresses().into_iter().zip(self.gateways()) {
+        for (address, name) in self.s3_addresses().into_iter().zip(self.gateway_names()) {
             let endpoints = rdma
                 .next()
                 .map(|endpoint| endpoint.to_config())
@@ -292,7 +288,7 @@ impl Layout {
                 .collect(),
             folder: meta_dir(&self.root, number),
             index_groups: defaults::index_groups(),
-            bootstrap: number == 1 && initialised_nodes(&self.root, &self.nodes()) == 0,
+            bootstrap: number == 1 && initialised_nodes(&self.root, &self.node_names()) == 0,
             replace_lost: true,
             replaces: None,
             node_suspect_after_ms: None,
@@ -325,13 +321,13 @@ impl Layout {
         }
         if fabric != Fabric::Only(Provider::Shm) {
             // Assign by node id, so that a node added later continues the rotation.
-            let all = round_robin(
+            let assigned_addresses = round_robin(
                 &self.options.fabric.node_addresses,
                 nodes.iter().max().map_or(0, |last| *last as usize),
             );
             let hosts: Vec<_> = nodes
                 .iter()
-                .filter_map(|number| all.get(*number as usize - 1).copied())
+                .filter_map(|number| assigned_addresses.get(*number as usize - 1).copied())
                 .collect();
             let reserved = [&self.plan.metadata[..], &self.s3_addresses()].concat();
             for (endpoints, address) in endpoints
@@ -430,12 +426,12 @@ impl Layout {
 
 /// Returns a gateway's audit log path. The first gateway uses `file`; the others prefix it with
 /// their names.
-fn audit_log(file: &Path, gateway: &str) -> PathBuf {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
+fn audit_log(log_path: &Path, gateway: &str) -> PathBuf {
+    let name = log_path.file_name().unwrap_or_default().to_string_lossy();
     if gateway == "gateway-1" {
-        file.to_owned()
+        log_path.to_owned()
     } else {
-        file.with_file_name(format!("{gateway}-{name}"))
+        log_path.with_file_name(format!("{gateway}-{name}"))
     }
 }
 
@@ -490,9 +486,9 @@ pub fn lock(root: &Path) -> Result<File> {
 /// Returns the directory for the fabric's sockets: in the cluster's directory, or in the system's
 /// temporary directory if that path would be too long.
 fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
-    let inside = root.join("run");
-    if inside.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
-        inside
+    let run_dir = root.join("run");
+    if run_dir.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
+        run_dir
     } else {
         std::env::temp_dir().join(format!("tenfour-{}", plan.cluster))
     }

@@ -49,11 +49,11 @@ impl Layout {
     /// Rereads the plan, and writes the configurations of added nodes.
     pub fn reload_plan(&mut self) -> Result<()> {
         let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
-        let known = self.plan.node_numbers();
+        let known_nodes = self.plan.node_ids();
         let added: Vec<u32> = plan
-            .node_numbers()
+            .node_ids()
             .into_iter()
-            .filter(|number| !known.contains(number))
+            .filter(|number| !known_nodes.contains(number))
             .collect();
         if !added.is_empty() {
             self.write_nodes(&added, &create_socket_dir(&self.root, &self.plan)?)?;
@@ -73,7 +73,7 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
             plan.format
         );
     }
-    let existing = plan.node_numbers().len();
+    let existing = plan.node_ids().len();
     if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != existing) {
         bail!(
             "{dir} contains a cluster of {existing} nodes; omit --nodes {nodes} (use `tenfour \
@@ -111,7 +111,7 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
 /// Adds nodes to the plan of the cluster in `root`, and returns their ids.
 pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
     update_plan(root, |plan| {
-        let existing = plan.node_numbers().len() as u32;
+        let existing = plan.node_ids().len() as u32;
         if count == 0 || existing.saturating_add(count) > NODES_MAX {
             bail!(
                 "cannot add {count} nodes to the existing {existing}: one machine can run at most \
@@ -127,7 +127,7 @@ pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
 /// Removes a node from the plan, which stops its process. Returns whether it was listed.
 pub fn remove_node(root: &Path, number: u32) -> Result<bool> {
     update_plan(root, |plan| {
-        let was_listed = plan.node_numbers().contains(&number);
+        let was_listed = plan.node_ids().contains(&number);
         if was_listed {
             plan.removed.push(number);
         }

@@ -105,13 +105,13 @@ pub(crate) struct Castagnoli(());
 
 impl Castagnoli {
     pub(crate) fn detect() -> Option<Self> {
-        let found = is_x86_feature_detected!("avx512f")
+        let is_supported = is_x86_feature_detected!("avx512f")
             && is_x86_feature_detected!("avx512bw")
             && is_x86_feature_detected!("gfni")
             && is_x86_feature_detected!("vpclmulqdq")
             && is_x86_feature_detected!("pclmulqdq")
             && is_x86_feature_detected!("sse4.2");
-        found.then_some(Self(()))
+        is_supported.then_some(Self(()))
     }
 
     /// Encodes a block, and returns the CRC-32C of all 14 shards over it.

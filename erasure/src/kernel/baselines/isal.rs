@@ -62,7 +62,7 @@ impl IsaL {
         let library =
             unsafe { Library::new(path) }.map_err(|error| load_error(error.to_string()))?;
         // SAFETY: the functions have had these types in all versions of `erasure_code.h`.
-        let found = unsafe {
+        let symbols = unsafe {
             let encode_data = library
                 .get::<EncodeData>(encode_data)
                 .ok()
@@ -72,7 +72,7 @@ impl IsaL {
                 .filter_map(|name| library.get::<InitTables>(*name).ok());
             encode_data.zip(init_tables.next().map(|symbol| *symbol))
         };
-        let (encode_data, init_tables) = found.ok_or_else(|| {
+        let (encode_data, init_tables) = symbols.ok_or_else(|| {
             load_error(format!(
                 "missing symbols {encode_data} and {}",
                 init_tables.join(" or ")

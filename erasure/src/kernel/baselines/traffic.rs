@@ -39,7 +39,7 @@ impl Traffic {
         ];
         widths
             .into_iter()
-            .filter_map(|(exists, width)| exists.then_some(width))
+            .filter_map(|(is_supported, width)| is_supported.then_some(width))
             .collect()
     }
 

@@ -269,17 +269,17 @@ macro_rules! four_steps {
 }
 
 /// This function and the next three give the message word of each step in the four rounds.
-const fn identity(at: usize) -> usize {
-    at % 16
+const fn identity(step: usize) -> usize {
+    step % 16
 }
-const fn by_5(at: usize) -> usize {
-    (5 * at + 1) % 16
+const fn by_5(step: usize) -> usize {
+    (5 * step + 1) % 16
 }
-const fn by_3(at: usize) -> usize {
-    (3 * at + 5) % 16
+const fn by_3(step: usize) -> usize {
+    (3 * step + 5) % 16
 }
-const fn by_7(at: usize) -> usize {
-    (7 * at) % 16
+const fn by_7(step: usize) -> usize {
+    (7 * step) % 16
 }
 
 /// Compresses `blocks` blocks of each input into its chain.
@@ -304,16 +304,16 @@ unsafe fn advance<W: Words>(
         let mut block = 0;
         while block < blocks {
             let words = W::block(inputs, block * BLOCK_BYTES);
-            let before = chain;
+            let previous_chain = chain;
             four_steps!(add_f, chain, words, 0, identity, 0: 7, 3: 12, 2: 17, 1: 22);
             four_steps!(add_g, chain, words, 16, by_5, 0: 5, 3: 9, 2: 14, 1: 20);
             four_steps!(add_h, chain, words, 32, by_3, 0: 4, 3: 11, 2: 16, 1: 23);
             four_steps!(add_i, chain, words, 48, by_7, 0: 6, 3: 10, 2: 15, 1: 21);
             chain = [
-                chain[0].add(before[0]),
-                chain[1].add(before[1]),
-                chain[2].add(before[2]),
-                chain[3].add(before[3]),
+                chain[0].add(previous_chain[0]),
+                chain[1].add(previous_chain[1]),
+                chain[2].add(previous_chain[2]),
+                chain[3].add(previous_chain[3]),
             ];
             block += 1;
         }
@@ -327,14 +327,14 @@ unsafe fn advance<W: Words>(
 
 /// Compresses whole blocks of one stream, like [`compress`]. Also returns the CRC-64/NVME `before`,
 /// extended over `blocks`.
-pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], before: u64) -> u64 {
+pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU supports these instructions.
-        return unsafe { summed::compress(chain, blocks, before) };
+        return unsafe { summed::compress(chain, blocks, previous_crc) };
     }
     compress(chain, blocks);
-    crc64_combine(before, crc64(blocks), blocks.len() as u64)
+    crc64_combine(previous_crc, crc64(blocks), blocks.len() as u64)
 }
 
 /// Validates the lengths and calls `advance`. Unused lanes process the first stream, and their
@@ -360,9 +360,9 @@ fn with_all_lanes(
         first.len().is_multiple_of(BLOCK_BYTES),
         "length is not a multiple of the block size"
     );
-    let mut all = [Chain::default(); LANES_MAX];
+    let mut lane_chains = [Chain::default(); LANES_MAX];
     let mut pointers = [first.as_ptr(); LANES_MAX];
-    for ((chain, pointer), (source_chain, input)) in all
+    for ((chain, pointer), (source_chain, input)) in lane_chains
         .iter_mut()
         .zip(&mut pointers)
         .zip(chains.iter().zip(inputs))
@@ -370,8 +370,8 @@ fn with_all_lanes(
         *chain = *source_chain;
         *pointer = input.as_ptr();
     }
-    advance(&mut all, &pointers, first.len() / BLOCK_BYTES);
-    for (source_chain, chain) in chains.iter_mut().zip(all) {
+    advance(&mut lane_chains, &pointers, first.len() / BLOCK_BYTES);
+    for (source_chain, chain) in chains.iter_mut().zip(lane_chains) {
         *source_chain = chain;
     }
 }

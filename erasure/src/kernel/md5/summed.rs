@@ -19,14 +19,14 @@ const FOLD_BYTES: usize = size_of::<__m128i>();
 /// # Safety
 /// The CPU must support PCLMULQDQ.
 #[target_feature(enable = "pclmulqdq")]
-pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], before: u64) -> u64 {
+pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], previous_crc: u64) -> u64 {
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut chains = [*chain; LANES_MAX];
     let constants = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // The previous CRC is XORed into the first bytes.
-    let (mut folded, mut carried) = (
+    let (mut folded, mut carry) = (
         _mm_setzero_si128(),
-        _mm_set_epi64x(0, (!before).cast_signed()),
+        _mm_set_epi64x(0, (!previous_crc).cast_signed()),
     );
     for block in input.chunks_exact(BLOCK_BYTES) {
         // SAFETY: the MD5 code uses only portable instructions, and the block has 64 bytes.
@@ -36,8 +36,8 @@ pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], before: u64) -> u
             let next = unsafe { _mm_loadu_si128(next.as_ptr().cast()) };
             let first = _mm_clmulepi64_si128::<0x00>(folded, constants);
             let second = _mm_clmulepi64_si128::<0x11>(folded, constants);
-            folded = _mm_xor_si128(_mm_xor_si128(first, second), _mm_xor_si128(next, carried));
-            carried = _mm_setzero_si128();
+            folded = _mm_xor_si128(_mm_xor_si128(first, second), _mm_xor_si128(next, carry));
+            carry = _mm_setzero_si128();
         }
     }
     *chain = chains[0];

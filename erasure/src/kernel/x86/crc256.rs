@@ -56,10 +56,10 @@ impl<V: Register> Checksum<V> for Folded {
             [crc64::fold_constants(128), crc64::fold_constants(0)];
         // SAFETY: the CPU supports the instruction set; PCLMULQDQ and SSE2 come with it.
         unsafe {
-            let ends = fold_step(state, lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
+            let folded = fold_step(state, lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
             crc64::remainder(_mm_xor_si128(
-                _mm256_castsi256_si128(ends),
-                _mm256_extracti128_si256::<1>(ends),
+                _mm256_castsi256_si128(folded),
+                _mm256_extracti128_si256::<1>(folded),
             ))
         }
     }
@@ -81,8 +81,8 @@ unsafe fn lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
 unsafe fn fold_step(folded: __m256i, fold_constants: __m256i, next: __m256i) -> __m256i {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let first = _mm256_clmulepi64_epi128::<0x00>(folded, fold_constants);
-        let second = _mm256_clmulepi64_epi128::<0x11>(folded, fold_constants);
-        _mm256_xor_si256(_mm256_xor_si256(first, second), next)
+        let low_product = _mm256_clmulepi64_epi128::<0x00>(folded, fold_constants);
+        let high_product = _mm256_clmulepi64_epi128::<0x11>(folded, fold_constants);
+        _mm256_xor_si256(_mm256_xor_si256(low_product, high_product), next)
     }
 }

@@ -84,9 +84,9 @@ pub(in crate::kernel) unsafe fn fold_step(
 ) -> __m512i {
     // SAFETY: guaranteed by the caller. 0x96 is the truth table of a three-way XOR.
     unsafe {
-        let first = _mm512_clmulepi64_epi128::<0x00>(folded, fold_constants);
-        let second = _mm512_clmulepi64_epi128::<0x11>(folded, fold_constants);
-        _mm512_ternarylogic_epi64::<0x96>(first, second, next)
+        let low_product = _mm512_clmulepi64_epi128::<0x00>(folded, fold_constants);
+        let high_product = _mm512_clmulepi64_epi128::<0x11>(folded, fold_constants);
+        _mm512_ternarylogic_epi64::<0x96>(low_product, high_product, next)
     }
 }
 

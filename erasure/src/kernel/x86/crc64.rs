@@ -15,7 +15,7 @@ const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
 /// `value · x^power` modulo the polynomial; a negative power divides. Bit 63 is the coefficient of
 /// `x^0`.
-const fn shifted(mut value: u64, power: i32) -> u64 {
+const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
     let mut step = 0;
     while step < power {
         value = (value >> 1) ^ if value & 1 == 1 { POLYNOMIAL } else { 0 };
@@ -37,15 +37,15 @@ const ONE: u64 = 1 << 63;
 /// Returns the factors that advance the two halves of a 128-bit lane by `bits` bits.
 pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     [
-        shifted(ONE, bits + 64 - 1).cast_signed(),
-        shifted(ONE, bits - 1).cast_signed(),
+        multiply_by_x_power(ONE, bits + 64 - 1).cast_signed(),
+        multiply_by_x_power(ONE, bits - 1).cast_signed(),
     ]
 }
 
 /// Returns the initial value (all ones, XORed into the first 8 bytes), shifted back by one vector
 /// of `vector_bits` bits.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
-    shifted(u64::MAX, -vector_bits).cast_signed()
+    multiply_by_x_power(u64::MAX, -vector_bits).cast_signed()
 }
 
 /// `x^128` divided by the polynomial, without its highest term.
@@ -61,7 +61,7 @@ const fn quotient() -> u64 {
         if remainder & 1 == 1 {
             quotient |= 1 << bit;
         }
-        remainder = shifted(remainder, 1);
+        remainder = multiply_by_x_power(remainder, 1);
         bit += 1;
     }
     quotient
@@ -77,18 +77,19 @@ pub(in crate::kernel) unsafe fn remainder(folded: __m128i) -> u64 {
     // SAFETY: guaranteed by the caller; every x86-64 processor has SSE2.
     unsafe {
         let [first, second] = split_halves(folded);
-        let [carried, low] = carryless(first, const { shifted(ONE, 2 * 64 - 1) });
+        let [carried, low] =
+            carryless_multiply(first, const { multiply_by_x_power(ONE, 2 * 64 - 1) });
         let high = carried ^ second;
-        let quotient = high ^ (carryless(high, QUOTIENT)[0] << 1);
-        let [below, above] = carryless(quotient, POLYNOMIAL);
-        !(low ^ (above << 1 | below >> 63))
+        let quotient = high ^ (carryless_multiply(high, QUOTIENT)[0] << 1);
+        let [product_low, product_high] = carryless_multiply(quotient, POLYNOMIAL);
+        !(low ^ (product_high << 1 | product_low >> 63))
     }
 }
 
 /// # Safety
 /// The CPU must support PCLMULQDQ.
 #[inline(always)]
-unsafe fn carryless(a: u64, b: u64) -> [u64; 2] {
+unsafe fn carryless_multiply(a: u64, b: u64) -> [u64; 2] {
     // SAFETY: guaranteed by the caller.
     unsafe {
         let [a, b] = [

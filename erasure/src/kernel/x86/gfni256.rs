@@ -20,8 +20,8 @@ pub(super) struct Gfni256 {
 
 impl Gfni256 {
     pub(super) fn detect() -> Option<Self> {
-        let found = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("gfni");
-        found.then(|| Self {
+        let is_supported = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("gfni");
+        is_supported.then(|| Self {
             carryless: crc256::detect(),
         })
     }

@@ -20,10 +20,10 @@ pub(super) struct Gfni512 {
 
 impl Gfni512 {
     pub(super) fn detect() -> Option<Self> {
-        let found = is_x86_feature_detected!("avx512f")
+        let is_supported = is_x86_feature_detected!("avx512f")
             && is_x86_feature_detected!("avx512bw")
             && is_x86_feature_detected!("gfni");
-        found.then(|| Self {
+        is_supported.then(|| Self {
             carryless: is_x86_feature_detected!("vpclmulqdq")
                 && is_x86_feature_detected!("pclmulqdq"),
         })
@@ -119,13 +119,13 @@ mod tests {
             for carryless in [false, carryless] {
                 let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; lines * 64]);
                 let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-                let sums =
+                let checksums =
                     Gfni512 { carryless }.encode_block(&data, &mut outputs, 0..lines * 64, true);
                 let shards = data
                     .into_iter()
                     .chain(parity.iter().map(|shard| &shard[..]));
                 assert!(
-                    shards.map(crc64).eq(sums),
+                    shards.map(crc64).eq(checksums),
                     "{lines} lines, carryless {carryless}"
                 );
             }

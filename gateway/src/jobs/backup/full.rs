@@ -64,11 +64,11 @@ mod tests {
     #[tokio::test]
     async fn throttled_backup_is_cancelled_when_increments_are_impossible() {
         for is_throttled in [true, false] {
-            let alive = Arc::new(());
-            let held = Arc::clone(&alive);
+            let drop_probe = Arc::new(());
+            let task_probe = Arc::clone(&drop_probe);
             let mut full = FullBackupTask::start(is_throttled, |number| async move {
                 number.store(7, Ordering::Relaxed);
-                let _held = held;
+                let _held = task_probe;
                 pending().await
             });
             tokio::task::yield_now().await;
@@ -80,7 +80,7 @@ mod tests {
             assert_eq!(full.cancel_if_blocking(false), is_throttled.then_some(7));
             tokio::task::yield_now().await;
             assert_eq!(
-                (full.is_running(), Arc::strong_count(&alive)),
+                (full.is_running(), Arc::strong_count(&drop_probe)),
                 (!is_throttled, 1 + usize::from(!is_throttled))
             );
             assert!(full.try_join().is_none());

@@ -57,12 +57,12 @@ impl BackupHold {
         let Some(lease) = self.live_lease(gateway).await? else {
             return Ok(false);
         };
-        let ended = gateway
+        let result = gateway
             .metadata()
             .cluster(ClusterCommand::EndLease { lease })
             .await?;
         *self = Self::default();
-        ended
+        result
             .map(|_| true)
             .map_err(|error| MetadataError::Rejected(error.to_string()))
     }
@@ -144,7 +144,7 @@ async fn release_before(
         command,
     };
     let reply = gateway.metadata().commit(group, envelope).await;
-    ticket.decided();
+    ticket.mark_decided();
     reply?
         .map(drop)
         .map_err(|error| MetadataError::Rejected(error.to_string()))

@@ -64,9 +64,9 @@ impl Gateway {
                 .scaled(),
                 Instant::now(),
             ),
-            hold: BackupHold::default(),
+            backup_hold: BackupHold::default(),
             disk_full_rejections: 0,
-            full: FullBackupTask::default(),
+            full_backup: FullBackupTask::default(),
             unusable_base: None,
         };
         BackupScheduler(tokio::spawn(scheduler.run()))
@@ -79,10 +79,10 @@ struct SchedulerTask {
     is_enabled: bool,
     retention: Duration,
     observed: ObservedBackups,
-    hold: BackupHold,
+    backup_hold: BackupHold,
     /// Value of the gateway's disk-full counter when it was last acted on.
     disk_full_rejections: u64,
-    full: FullBackupTask,
+    full_backup: FullBackupTask,
     /// Number of a backup that cannot serve as a base, because no replica still has the changes
     /// made since it.
     unusable_base: Option<u64>,
@@ -92,15 +92,15 @@ struct SchedulerTask {
 struct ObservedBackups {
     interval: Duration,
     /// The most recently allocated backup number, and when it was first observed.
-    started: (u64, Instant),
+    last_started: (u64, Instant),
     /// Likewise for the newest complete backup.
     newest: (u64, Instant),
     /// Likewise for the most recently started full backup.
-    full: (u64, Instant),
+    last_full_started: (u64, Instant),
     /// Full backups started since the last one completed.
     full_attempts: u32,
     /// Number of this gateway's last failed backup.
-    failed: u64,
+    last_failed_number: u64,
     /// The current backoff after a failure, and when it ends. Each attempt may leave chunks behind,
     /// which only a complete backup removes.
     backoff: (Duration, Instant),
@@ -115,9 +115,9 @@ impl SchedulerTask {
             poll_interval
         };
         loop {
-            let next = Instant::now() + poll_interval;
-            while Instant::now() < next {
-                sleep(space_check_interval.min(next - Instant::now())).await;
+            let next_poll_at = Instant::now() + poll_interval;
+            while Instant::now() < next_poll_at {
+                sleep(space_check_interval.min(next_poll_at - Instant::now())).await;
                 self.release_held_space().await;
             }
             let series = match Series::read(&self.gateway, self.retention).await {
@@ -129,7 +129,7 @@ impl SchedulerTask {
             };
             self.observed.observe(&series.state.backups, Instant::now());
             self.observed.observe_full(&series.state, Instant::now());
-            self.hold(&series).await;
+            self.backup_hold(&series).await;
             if !self.is_enabled {
                 continue;
             }
@@ -148,7 +148,7 @@ impl SchedulerTask {
     /// Takes an incremental backup if one is due, and starts a full backup in the background if one
     /// is needed.
     async fn back_up_in_series(&mut self, series: &Series) {
-        while let Some((number, failure)) = self.full.try_join() {
+        while let Some((number, failure)) = self.full_backup.try_join() {
             self.report_result(number, failure);
         }
         let backups = &series.state.backups;
@@ -166,14 +166,14 @@ impl SchedulerTask {
             }
             return;
         }
-        if let Some(number) = self.full.cancel_if_blocking(can_increment) {
+        if let Some(number) = self.full_backup.cancel_if_blocking(can_increment) {
             tracing::info!(
                 number,
                 "cancelling the full backup in favour of one that incremental backups can build on"
             );
-            self.observed.failed = number;
+            self.observed.last_failed_number = number;
         }
-        if self.full.is_running()
+        if self.full_backup.is_running()
             || self
                 .observed
                 .is_full_in_progress(series, can_increment, Instant::now())
@@ -186,10 +186,14 @@ impl SchedulerTask {
         };
         if needs_full && self.observed.is_backoff_over(Instant::now()) {
             let (gateway, retention) = (self.gateway.clone(), self.retention);
-            self.full = FullBackupTask::start(can_increment, |started| async move {
+            self.full_backup = FullBackupTask::start(can_increment, |started_number| async move {
                 let series = Series::read(&gateway, retention).await?;
                 gateway
-                    .back_up_full(&series, Some(series.rate_limit(can_increment)), &started)
+                    .back_up_full(
+                        &series,
+                        Some(series.rate_limit(can_increment)),
+                        &started_number,
+                    )
                     .await
             });
         }
@@ -201,8 +205,8 @@ impl SchedulerTask {
         newest.is_some() && self.unusable_base != newest
     }
 
-    fn report_result(&mut self, number: u64, failed: Option<BackupError>) {
-        let Some(error) = failed else { return };
+    fn report_result(&mut self, number: u64, failure: Option<BackupError>) {
+        let Some(error) = failure else { return };
         // A rejection means that another gateway won the race, so no backoff is needed.
         if !matches!(error, BackupError::Rejected(_)) {
             self.observed.record_failure(number, Instant::now());
@@ -212,19 +216,19 @@ impl SchedulerTask {
 
     /// Advances or releases the backup lease. Data held for attempts before the first complete
     /// backup expires in the same way.
-    async fn hold(&mut self, series: &Series) {
-        let (now, known) = (Instant::now(), &series.state.backups);
+    async fn backup_hold(&mut self, series: &Series) {
+        let (now, backups) = (Instant::now(), &series.state.backups);
         let is_fresh = self.observed.is_fresh(now);
-        let is_in_progress = self.observed.is_in_progress(known, now)
+        let is_in_progress = self.observed.is_in_progress(backups, now)
             || self
                 .observed
                 .is_full_in_progress(series, self.can_increment(series), now);
-        let held = match known.newest() {
-            Some(newest) if is_fresh => self.hold.advance(&self.gateway, newest).await,
+        let result = match backups.newest() {
+            Some(newest) if is_fresh => self.backup_hold.advance(&self.gateway, newest).await,
             _ if is_fresh || is_in_progress => Ok(()),
-            _ => self.hold.release(&self.gateway).await.map(drop),
+            _ => self.backup_hold.release(&self.gateway).await.map(drop),
         };
-        if let Err(error) = held {
+        if let Err(error) = result {
             tracing::warn!(
                 %error,
                 "failed to release data replaced before the newest backup; its space is not \
@@ -243,7 +247,7 @@ impl SchedulerTask {
         if self.disk_full_rejections == rejections {
             return;
         }
-        match self.hold.release(&self.gateway).await {
+        match self.backup_hold.release(&self.gateway).await {
             Ok(released) => {
                 self.disk_full_rejections = rejections;
                 if released {
@@ -266,11 +270,11 @@ impl ObservedBackups {
         let (started, newest, full) = ((0, now), (0, now), (0, now));
         Self {
             interval,
-            started,
+            last_started: started,
             newest,
-            full,
+            last_full_started: full,
             full_attempts: 0,
-            failed: 0,
+            last_failed_number: 0,
             backoff: (Duration::ZERO, now),
         }
     }
@@ -281,7 +285,7 @@ impl ObservedBackups {
 
     /// Records a failure of this gateway's own attempt, and increases the backoff.
     fn record_failure(&mut self, number: u64, now: Instant) {
-        self.failed = number;
+        self.last_failed_number = number;
         let backoff = (self.backoff.0 * 2)
             .max(self.poll_interval())
             .min(self.interval);
@@ -289,8 +293,8 @@ impl ObservedBackups {
     }
 
     fn observe(&mut self, backups: &Backups, now: Instant) {
-        if self.started.0 != backups.last_started {
-            self.started = (backups.last_started, now);
+        if self.last_started.0 != backups.last_started {
+            self.last_started = (backups.last_started, now);
         }
         let newest = backups.newest().map_or(0, |newest| newest.number);
         if self.newest.0 != newest {
@@ -300,8 +304,8 @@ impl ObservedBackups {
     }
 
     fn observe_full(&mut self, series: &BackupSeries, now: Instant) {
-        if self.full.0 != series.full.last_started {
-            self.full = (series.full.last_started, now);
+        if self.last_full_started.0 != series.full.last_started {
+            self.last_full_started = (series.full.last_started, now);
             self.full_attempts += 1;
         }
         if !series.is_full_in_progress() {
@@ -316,10 +320,12 @@ impl ObservedBackups {
 
     /// Whether some gateway appears to be storing a full backup.
     fn is_full_in_progress(&self, series: &Series, can_increment: bool, now: Instant) -> bool {
-        let timeout = self.interval + series.timeout(can_increment).scaled();
-        let is_within_timeout =
-            now - self.full.1 < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
-        series.state.is_full_in_progress() && self.full.0 != self.failed && is_within_timeout
+        let timeout = self.interval + series.full_backup_timeout(can_increment).scaled();
+        let is_within_timeout = now - self.last_full_started.1
+            < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
+        series.state.is_full_in_progress()
+            && self.last_full_started.0 != self.last_failed_number
+            && is_within_timeout
     }
 
     /// Whether the newest complete backup is recent enough for its data to be held.
@@ -333,9 +339,11 @@ impl ObservedBackups {
         let bytes = backups.newest().map_or(0, |newest| newest.bytes);
         let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
         // A full backup is slow, and does not block incremental ones.
-        let is_awaited =
-            backups.last_started > backups.highest() && backups.last_started != self.full.0;
-        is_awaited && backups.last_started != self.failed && now - self.started.1 < timeout
+        let is_unfinished = backups.last_started > backups.highest_number()
+            && backups.last_started != self.last_full_started.0;
+        is_unfinished
+            && backups.last_started != self.last_failed_number
+            && now - self.last_started.1 < timeout
     }
 
     /// Whether the next backup is due.

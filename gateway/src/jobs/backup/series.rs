@@ -26,7 +26,7 @@ const FULL_TARGET_DURATION: Duration = Duration::from_hours(3);
 /// Minimum rate of a full backup, in bytes per second.
 const RATE_MIN: u64 = 8 << 20;
 /// Rate, in bytes per second, of a full backup while no increments can be taken.
-const RATE_URGENT: u64 = 64 << 20;
+const URGENT_RATE: u64 = 64 << 20;
 
 /// The cluster's record of its backups.
 pub(super) struct Series {
@@ -43,12 +43,12 @@ impl Series {
         retention: Duration,
     ) -> Result<Self, MetadataError> {
         if gateway.metadata().level() < INCREMENTAL_BACKUPS {
-            let known = BackupSeries {
+            let backup_series = BackupSeries {
                 backups: gateway.backups().await?,
                 ..BackupSeries::default()
             };
             return Ok(Self {
-                state: known,
+                state: backup_series,
                 is_incremental: false,
                 retention,
             });
@@ -58,8 +58,8 @@ impl Series {
             .cluster_query(ClusterQuery::BackupSeries)
             .await?
         {
-            ClusterResponse::BackupSeries(known) => Ok(Self {
-                state: known,
+            ClusterResponse::BackupSeries(backup_series) => Ok(Self {
+                state: backup_series,
                 is_incremental: true,
                 retention,
             }),
@@ -82,22 +82,22 @@ impl Series {
 
     /// Whether a full backup is needed, because the increments are too many or too large, or
     /// because the last one has lost shards. Backup shards are not repaired.
-    pub(super) fn needs_full(&self, lost: &[TargetId]) -> bool {
+    pub(super) fn needs_full(&self, lost_disks: &[TargetId]) -> bool {
         let Some(full) = self.newest_full() else {
             return true;
         };
-        let later = self
+        let increments = self
             .state
             .backups
             .kept
             .iter()
             .filter(|kept| kept.number > full.number);
-        let (count, bytes) = later.fold((0, 0), |(count, bytes), kept| {
+        let (count, bytes) = increments.fold((0, 0), |(count, bytes), kept| {
             (count + 1, bytes + kept.bytes)
         });
         count >= INCREMENTS_MAX
             || bytes > (full.bytes / INCREMENTS_SIZE_DIVISOR).max(INCREMENTS_BYTES_MIN)
-            || lost.iter().any(|target| !full.lost.contains(target))
+            || lost_disks.iter().any(|target| !full.lost.contains(target))
     }
 
     fn newest_full(&self) -> Option<&FullBackup> {
@@ -111,13 +111,13 @@ impl Series {
             Some(full) if can_increment => {
                 (full.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN)
             }
-            _ => RATE_URGENT,
+            _ => URGENT_RATE,
         }
     }
 
     /// Returns the time allowed for another gateway's full backup. Before the first of a series, it
     /// is estimated from the largest existing backup.
-    pub(super) fn timeout(&self, can_increment: bool) -> Duration {
+    pub(super) fn full_backup_timeout(&self, can_increment: bool) -> Duration {
         let largest = || {
             self.state
                 .backups
@@ -136,7 +136,8 @@ impl Series {
 /// Their backup shards are lost.
 pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, MetadataError> {
     let ClusterResponse::Removed {
-        targets: mut lost, ..
+        targets: mut lost_disks,
+        ..
     } = gateway
         .metadata()
         .cluster_query(ClusterQuery::Removed)
@@ -151,8 +152,8 @@ pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, Met
         let node = map.node_of(*id).and_then(|node| map.nodes.get(&node));
         map.is_lost(*id) || node.is_none_or(|node| node.state == NodeState::Out)
     };
-    lost.extend(map.targets.keys().copied().filter(is_out));
-    Ok(lost)
+    lost_disks.extend(map.targets.keys().copied().filter(is_out));
+    Ok(lost_disks)
 }
 
 #[cfg(test)]
@@ -188,7 +189,7 @@ mod tests {
             series: 7,
             kept: vec![full],
         };
-        let known = BackupSeries {
+        let backup_series = BackupSeries {
             backups: Backups {
                 last_started: 9,
                 kept,
@@ -196,7 +197,7 @@ mod tests {
             full,
         };
         Series {
-            state: known,
+            state: backup_series,
             is_incremental: true,
             retention: Duration::ZERO,
         }
@@ -204,14 +205,14 @@ mod tests {
 
     #[test]
     fn full_backup_is_due_after_many_increments_or_disk_loss() {
-        let lost = [TargetId(4)];
-        assert!(!series(1 << 40, &[1 << 30; 100]).needs_full(&lost));
+        let lost_disks = [TargetId(4)];
+        assert!(!series(1 << 40, &[1 << 30; 100]).needs_full(&lost_disks));
         assert!(
-            !series(1 << 20, &[1 << 20; 20]).needs_full(&lost),
+            !series(1 << 20, &[1 << 20; 20]).needs_full(&lost_disks),
             "small increments do not trigger a full backup"
         );
-        assert!(series(1 << 40, &[1; 144]).needs_full(&lost));
-        assert!(series(1 << 30, &[1 << 28; 3]).needs_full(&lost));
+        assert!(series(1 << 40, &[1; 144]).needs_full(&lost_disks));
+        assert!(series(1 << 30, &[1 << 28; 3]).needs_full(&lost_disks));
         assert!(series(1 << 40, &[]).needs_full(&[TargetId(4), TargetId(5)]));
     }
 
@@ -226,16 +227,18 @@ mod tests {
         assert_eq!(
             (
                 series.rate_limit(true),
-                series.timeout(true).as_secs() / 3600
+                series.full_backup_timeout(true).as_secs() / 3600
             ),
             (RATE_MIN, 4)
         );
         series.state.full.series = 0;
-        assert!(series.increment_base().is_none() && series.timeout(false).as_secs() < 3600);
-        let timeout = series.timeout(false);
+        assert!(
+            series.increment_base().is_none() && series.full_backup_timeout(false).as_secs() < 3600
+        );
+        let timeout = series.full_backup_timeout(false);
         series.state.full.kept.clear();
         assert_eq!(
-            series.timeout(false),
+            series.full_backup_timeout(false),
             timeout,
             "backups from before level 3 give the same estimate"
         );

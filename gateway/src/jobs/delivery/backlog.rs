@@ -22,14 +22,14 @@ pub(super) enum BacklogAction {
     Deliver,
     /// The target is no longer configured: drop the backlog, unless a bucket still has a rule for
     /// the target.
-    Abandoned,
+    Discard,
 }
 
 /// This gateway's view of a backlog.
 pub(super) struct BacklogState {
-    /// All events below this number are delivered; `since` is when that last advanced.
+    /// All events below this number are delivered; `last_progress_at` is when that last advanced.
     delivered_below: u64,
-    since: Instant,
+    last_progress_at: Instant,
     /// Whether this gateway was the last to advance the backlog.
     is_owner: bool,
     /// Whether a page is being delivered.
@@ -45,7 +45,7 @@ impl BacklogState {
     pub(super) fn new(backlog: &Backlog, now: Instant) -> Self {
         Self {
             delivered_below: backlog.delivered_below,
-            since: now,
+            last_progress_at: now,
             is_owner: false,
             is_running: false,
             delivered_ahead: BTreeSet::new(),
@@ -58,7 +58,7 @@ impl BacklogState {
     /// Records progress made by another gateway.
     pub(super) fn observe(&mut self, backlog: &Backlog, now: Instant) {
         if !self.is_running && backlog.delivered_below > self.delivered_below {
-            (self.delivered_below, self.since, self.is_owner) =
+            (self.delivered_below, self.last_progress_at, self.is_owner) =
                 (backlog.delivered_below, now, false);
             self.delivered_ahead.clear();
             self.rejections.trim_below(backlog.delivered_below);
@@ -69,7 +69,8 @@ impl BacklogState {
     pub(super) fn record_attempt(&mut self, delivered_below: u64, has_failed: bool, now: Instant) {
         self.is_running = false;
         if delivered_below > self.delivered_below {
-            (self.delivered_below, self.since, self.is_owner) = (delivered_below, now, true);
+            (self.delivered_below, self.last_progress_at, self.is_owner) =
+                (delivered_below, now, true);
             self.backoff = Duration::ZERO;
         }
         self.backoff = if has_failed {
@@ -86,12 +87,12 @@ impl BacklogState {
         is_target_configured: bool,
         now: Instant,
     ) -> BacklogAction {
-        let stalled_for = now - self.since;
+        let stalled_for = now - self.last_progress_at;
         if self.is_running || now < self.retry_at {
             BacklogAction::Wait
         } else if !is_target_configured {
             if stalled_for > ABANDONED_AFTER.scaled() {
-                BacklogAction::Abandoned
+                BacklogAction::Discard
             } else {
                 BacklogAction::Wait
             }
@@ -118,28 +119,31 @@ mod tests {
     #[test]
     fn next_gateway_takes_over_only_while_backlog_is_stalled() {
         let started = Instant::now();
-        let later = |seconds| started + Duration::from_secs(seconds);
+        let after_seconds = |seconds| started + Duration::from_secs(seconds);
         let mut state = BacklogState::new(&backlog(5), started);
         assert_eq!(
-            [0, 1].map(|rank| state.next_action(rank, true, later(1))),
+            [0, 1].map(|rank| state.next_action(rank, true, after_seconds(1))),
             [BacklogAction::Deliver, BacklogAction::Wait]
         );
         assert_eq!(
-            [1, 2].map(|rank| state.next_action(rank, true, later(61))),
+            [1, 2].map(|rank| state.next_action(rank, true, after_seconds(61))),
             [BacklogAction::Deliver, BacklogAction::Wait]
         );
         state.is_running = true;
-        assert_eq!(state.next_action(1, true, later(61)), BacklogAction::Wait);
-        state.record_attempt(9, false, later(62));
-        state.observe(&backlog(9), later(62));
         assert_eq!(
-            state.next_action(1, true, later(62)),
+            state.next_action(1, true, after_seconds(61)),
+            BacklogAction::Wait
+        );
+        state.record_attempt(9, false, after_seconds(62));
+        state.observe(&backlog(9), after_seconds(62));
+        assert_eq!(
+            state.next_action(1, true, after_seconds(62)),
             BacklogAction::Deliver,
             "the gateway that took over continues"
         );
-        state.observe(&backlog(12), later(63));
+        state.observe(&backlog(12), after_seconds(63));
         assert_eq!(
-            state.next_action(1, true, later(63)),
+            state.next_action(1, true, after_seconds(63)),
             BacklogAction::Wait,
             "another gateway is delivering"
         );
@@ -175,7 +179,7 @@ mod tests {
         );
         assert_eq!(
             state.next_action(0, false, started + Duration::from_secs(3601)),
-            BacklogAction::Abandoned
+            BacklogAction::Discard
         );
     }
 }

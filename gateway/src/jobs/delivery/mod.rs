@@ -85,7 +85,7 @@ struct Delivery {
 /// Result of delivering one page.
 struct PageOutcome {
     /// All events below this number are delivered.
-    below: u64,
+    delivered_below: u64,
     /// Later events that were also delivered.
     delivered_ahead: BTreeSet<u64>,
     rejections: RejectedEvents,
@@ -98,7 +98,7 @@ struct PageOutcome {
 impl Delivery {
     async fn run(mut self) {
         loop {
-            let next = Instant::now()
+            let next_poll_at = Instant::now()
                 + if self.may_have_events() {
                     POLL_INTERVAL
                 } else {
@@ -108,14 +108,14 @@ impl Delivery {
             if let Err(error) = self.poll().await {
                 tracing::debug!(%error, "failed to read the event backlogs");
             }
-            while Instant::now() < next {
+            while Instant::now() < next_poll_at {
                 tokio::select! {
-                    Some(done) = self.jobs.join_next() => {
+                    Some(joined) = self.jobs.join_next() => {
                         // After a full page, poll again immediately.
-                        if self.record_outcome(done.ok()) { break }
+                        if self.record_outcome(joined.ok()) { break }
                     }
-                    () = sleep(CONFIG_POLL_INTERVAL.scaled().min(next - Instant::now())) => {
-                        if self.may_have_events() && next - Instant::now() > POLL_INTERVAL.scaled() { break }
+                    () = sleep(CONFIG_POLL_INTERVAL.scaled().min(next_poll_at - Instant::now())) => {
+                        if self.may_have_events() && next_poll_at - Instant::now() > POLL_INTERVAL.scaled() { break }
                     }
                 }
             }
@@ -126,19 +126,19 @@ impl Delivery {
     /// configuration.
     fn may_have_events(&self) -> bool {
         let config = self.gateway.metadata().config();
-        !self.backlogs.is_empty() || !config.buckets_with(DOCUMENT).is_empty()
+        !self.backlogs.is_empty() || !config.buckets_with_document(DOCUMENT).is_empty()
     }
 
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
-    fn record_outcome(&mut self, done: Option<(BacklogId, PageOutcome)>) -> bool {
-        let Some((id, outcome)) = done else {
+    fn record_outcome(&mut self, job_result: Option<(BacklogId, PageOutcome)>) -> bool {
+        let Some((id, outcome)) = job_result else {
             // The job panicked, and its backlog is unknown, so reset all of them.
             self.backlogs.clear();
             return false;
         };
         let has_more = outcome.is_full && !outcome.failed;
         if let Some(state) = self.backlogs.get_mut(&id) {
-            state.record_attempt(outcome.below, outcome.failed, Instant::now());
+            state.record_attempt(outcome.delivered_below, outcome.failed, Instant::now());
             (state.delivered_ahead, state.rejections) =
                 (outcome.delivered_ahead, outcome.rejections);
         }
@@ -151,29 +151,30 @@ impl Delivery {
             let page = page(&metadata, group, "", 0).await?;
             Ok::<_, MetadataError>((group, page.backlogs))
         });
-        let (mut waiting, mut failed) = (BTreeMap::new(), None);
+        let (mut pending_backlogs, mut last_error) = (BTreeMap::new(), None);
         for result in join_all(polls).await {
             match result {
                 Ok((group, backlogs)) => {
                     let non_empty = backlogs
                         .into_iter()
                         .filter(|(_, backlog)| backlog.waiting > 0);
-                    waiting.extend(non_empty.map(|(target, backlog)| ((group, target), backlog)));
+                    pending_backlogs
+                        .extend(non_empty.map(|(target, backlog)| ((group, target), backlog)));
                 }
-                Err(error) => failed = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        if failed.is_none() {
+        if last_error.is_none() {
             self.backlogs
-                .retain(|name, state| state.is_running || waiting.contains_key(name));
+                .retain(|id, state| state.is_running || pending_backlogs.contains_key(id));
         }
-        if !waiting.is_empty() {
+        if !pending_backlogs.is_empty() {
             self.refresh_live_gateways().await?;
         }
-        for (name, backlog) in waiting {
-            self.start_delivery(name, backlog);
+        for (id, backlog) in pending_backlogs {
+            self.start_delivery(id, backlog);
         }
-        failed.map_or(Ok(()), Err)
+        last_error.map_or(Ok(()), Err)
     }
 
     async fn refresh_live_gateways(&mut self) -> Result<(), MetadataError> {
@@ -192,9 +193,10 @@ impl Delivery {
             .await?
         {
             let is_alive = |lease: &LeaseId| {
-                let silent = status.holders_silent_ms.get(lease).copied();
-                silent
-                    .is_none_or(|silent| Duration::from_millis(silent) < LIVENESS_TIMEOUT.scaled())
+                let since_heartbeat_ms = status.holders_silent_ms.get(lease).copied();
+                since_heartbeat_ms.is_none_or(|since_heartbeat_ms| {
+                    Duration::from_millis(since_heartbeat_ms) < LIVENESS_TIMEOUT.scaled()
+                })
             };
             let live_gateways = status
                 .gateways()
@@ -217,8 +219,7 @@ impl Delivery {
         let rank = rank(&self.live_gateways.1, self.gateway.lease().id(), &id);
         let is_target_configured = self.gateway.shared.events.contains(&id.1);
         let action = state.next_action(rank, is_target_configured, now);
-        let is_abandoned =
-            action == BacklogAction::Abandoned && !has_rule_for(&self.gateway, &id.1);
+        let is_abandoned = action == BacklogAction::Discard && !has_rule_for(&self.gateway, &id.1);
         if action != BacklogAction::Deliver && !is_abandoned {
             return;
         }
@@ -234,26 +235,26 @@ impl Delivery {
                 group: id.0,
                 target: &id.1,
             };
-            let delivered = if is_abandoned {
-                worker.abandon(&backlog).await
+            let outcome = if is_abandoned {
+                worker.discard(&backlog).await
             } else {
                 worker.deliver(&backlog, delivered_ahead, rejections).await
             };
-            let delivered = delivered.unwrap_or_else(|error| {
+            let outcome = outcome.unwrap_or_else(|error| {
                 tracing::debug!(
                     %error,
                     target = id.1,
                     "failed to read events or remove delivered ones"
                 );
                 PageOutcome {
-                    below: backlog.delivered_below,
+                    delivered_below: backlog.delivered_below,
                     delivered_ahead: BTreeSet::new(),
                     rejections: RejectedEvents::default(),
                     failed: true,
                     is_full: false,
                 }
             });
-            (id, delivered)
+            (id, outcome)
         });
     }
 }
@@ -262,17 +263,17 @@ impl Delivery {
 /// is the primary.
 fn rank(live_gateways: &[LeaseId], own_lease: LeaseId, (group, target): &BacklogId) -> u32 {
     let weight = |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
-    let before = live_gateways
+    let higher_ranked = live_gateways
         .iter()
         .filter(|lease| **lease != own_lease && weight(**lease) < weight(own_lease));
-    u32::try_from(before.count()).unwrap_or(u32::MAX)
+    u32::try_from(higher_ranked.count()).unwrap_or(u32::MAX)
 }
 
 /// Whether any bucket has a rule for a target.
 fn has_rule_for(gateway: &Gateway, target: &str) -> bool {
     let config = gateway.metadata().config();
     let matches_target = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
-    let buckets = config.buckets_with(DOCUMENT);
+    let buckets = config.buckets_with_document(DOCUMENT);
     let mut rules = buckets
         .keys()
         .filter_map(|bucket| NotificationRules::for_bucket(config.settings.get(bucket)?));
@@ -328,22 +329,23 @@ impl Worker<'_> {
             .iter()
             .filter(|event| !delivered_ahead.contains(&event.number))
         {
-            let at = xxh3_64(event.key.as_str().as_bytes()) as usize % LANES;
+            let lane_index = xxh3_64(event.key.as_str().as_bytes()) as usize % LANES;
             lanes
-                .get_mut(at)
+                .get_mut(lane_index)
                 .into_iter()
                 .for_each(|lane| lane.push(event));
         }
-        let sent = join_all(lanes.into_iter().map(|lane| self.send(lane, &rejections))).await;
-        let any_accepted = sent.iter().any(|lane| !lane.accepted.is_empty());
-        let rejected: Vec<u64> = sent
+        let lane_outcomes =
+            join_all(lanes.into_iter().map(|lane| self.send(lane, &rejections))).await;
+        let any_accepted = lane_outcomes.iter().any(|lane| !lane.accepted.is_empty());
+        let rejected: Vec<u64> = lane_outcomes
             .iter()
             .flat_map(|lane| &lane.rejected)
             .copied()
             .collect();
         let newly_dropped = rejections.record(&rejected, any_accepted, Instant::now());
         let mut failed = BTreeMap::new();
-        for lane in sent {
+        for lane in lane_outcomes {
             delivered_ahead.extend(lane.accepted);
             failed.extend(lane.failed);
         }
@@ -357,12 +359,14 @@ impl Worker<'_> {
             }
             delivered_ahead.insert(number);
         }
-        let undelivered = failed.into_iter().next();
-        let end = events
+        let first_failure = failed.into_iter().next();
+        let page_end = events
             .last()
             .map_or(backlog.delivered_below, |last| last.number + 1);
-        let below = undelivered.as_ref().map_or(end, |(number, _)| *number);
-        let reason = undelivered
+        let below = first_failure
+            .as_ref()
+            .map_or(page_end, |(number, _)| *number);
+        let reason = first_failure
             .as_ref()
             .map(|(_, error)| error.to_string())
             .unwrap_or_default();
@@ -374,10 +378,10 @@ impl Worker<'_> {
         let is_full = events.len() == PAGE_SIZE as usize;
         let delivered_ahead = delivered_ahead.split_off(&below);
         Ok(PageOutcome {
-            below,
+            delivered_below: below,
             delivered_ahead,
             rejections,
-            failed: undelivered.is_some(),
+            failed: first_failure.is_some(),
             is_full,
         })
     }
@@ -386,30 +390,30 @@ impl Worker<'_> {
     async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<Counters>) =
             (&self.gateway.shared.events, &self.gateway.shared.counters);
-        let mut sent = LaneOutcome::default();
+        let mut outcome = LaneOutcome::default();
         for event in events {
             let key = format!("{}/{}", event.notification.bucket, event.key.as_str());
-            let message = record::message(event, targets.region());
+            let message = record::format_message(event, targets.region());
             let Err(error) = targets.send(self.target, &key, message).await else {
                 counters.events_delivered.fetch_add(1, Ordering::Relaxed);
-                sent.accepted.push(event.number);
+                outcome.accepted.push(event.number);
                 continue;
             };
             counters.events_failed.fetch_add(1, Ordering::Relaxed);
             let is_rejected = error.is_rejection();
-            sent.failed.push((event.number, error));
+            outcome.failed.push((event.number, error));
             if is_rejected {
-                sent.rejected.push(event.number);
+                outcome.rejected.push(event.number);
             }
             if !is_rejected || !rejections.is_overdue(event.number, Instant::now()) {
                 break;
             }
         }
-        sent
+        outcome
     }
 
     /// Drops a page of events whose target no longer exists.
-    async fn abandon(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
+    async fn discard(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } =
             page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
         let below = events
@@ -428,7 +432,7 @@ impl Worker<'_> {
         .await?;
         let (is_full, delivered_ahead) = (events.len() == PAGE_SIZE as usize, BTreeSet::new());
         Ok(PageOutcome {
-            below,
+            delivered_below: below,
             delivered_ahead,
             rejections: RejectedEvents::default(),
             failed: false,
@@ -442,7 +446,7 @@ impl Worker<'_> {
         error: String,
         dropped: Vec<u64>,
     ) -> Result<(), MetadataError> {
-        let command = IndexCommand::ForgetEvents {
+        let command = IndexCommand::RemoveEvents {
             target: self.target.to_owned(),
             below,
             error,
@@ -457,8 +461,9 @@ impl Worker<'_> {
             config: ConfigVersion(u64::MAX),
             command,
         };
-        let done = self.gateway.metadata().commit(self.group, envelope).await?;
-        done.map(drop)
+        let result = self.gateway.metadata().commit(self.group, envelope).await?;
+        result
+            .map(drop)
             .map_err(|rejection| MetadataError::Rejected(rejection.to_string()))
     }
 }
@@ -472,8 +477,8 @@ mod tests {
         let live_gateways = [3, 9, 12].map(LeaseId);
         let mut primaries = BTreeSet::new();
         for group in 1..30 {
-            let name = (MetaGroupId(group), "audit".to_owned());
-            let ranks = live_gateways.map(|lease| rank(&live_gateways, lease, &name));
+            let id = (MetaGroupId(group), "audit".to_owned());
+            let ranks = live_gateways.map(|lease| rank(&live_gateways, lease, &id));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
             primaries.extend(
                 live_gateways

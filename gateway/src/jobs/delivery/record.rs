@@ -9,11 +9,11 @@ use tenfour_ops::notification;
 
 /// Builds the message for one event. Of two events for the same key, the later has the
 /// lexicographically greater `sequencer`.
-pub(super) fn message(event: &Event, region: &str) -> Bytes {
+pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     let details = &event.notification;
     let name = notification::name(details.kind).trim_start_matches("s3:");
     let mut object = Map::new();
-    object.insert("key".into(), encode(event.key.as_str()).into());
+    object.insert("key".into(), encode_key(event.key.as_str()).into());
     if let Some(etag) = event.etag.filter(|_| object_remains(details.kind)) {
         object.insert("size".into(), event.size.into());
         object.insert("eTag".into(), etag.to_string().into());
@@ -78,7 +78,7 @@ const fn version(kind: EventKind) -> &'static str {
 }
 
 /// Form-encodes a key, but leaves slashes unescaped.
-fn encode(key: &str) -> String {
+fn encode_key(key: &str) -> String {
     form_urlencoded::byte_serialize(key.as_bytes())
         .collect::<String>()
         .replace("%2F", "/")
@@ -114,7 +114,7 @@ mod tests {
             }),
             notification,
         };
-        serde_json::from_slice(&message(&event, "eu-north-1")).unwrap()
+        serde_json::from_slice(&format_message(&event, "eu-north-1")).unwrap()
     }
 
     #[test]

@@ -25,9 +25,9 @@ pub(super) struct RejectedEvents {
 
 struct Rejection {
     attempts: u32,
-    since: Instant,
+    first_rejected_at: Instant,
     /// Whether the target has accepted another event since the first rejection.
-    accepts_others: bool,
+    target_accepts_others: bool,
 }
 
 impl RejectedEvents {
@@ -36,7 +36,8 @@ impl RejectedEvents {
     pub(super) fn is_overdue(&self, number: u64, now: Instant) -> bool {
         let is_overdue = |rejection: &Rejection| {
             rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
-                && now.duration_since(rejection.since) >= REJECTED_DURATION_BEFORE_DROP.scaled()
+                && now.duration_since(rejection.first_rejected_at)
+                    >= REJECTED_DURATION_BEFORE_DROP.scaled()
         };
         self.waiting.get(&number).is_some_and(is_overdue)
     }
@@ -58,19 +59,22 @@ impl RejectedEvents {
         // event.
         self.waiting
             .values_mut()
-            .for_each(|rejection| rejection.accepts_others |= any_accepted);
+            .for_each(|rejection| rejection.target_accepts_others |= any_accepted);
         for number in rejected {
-            let new = Rejection {
+            let first_rejection = Rejection {
                 attempts: 0,
-                since: now,
-                accepts_others: false,
+                first_rejected_at: now,
+                target_accepts_others: false,
             };
-            self.waiting.entry(*number).or_insert(new).attempts += 1;
+            self.waiting
+                .entry(*number)
+                .or_insert(first_rejection)
+                .attempts += 1;
         }
         let accepts_others = |number: &u64| {
             self.waiting
                 .get(number)
-                .is_some_and(|known| known.accepts_others)
+                .is_some_and(|known| known.target_accepts_others)
         };
         let to_drop: Vec<u64> = overdue.into_iter().filter(accepts_others).collect();
         for number in &to_drop {
@@ -99,14 +103,24 @@ mod tests {
     #[test]
     fn persistently_rejected_event_is_dropped() {
         let started = Instant::now();
-        let at = |seconds| started + Duration::from_secs(seconds);
+        let after_seconds = |seconds| started + Duration::from_secs(seconds);
         let mut rejections = RejectedEvents::default();
         for seconds in [0, 1, 3, 7, 15, 31, 59] {
-            assert!(!rejections.is_overdue(7, at(seconds)), "{seconds}");
-            assert!(rejections.record(&[7], true, at(seconds)).is_empty());
+            assert!(
+                !rejections.is_overdue(7, after_seconds(seconds)),
+                "{seconds}"
+            );
+            assert!(
+                rejections
+                    .record(&[7], true, after_seconds(seconds))
+                    .is_empty()
+            );
         }
-        assert!(rejections.is_overdue(7, at(60)) && !rejections.is_overdue(8, at(60)));
-        assert_eq!(rejections.record(&[7, 8], false, at(60)), [7]);
+        assert!(
+            rejections.is_overdue(7, after_seconds(60))
+                && !rejections.is_overdue(8, after_seconds(60))
+        );
+        assert_eq!(rejections.record(&[7, 8], false, after_seconds(60)), [7]);
         assert_eq!(
             (rejections.dropped_below(7), rejections.dropped_below(8)),
             (vec![], vec![7])

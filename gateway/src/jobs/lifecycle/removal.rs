@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
 use tenfour_ops::counters::Counters;
 use tenfour_ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
-use tenfour_ops::transfer::{AccessError, Authorize, OpenBucket};
+use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
@@ -31,9 +31,9 @@ impl Authorize for BucketWithRules {
             .filter(|bucket| bucket.id == self.bucket.id);
         let bucket = bucket.ok_or(AccessError::NoSuchBucket)?;
         let current = config.settings.get(&bucket.id).ok_or(AccessError::Denied)?;
-        let is_same = Arc::ptr_eq(current, &self.settings)
+        let rules_unchanged = Arc::ptr_eq(current, &self.settings)
             || current.documents.get(DOCUMENT) == self.settings.documents.get(DOCUMENT);
-        if is_same {
+        if rules_unchanged {
             Ok(bucket.clone())
         } else {
             Err(AccessError::Denied)
@@ -70,7 +70,7 @@ impl Removal {
     fn command(
         &self,
         rules: &Lifecycle,
-        bucket: &OpenBucket,
+        bucket: &AuthorizedBucket,
         key: ObjectKey,
         now_ms: u64,
     ) -> IndexCommand {
@@ -147,16 +147,17 @@ impl LifecycleScanner {
     /// Commits a removal. Returns false if the entry had changed or could not be removed.
     pub(super) async fn remove(
         &self,
-        target: &BucketWithRules,
+        bucket_rules: &BucketWithRules,
         removal: Removal,
         now_ms: u64,
     ) -> Result<bool, RoundError> {
         let Ok(key) = ObjectKey::new(removal.key()) else {
             return Ok(false);
         };
-        let command =
-            |bucket: &OpenBucket, _| removal.command(&target.rules, bucket, key.clone(), now_ms);
-        match self.gateway.commit(target, &key, command).await {
+        let command = |bucket: &AuthorizedBucket, _| {
+            removal.command(&bucket_rules.rules, bucket, key.clone(), now_ms)
+        };
+        match self.gateway.commit(bucket_rules, &key, command).await {
             Ok(IndexDone::VersionDeleted { id: None, .. }) => Ok(false),
             Ok(_) => {
                 tenfour_ops::counters::count(removal.counter(self.gateway.counters()));

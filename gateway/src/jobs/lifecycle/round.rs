@@ -66,9 +66,9 @@ impl<'a> Round<'a> {
 
     /// Runs the round to completion, or until an error occurs.
     pub(super) async fn run(mut self) -> Result<(), RoundError> {
-        while let Some(target) = self.scanner.next_bucket_with_rules(self.progress.bucket) {
-            match self.scan_bucket(&target).await {
-                Ok(()) => self.start_bucket(BucketId(target.bucket.id.0.saturating_add(1))),
+        while let Some(bucket_rules) = self.scanner.next_bucket_with_rules(self.progress.bucket) {
+            match self.scan_bucket(&bucket_rules).await {
+                Ok(()) => self.start_bucket(BucketId(bucket_rules.bucket.id.0.saturating_add(1))),
                 // Continue from the current position with the new rules.
                 Err(RoundError::RulesChanged) => {}
                 Err(error) => {
@@ -85,23 +85,24 @@ impl<'a> Round<'a> {
         (self.progress.bucket, self.progress.after) = (bucket, None);
     }
 
-    async fn scan_bucket(&mut self, target: &BucketWithRules) -> Result<(), RoundError> {
-        if self.progress.bucket != target.bucket.id {
-            self.start_bucket(target.bucket.id);
+    async fn scan_bucket(&mut self, bucket_rules: &BucketWithRules) -> Result<(), RoundError> {
+        if self.progress.bucket != bucket_rules.bucket.id {
+            self.start_bucket(bucket_rules.bucket.id);
         }
         if self.progress.after.is_none() {
-            for prefix in target.rules.prefixes(Rule::affects_uploads) {
-                self.scan_uploads(target, &prefix).await?;
+            for prefix in bucket_rules.rules.prefixes(Rule::affects_uploads) {
+                self.scan_uploads(bucket_rules, &prefix).await?;
             }
         }
-        for prefix in target.rules.prefixes(Rule::affects_versions) {
+        for prefix in bucket_rules.rules.prefixes(Rule::affects_versions) {
             match self.progress.after.as_ref().map(ObjectKey::as_str) {
                 Some(after) if after.starts_with(&prefix) => {
                     let after = (after.to_owned(), None);
-                    self.scan_versions(target, &prefix, Some(after)).await?;
+                    self.scan_versions(bucket_rules, &prefix, Some(after))
+                        .await?;
                 }
                 Some(after) if after > prefix.as_str() => {}
-                _ => self.scan_versions(target, &prefix, None).await?,
+                _ => self.scan_versions(bucket_rules, &prefix, None).await?,
             }
         }
         Ok(())
@@ -109,14 +110,14 @@ impl<'a> Round<'a> {
 
     async fn scan_versions(
         &mut self,
-        target: &BucketWithRules,
+        bucket_rules: &BucketWithRules,
         prefix: &str,
         mut after: Option<(String, Option<VersionRef>)>,
     ) -> Result<(), RoundError> {
         let mut scan = ExpiryScan::default();
         loop {
             let request = VersionsRequest {
-                bucket: target.bucket.id,
+                bucket: bucket_rules.bucket.id,
                 prefix: prefix.to_owned(),
                 delimiter: None,
                 after: after.take(),
@@ -126,7 +127,7 @@ impl<'a> Round<'a> {
             let (response, elapsed) = self.timed_query(IndexQuery::Versions(request)).await?;
             let IndexResponse::Versions(VersionPage {
                 entries,
-                is_truncated: more,
+                is_truncated,
             }) = response
             else {
                 return Err(unexpected_response().into());
@@ -141,10 +142,14 @@ impl<'a> Round<'a> {
                     last_complete_key = Some(key);
                 }
                 after = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
-                expired.extend(scan.next(entry, &target.rules, (self.now_ms, self.scanner.day)));
+                expired.extend(scan.next(
+                    entry,
+                    &bucket_rules.rules,
+                    (self.now_ms, self.scanner.day),
+                ));
                 rows += 1;
             }
-            if !more {
+            if !is_truncated {
                 expired.push(scan.finish());
             }
             let removals = expired
@@ -152,12 +157,12 @@ impl<'a> Round<'a> {
                 .flatten()
                 .map(Removal::Version)
                 .collect();
-            self.remove(target, removals, rows, elapsed).await?;
+            self.remove(bucket_rules, removals, rows, elapsed).await?;
             // Record only completed keys, since the last key may have more versions.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
                 self.progress.after = Some(key);
             }
-            if !more || after.is_none() {
+            if !is_truncated || after.is_none() {
                 return Ok(());
             }
             self.checkpoint_if_due().await?;
@@ -166,13 +171,13 @@ impl<'a> Round<'a> {
 
     async fn scan_uploads(
         &mut self,
-        target: &BucketWithRules,
+        bucket_rules: &BucketWithRules,
         prefix: &str,
     ) -> Result<(), RoundError> {
         let mut after: Option<(String, Option<UploadId>)> = None;
         loop {
             let limit = LIST_KEYS_MAX as u32;
-            let (bucket, prefix) = (target.bucket.id, prefix.to_owned());
+            let (bucket, prefix) = (bucket_rules.bucket.id, prefix.to_owned());
             let (response, elapsed) = self
                 .timed_query(IndexQuery::Uploads {
                     bucket,
@@ -190,17 +195,17 @@ impl<'a> Round<'a> {
                 .map(|last| (last.key.clone(), Some(last.upload)));
             let (rows, day, now_ms) = (uploads.len() as u64, self.scanner.day, self.now_ms);
             let is_due = |upload: &UploadView| {
-                let due = target
+                let expiry = bucket_rules
                     .rules
                     .upload_expiry(&upload.key, upload.created_ms, day);
-                due.is_some_and(|due| due.at_ms <= now_ms)
+                expiry.is_some_and(|expiry| expiry.at_ms <= now_ms)
             };
             let removals = uploads
                 .into_iter()
                 .filter(is_due)
                 .map(Removal::Upload)
                 .collect();
-            self.remove(target, removals, rows, elapsed).await?;
+            self.remove(bucket_rules, removals, rows, elapsed).await?;
             if !is_page_full {
                 return Ok(());
             }
@@ -226,7 +231,7 @@ impl<'a> Round<'a> {
     /// Commits the removals from a page of `rows` rows, and then pauses.
     async fn remove(
         &mut self,
-        target: &BucketWithRules,
+        bucket_rules: &BucketWithRules,
         removals: Vec<Removal>,
         rows: u64,
         elapsed: Duration,
@@ -234,7 +239,7 @@ impl<'a> Round<'a> {
         let (started, scanner, now_ms) = (Instant::now(), self.scanner, self.now_ms);
         let has_removals = !removals.is_empty();
         let removed = futures::stream::iter(removals)
-            .map(|removal| scanner.remove(target, removal, now_ms))
+            .map(|removal| scanner.remove(bucket_rules, removal, now_ms))
             .buffer_unordered(CONCURRENT_REMOVALS_MAX)
             .try_fold(0, async |count, was_removed| {
                 Ok(count + u64::from(was_removed))

@@ -1,7 +1,7 @@
 //! Tests reads from nodes that are connected but busy or silent, using mock nodes that count
 //! fetches.
 
-use crate::support::harness::{Cluster, assert_same, key, pattern, put};
+use crate::support::harness::{Cluster, assert_reads_back, key, pattern, put};
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,13 +38,13 @@ impl MockNode {
         let _ = std::fs::remove_file(&socket);
         let mut listener = domain.listen(&Endpoint::Shm(socket.clone())).await.unwrap();
         let fetch_count = Arc::<AtomicUsize>::default();
-        let counted = Arc::clone(&fetch_count);
+        let task_fetch_count = Arc::clone(&fetch_count);
         let task = tokio::spawn(async move {
             let (_domain, mut connections) = (domain, JoinSet::new());
             while let Ok(incoming) = listener.accept().await {
                 let hello = incoming.private_data().to_vec();
                 if let Ok(connection) = incoming.accept(hello).await {
-                    connections.spawn(serve(connection, behaviour, Arc::clone(&counted)));
+                    connections.spawn(serve(connection, behaviour, Arc::clone(&task_fetch_count)));
                 }
             }
         });
@@ -119,7 +119,7 @@ async fn serve(connection: Connection, behaviour: Behaviour, fetch_count: Arc<At
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
-    let pause = Duration::from_millis(320).scaled();
+    let backoff = Duration::from_millis(320).scaled();
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // Long enough that the read outlasts the silent nodes on any machine.
@@ -130,36 +130,36 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let (mut busy, mut silent) = (Vec::new(), Vec::new());
     for id in 0..8 {
         cluster.stop_node(id).await;
-        let (behaviour, all) = if id < 4 {
+        let (behaviour, mocks) = if id < 4 {
             (Behaviour::Busy, &mut busy)
         } else {
             (Behaviour::Silent, &mut silent)
         };
-        all.push(MockNode::start(&cluster, id, behaviour).await);
+        mocks.push(MockNode::start(&cluster, id, behaviour).await);
     }
     while gateway.connected_nodes() < 14 {
         sleep(Duration::from_millis(20)).await;
     }
     let started = Instant::now();
-    let reading = tokio::spawn(async move { assert_same(&gateway, "object", &body).await });
+    let read_task = tokio::spawn(async move { assert_reads_back(&gateway, "object", &body).await });
     // Only six nodes can supply shards, so the read needs either the busy or the silent ones.
     while busy.iter().any(|node| node.fetch_count() < 6) {
         assert!(
-            !reading.is_finished() && started.elapsed() < Duration::from_secs(120),
+            !read_task.is_finished() && started.elapsed() < Duration::from_secs(120),
             "the busy nodes were not retried"
         );
         sleep(Duration::from_millis(10)).await;
     }
     let max_fetches = busy.iter().map(MockNode::fetch_count).max().unwrap();
-    let pauses = started.elapsed().as_millis() / pause.as_millis();
+    let backoff_intervals = started.elapsed().as_millis() / backoff.as_millis();
     assert!(
-        max_fetches as u128 <= pauses + 5,
-        "{max_fetches} fetches in {pauses} backoff intervals"
+        max_fetches as u128 <= backoff_intervals + 5,
+        "{max_fetches} fetches in {backoff_intervals} backoff intervals"
     );
     // Replace the busy mocks with the real nodes; the silent ones never respond.
     for (id, node) in (0..).zip(busy) {
         node.stop().await;
         cluster.start_node(id).await;
     }
-    reading.await.unwrap();
+    read_task.await.unwrap();
 }

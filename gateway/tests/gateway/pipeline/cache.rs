@@ -1,12 +1,12 @@
 //! Tests of the gateway's read cache, which is keyed by version and never by object key.
 
-use crate::support::harness::{Cluster, Root, assert_same, object, pattern, put, read};
+use crate::support::harness::{Cluster, Root, assert_reads_back, object, pattern, put, read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
-use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange};
+use tenfour_ops::transfer::{AuthorizedBucket, ReadError, ReadRange};
 use tenfour_types::ObjectKey;
 
 async fn caching_gateway(cluster: &Cluster) -> Gateway {
@@ -25,40 +25,40 @@ fn hits(gateway: &Gateway) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_version_is_never_served_from_cache() {
     let cluster = Cluster::start(14, 1).await;
-    let (one, other) = (
+    let (first, second) = (
         caching_gateway(&cluster).await,
         caching_gateway(&cluster).await,
     );
     let key = ObjectKey::new("hot").unwrap();
     for seed in 0..12 {
         // Keep the length constant, and alternate the gateway through which the object is replaced.
-        let writer = if seed % 2 == 0 { &one } else { &other };
+        let writer = if seed % 2 == 0 { &first } else { &second };
         let body = pattern(seed, 5000);
         put(writer, "hot", body.clone()).await.unwrap();
-        let before = (hits(&one), hits(&other));
+        let hits_before = (hits(&first), hits(&second));
         for _ in 0..4 {
-            assert_same(&one, "hot", &body).await;
-            assert_same(&other, "hot", &body).await;
+            assert_reads_back(&first, "hot", &body).await;
+            assert_reads_back(&second, "hot", &body).await;
             assert!(
-                read(&one, "hot", ReadRange::From(4000, Some(4100)))
+                read(&first, "hot", ReadRange::From(4000, Some(4100)))
                     .await
                     .unwrap()
                     == body[4000..4100]
             );
         }
         assert!(
-            hits(&one) >= before.0 + 2 + 2 && hits(&other) == before.1 + 2,
+            hits(&first) >= hits_before.0 + 2 + 2 && hits(&second) == hits_before.1 + 2,
             "each version should be served from the cache"
         );
     }
-    let delete = |bucket: &OpenBucket, _| IndexCommand::DeleteObject {
+    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    other.commit(&Root, &key, delete).await.unwrap();
+    second.commit(&Root, &key, delete).await.unwrap();
     assert!(matches!(
-        read(&one, "hot", ReadRange::All).await,
+        read(&first, "hot", ReadRange::All).await,
         Err(ReadError::NoSuchKey)
     ));
 }
@@ -87,7 +87,7 @@ async fn cache_hit_needs_no_node_and_is_reported() {
     let requested = ReadRange::From(boundary.start as u64, Some(boundary.end as u64));
     for _ in 0..2 {
         for bytes in sizes {
-            assert_same(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
+            assert_reads_back(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
         }
         assert!(read(&gateway, "large", requested).await.unwrap() == large[boundary.clone()]);
     }
@@ -97,7 +97,7 @@ async fn cache_hit_needs_no_node_and_is_reported() {
     }
     for bytes in sizes {
         let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
-        assert_same(&gateway, &key, &body).await;
+        assert_reads_back(&gateway, &key, &body).await;
         let last = read(&gateway, &key, ReadRange::Last(1000)).await.unwrap();
         assert!(last == body[bytes.saturating_sub(1000)..]);
         let reading = gateway
@@ -115,19 +115,19 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
     const READERS: usize = 200;
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let free = gateway.free_bytes();
+    let initial_free_bytes = gateway.free_bytes();
     put(&gateway, "hot", pattern(0, 40_000)).await.unwrap();
     let acknowledged = Arc::new(AtomicU64::new(0));
     let readers = (0..READERS).map(|_| {
         let (gateway, acknowledged) = (gateway.clone(), acknowledged.clone());
         tokio::spawn(async move {
             for _ in 0..10 {
-                let before = acknowledged.load(Ordering::SeqCst);
-                let found = read(&gateway, "hot", ReadRange::All).await.unwrap();
-                let version = (before..100).find(|version| found == pattern(*version, 40_000));
+                let min_version = acknowledged.load(Ordering::SeqCst);
+                let data = read(&gateway, "hot", ReadRange::All).await.unwrap();
+                let version = (min_version..100).find(|version| data == pattern(*version, 40_000));
                 assert!(
                     version.is_some(),
-                    "read data older than version {before}, or mixed from several versions"
+                    "read data older than version {min_version}, or mixed from several versions"
                 );
             }
         })
@@ -151,11 +151,11 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
         10 * READERS
     );
     // Outstanding fetches hold their memory until the nodes respond.
-    let until = Instant::now() + Duration::from_secs(20);
-    while gateway.free_bytes() < free {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while gateway.free_bytes() < initial_free_bytes {
         assert!(
-            Instant::now() < until,
-            "only {} of {free} bytes are free again",
+            Instant::now() < deadline,
+            "only {} of {initial_free_bytes} bytes are free again",
             gateway.free_bytes()
         );
         tokio::time::sleep(Duration::from_millis(5)).await;

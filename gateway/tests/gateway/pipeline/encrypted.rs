@@ -11,8 +11,8 @@ use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
-    ComputedDigests, Destination, OpenBucket, ReadError, ReadRange, Sink as _, Source, SourceError,
-    Stored, Summary, WriteError,
+    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, Destination, PutResult,
+    ReadError, ReadRange, Source, SourceError, WriteError,
 };
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
@@ -33,12 +33,12 @@ impl Source for EncryptedBody {
         self.0.size()
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
         assert!(
-            !self.2.contains(&into.as_ptr().addr()),
+            !self.2.contains(&buffer.as_ptr().addr()),
             "plaintext was read into memory that nodes can access"
         );
-        self.0.read(into).await
+        self.0.read(buffer).await
     }
 
     fn wants_md5(&self) -> bool {
@@ -49,7 +49,7 @@ impl Source for EncryptedBody {
         Some(&self.1)
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         self.0.finish(digests).await
     }
 }
@@ -66,7 +66,7 @@ impl Upload {
     async fn create(gateway: &Gateway, key: &str, data_key: &DataKey) -> Self {
         let key = ObjectKey::new(key).unwrap();
         let created = Mutex::new(None);
-        let create = |bucket: &OpenBucket, id: CommandId| {
+        let create = |bucket: &AuthorizedBucket, id: CommandId| {
             *created.lock().unwrap() = Some(UploadId(id));
             let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
             IndexCommand::CreateUpload {
@@ -87,8 +87,8 @@ impl Upload {
         }
     }
 
-    async fn part(&self, number: u32, body: Body) -> Result<Stored, WriteError> {
-        let to = Destination::Part {
+    async fn upload_part(&self, number: u32, body: Body) -> Result<PutResult, WriteError> {
+        let destination = Destination::Part {
             key: self.key.clone(),
             upload: self.id,
             number,
@@ -97,7 +97,7 @@ impl Upload {
         self.gateway
             .put(
                 &Root,
-                to,
+                destination,
                 &mut EncryptedBody(body, self.data_key.clone(), pool),
             )
             .await
@@ -116,7 +116,7 @@ impl Upload {
             ..Attributes::default()
         };
         let upload = self.id;
-        let complete = |bucket: &OpenBucket, id: CommandId| {
+        let complete = |bucket: &AuthorizedBucket, id: CommandId| {
             let manifest = Manifest {
                 version: id,
                 size: parts.iter().map(|part| part.bytes).sum(),
@@ -157,7 +157,10 @@ async fn store(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u
     let upload = Upload::create(gateway, key, data_key).await;
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(bodies) {
-        let stored = upload.part(number, Body::new(body.clone())).await.unwrap();
+        let stored = upload
+            .upload_part(number, Body::new(body.clone()))
+            .await
+            .unwrap();
         assert_eq!(
             stored.summary.etag.md5[..],
             <md5::Md5 as md5::Digest>::digest(body)[..],
@@ -176,30 +179,30 @@ async fn read(
     gateway: &Gateway,
     key: &str,
     data_key: Option<&DataKey>,
-    requested: ReadRange,
+    range: ReadRange,
 ) -> Result<Vec<u8>, ReadError> {
-    let mut reading = gateway
-        .get(&Root, &ObjectKey::new(key).unwrap(), requested)
+    let mut object = gateway
+        .get(&Root, &ObjectKey::new(key).unwrap(), range)
         .await?;
     if let Some(data_key) = data_key {
-        reading.body.unlock(data_key.clone());
+        object.body.unlock(data_key.clone());
     }
-    let mut all = Vec::new();
-    while let Some(bytes) = reading.body.next().await {
-        all.extend_from_slice(&bytes?);
+    let mut data = Vec::new();
+    while let Some(bytes) = object.body.next().await {
+        data.extend_from_slice(&bytes?);
     }
-    assert_eq!(all.len() as u64, reading.range.1 - reading.range.0);
-    Ok(all)
+    assert_eq!(data.len() as u64, object.range.1 - object.range.0);
+    Ok(data)
 }
 
-async fn assert_same(gateway: &Gateway, key: &str, data_key: &DataKey, body: &[u8]) {
-    let found = read(gateway, key, Some(data_key), ReadRange::All).await;
-    let found = found.unwrap_or_else(|error| panic!("{key}: {error}"));
+async fn assert_reads_back(gateway: &Gateway, key: &str, data_key: &DataKey, body: &[u8]) {
+    let actual = read(gateway, key, Some(data_key), ReadRange::All).await;
+    let actual = actual.unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(
-        found == body,
+        actual == body,
         "{key}: stored {} bytes, read back {} different bytes",
         body.len(),
-        found.len()
+        actual.len()
     );
 }
 
@@ -208,12 +211,12 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
-    let around = |boundary: usize| [boundary - 1, boundary, boundary + 1];
+    let sizes_around = |boundary: usize| [boundary - 1, boundary, boundary + 1];
     let sizes = [
         [1, 2, 64 << 10],
-        around(PLAIN_BYTES),
-        around(2 * PLAIN_BYTES),
-        around(STRIPE_BYTES),
+        sizes_around(PLAIN_BYTES),
+        sizes_around(2 * PLAIN_BYTES),
+        sizes_around(STRIPE_BYTES),
     ];
     let sizes: Vec<usize> = sizes
         .concat()
@@ -248,7 +251,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     for is_degraded in [false, true] {
         for bytes in &sizes {
             let (key, body) = (bytes.to_string(), pattern(*bytes as u64, *bytes));
-            assert_same(&gateway, &key, &data_key, &body).await;
+            assert_reads_back(&gateway, &key, &data_key, &body).await;
             let boundaries = [
                 0,
                 1,
@@ -268,11 +271,9 @@ async fn all_sizes_and_boundary_ranges_read_back() {
                         first.min(bytes - 1),
                         end.clamp(first.min(bytes - 1) + 1, *bytes),
                     );
-                    let requested = ReadRange::From(first as u64, Some(end as u64));
-                    let found = read(&gateway, &key, Some(&data_key), requested)
-                        .await
-                        .unwrap();
-                    assert!(found == body[first..end], "{first}..{end} of {bytes}");
+                    let range = ReadRange::From(first as u64, Some(end as u64));
+                    let actual = read(&gateway, &key, Some(&data_key), range).await.unwrap();
+                    assert!(actual == body[first..end], "{first}..{end} of {bytes}");
                 }
             }
         }
@@ -297,12 +298,15 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
     let upload = Upload::create(&gateway, "object", &data_key).await;
     // This part is replaced below, by other data in another stripe.
     upload
-        .part(1, Body::new(pattern(9, 6 * MIB)))
+        .upload_part(1, Body::new(pattern(9, 6 * MIB)))
         .await
         .unwrap();
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(&bodies) {
-        let stored = upload.part(number, Body::new(body.clone())).await.unwrap();
+        let stored = upload
+            .upload_part(number, Body::new(body.clone()))
+            .await
+            .unwrap();
         parts.push(PartRef {
             number,
             version: stored.version,
@@ -311,7 +315,7 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
     }
     upload.complete(parts).await;
     let whole = bodies.concat();
-    assert_same(&gateway, "object", &data_key, &whole).await;
+    assert_reads_back(&gateway, "object", &data_key, &whole).await;
     for (number, body) in (1..).zip(&bodies) {
         let part = read(&gateway, "object", Some(&data_key), ReadRange::Part(number))
             .await
@@ -319,11 +323,11 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
         assert!(part == *body, "part {number}");
     }
     for boundary in [bodies[0].len(), bodies[0].len() + bodies[1].len()] {
-        let requested = ReadRange::From(boundary as u64 - 3, Some(boundary as u64 + 3));
-        let found = read(&gateway, "object", Some(&data_key), requested)
+        let range = ReadRange::From(boundary as u64 - 3, Some(boundary as u64 + 3));
+        let actual = read(&gateway, "object", Some(&data_key), range)
             .await
             .unwrap();
-        assert!(found == whole[boundary - 3..boundary + 3]);
+        assert!(actual == whole[boundary - 3..boundary + 3]);
     }
 }
 
@@ -342,12 +346,9 @@ async fn read_fails_with_missing_wrong_or_unneeded_key() {
         )
         .await;
         for key in [None, Some(&DataKey::random())] {
-            for requested in [ReadRange::All, ReadRange::Last(1)] {
-                let rejected = read(&gateway, &bytes.to_string(), key, requested).await;
-                assert!(
-                    matches!(rejected, Err(ReadError::Encrypted(_))),
-                    "{rejected:?}"
-                );
+            for range in [ReadRange::All, ReadRange::Last(1)] {
+                let result = read(&gateway, &bytes.to_string(), key, range).await;
+                assert!(matches!(result, Err(ReadError::Encrypted(_))), "{result:?}");
             }
         }
     }
@@ -410,13 +411,13 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
                 == body,
             "{key}"
         );
-        let (from, end) = (body.len() / 3, body.len() / 2 + 1);
-        let range = ReadRange::From(from as u64, Some(end as u64));
+        let (start, end) = (body.len() / 3, body.len() / 2 + 1);
+        let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(
             read(&gateway, &key, data_key.as_ref(), range)
                 .await
                 .unwrap()
-                == body[from..end],
+                == body[start..end],
             "{key}"
         );
     }
@@ -424,25 +425,25 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
 
 /// Counts the occurrences of `text` on the nodes' disks.
 fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
-    let mut found = 0;
+    let mut actual = 0;
     for disk in cluster.disks.values() {
         for name in disk.names() {
             disk.damage(&name, |bytes| {
-                found += bytes
+                actual += bytes
                     .windows(text.len())
                     .filter(|chunk| *chunk == text)
                     .count();
             });
         }
     }
-    found
+    actual
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_disks_hold_no_plaintext() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (secret, known) = (
+    let (secret, public_text) = (
         b"nobody but the client knows this",
         b"whoever has the disk reads this!",
     );
@@ -458,19 +459,22 @@ async fn node_disks_hold_no_plaintext() {
         put(
             &gateway,
             "plain",
-            known.iter().copied().cycle().take(bytes).collect(),
+            public_text.iter().copied().cycle().take(bytes).collect(),
         )
         .await
         .unwrap();
     }
-    let mut longer = Vec::new();
-    while longer.len() < 2 * MIB {
-        longer.extend_from_slice(secret);
+    let mut secret_body = Vec::new();
+    while secret_body.len() < 2 * MIB {
+        secret_body.extend_from_slice(secret);
     }
     let incomplete = Upload::create(&gateway, "never completed", &data_key).await;
-    incomplete.part(1, Body::new(longer)).await.unwrap();
+    incomplete
+        .upload_part(1, Body::new(secret_body))
+        .await
+        .unwrap();
     assert!(
-        count_on_disk(&cluster, known) > 11 * MIB / known.len(),
+        count_on_disk(&cluster, public_text) > 11 * MIB / public_text.len(),
         "unencrypted data should be found on disk"
     );
     assert_eq!(count_on_disk(&cluster, secret), 0);
@@ -490,7 +494,7 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
             let upload = Upload::create(&gateway, &format!("slow-{number}"), &data_key).await;
             let mut body = Body::new(pattern(number, 11 * MIB));
             body.pause = Some(Duration::from_millis(60));
-            let stored = upload.part(1, body).await.unwrap();
+            let stored = upload.upload_part(1, body).await.unwrap();
             upload
                 .complete(vec![PartRef {
                     number: 1,
@@ -507,7 +511,7 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
     for (number, slow) in (0..).zip(slow) {
         slow.await.unwrap();
-        assert_same(
+        assert_reads_back(
             &gateway,
             &format!("slow-{number}"),
             &data_key,
@@ -531,7 +535,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let (data_key, body) = (DataKey::random(), pattern(1, 25 * MIB));
     store(&gateway, "object", &data_key, std::slice::from_ref(&body)).await;
     let key = ObjectKey::new("object").unwrap();
-    let mut pausing = Vec::new();
+    let mut paused_readers = Vec::new();
     for _ in 0..5 {
         let mut reader = gateway
             .get(&Root, &key, ReadRange::From(5, None))
@@ -540,10 +544,10 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
             .body;
         reader.unlock(data_key.clone());
         let first = reader.next().await.unwrap().unwrap();
-        pausing.push((reader, vec![first]));
+        paused_readers.push((reader, vec![first]));
     }
     round_trip(&gateway, "other", 2, 12 * MIB).await;
-    for (mut reader, mut received) in pausing {
+    for (mut reader, mut received) in paused_readers {
         while let Some(bytes) = reader.next().await {
             received.push(bytes.unwrap());
         }
@@ -571,7 +575,7 @@ async fn cache_holds_ciphertext() {
         )
         .await;
         for _ in 0..2 {
-            assert_same(
+            assert_reads_back(
                 &gateway,
                 &bytes.to_string(),
                 &data_key,
@@ -585,15 +589,15 @@ async fn cache_holds_ciphertext() {
     }
     for bytes in sizes {
         let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
-        assert_same(&gateway, &key, &data_key, &body).await;
+        assert_reads_back(&gateway, &key, &data_key, &body).await;
         let last = read(&gateway, &key, Some(&data_key), ReadRange::Last(1000))
             .await
             .unwrap();
         assert!(last == body[bytes.saturating_sub(1000)..]);
-        let rejected = read(&gateway, &key, None, ReadRange::All).await;
+        let result = read(&gateway, &key, None, ReadRange::All).await;
         assert!(
-            matches!(rejected, Err(ReadError::Encrypted(_))),
-            "a cache hit should still need the key: {rejected:?}"
+            matches!(result, Err(ReadError::Encrypted(_))),
+            "a cache hit should still need the key: {result:?}"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of transport selection: a gateway uses the best available transport to each node, reports
 //! it accurately, and never replaces an explicitly configured one.
 
-use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
+use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put};
 use std::time::{Duration, Instant};
 use tenfour_gateway::{Gateway, StartError};
 use tenfour_ops::transfer::ReadRange;
@@ -14,14 +14,14 @@ const BODY_BYTES: usize = 3 << 20;
 async fn transports(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
     let stored = put(gateway, key, body.clone()).await.unwrap();
-    let reading = gateway
+    let object = gateway
         .get(&Root, &ObjectKey::new(key).unwrap(), ReadRange::All)
         .await
         .unwrap();
-    let read = reading.transports.to_string();
-    drop(reading);
-    assert_same(gateway, key, &body).await;
-    (stored.transports.to_string(), read)
+    let read_transports = object.transports.to_string();
+    drop(object);
+    assert_reads_back(gateway, key, &body).await;
+    (stored.transports.to_string(), read_transports)
 }
 
 async fn start(cluster: &Cluster, fabric: Fabric) -> Result<Gateway, StartError> {
@@ -61,10 +61,10 @@ async fn each_node_uses_best_available_transport() {
         (stored_shards(Provider::Shm), stored_shards(Provider::Tcp)),
         (12, 2)
     );
-    let all = counters.all();
+    let counter_values = counters.snapshot();
     assert!(
-        all.contains(&("tcp_stored_shards".to_owned(), 2)),
-        "{all:?}"
+        counter_values.contains(&("tcp_stored_shards".to_owned(), 2)),
+        "{counter_values:?}"
     );
 
     let tcp = start(&cluster, Fabric::Only(Provider::Tcp)).await.unwrap();
@@ -84,20 +84,23 @@ async fn each_node_uses_best_available_transport() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovered_better_transport_is_used_again() {
     let cluster = Cluster::start_hybrid(14, |_, endpoints| endpoints).await;
-    let hidden = cluster.socket(5).with_extension("hidden");
-    std::fs::rename(cluster.socket(5), &hidden).unwrap();
+    let hidden_socket = cluster.socket(5).with_extension("hidden");
+    std::fs::rename(cluster.socket(5), &hidden_socket).unwrap();
     let gateway = start(&cluster, Fabric::Auto).await.unwrap();
     assert_eq!(gateway.connected_nodes(), 14);
     assert_eq!(transports(&gateway, "fallen-back").await.0, "shm,tcp");
 
-    std::fs::rename(&hidden, cluster.socket(5)).unwrap();
-    let end = Instant::now() + Duration::from_secs(20);
+    std::fs::rename(&hidden_socket, cluster.socket(5)).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(20);
     let mut number = 0;
     // No request fails while the connection is replaced.
     while transports(&gateway, &format!("meanwhile-{number}")).await
         != ("shm".to_owned(), "shm".to_owned())
     {
-        assert!(Instant::now() < end, "the node is still reached over TCP");
+        assert!(
+            Instant::now() < deadline,
+            "the node is still reached over TCP"
+        );
         number += 1;
     }
     assert_eq!(gateway.connected_nodes(), 14);
@@ -107,34 +110,31 @@ async fn recovered_better_transport_is_used_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unavailable_configured_transport_is_an_error() {
     let cluster = Cluster::start(1, 1).await;
-    let rejected = start(&cluster, Fabric::Only(Provider::Tcp))
+    let error = start(&cluster, Fabric::Only(Provider::Tcp))
         .await
         .err()
         .unwrap();
     assert!(
         matches!(
-            rejected,
+            error,
             StartError::NotOffered {
                 requested: Provider::Tcp,
                 ..
             }
         ),
-        "{rejected}"
+        "{error}"
     );
-    assert!(
-        rejected.to_string().contains("registered: shm"),
-        "{rejected}"
-    );
+    assert!(error.to_string().contains("registered: shm"), "{error}");
     if Provider::Verbs.available().is_err() {
-        let rejected = start(&cluster, Fabric::Only(Provider::Verbs))
+        let error = start(&cluster, Fabric::Only(Provider::Verbs))
             .await
             .err()
             .unwrap();
         assert!(
-            rejected
+            error
                 .to_string()
                 .starts_with("fabric = verbs is unavailable: "),
-            "{rejected}"
+            "{error}"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the pipelines while nodes are dead, slow, full or return corrupt data.
 
 use crate::support::harness::{
-    Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip,
+    Body, Cluster, Root, assert_reads_back, object, pattern, put, read, round_trip,
 };
 use futures::FutureExt as _;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tenfour_metadata_client::api::{
     ClusterCommand, IndexCommand, IndexQuery, IndexResponse, Precondition,
 };
 use tenfour_node::disk::Faults;
-use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange, Sink as _, WriteError};
+use tenfour_ops::transfer::{AuthorizedBucket, BodyStream as _, ReadError, ReadRange, WriteError};
 use tenfour_placement::NodeState;
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::limits::SLOTS_PER_PEER;
@@ -42,7 +42,7 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     }
     let started = Instant::now();
     for (key, body) in &bodies {
-        assert_same(&gateway, key, body).await;
+        assert_reads_back(&gateway, key, body).await;
         let (middle, size) = (body.len() as u64 / 2, body.len() as u64);
         let part = read(
             &gateway,
@@ -67,14 +67,15 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
     let intact = gateway.verify(&rows).await;
-    let new: Vec<_> = rows
+    let new_rows: Vec<_> = rows
         .iter()
         .zip(&intact)
         .filter(|(row, _)| !row.overrides.is_empty())
         .collect();
-    assert_eq!(new.len(), 1 + 1 + 2);
+    assert_eq!(new_rows.len(), 1 + 1 + 2);
     assert!(
-        new.iter()
+        new_rows
+            .iter()
             .all(|(row, intact)| row.overrides.len() == 4 && **intact == 14),
         "{intact:?}"
     );
@@ -100,7 +101,7 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
         .expect("failed to reconnect");
     assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
-    assert_same(&gateway, &bodies[3].0, &bodies[3].1).await;
+    assert_reads_back(&gateway, &bodies[3].0, &bodies[3].1).await;
     assert_eq!(
         gateway.counters().reconstructions.load(Ordering::Relaxed),
         reconstructions
@@ -127,7 +128,7 @@ async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     }
     cluster.sync_nodes_to_map().await;
     for seed in 0..5 {
-        assert_same(&gateway, &format!("object-{seed}"), &pattern(seed, MIB)).await;
+        assert_reads_back(&gateway, &format!("object-{seed}"), &pattern(seed, MIB)).await;
     }
 }
 
@@ -153,14 +154,17 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
         }
     }
     let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
-    let moves = |row: &StripeRow| {
+    let has_shard_to_move = |row: &StripeRow| {
         let mut data = ShardIndex::all().take(10);
         data.any(|index| map.home(row, index) == Some(TargetId(14)))
     };
-    assert!(rows.iter().any(moves), "no data shard needs to move");
+    assert!(
+        rows.iter().any(has_shard_to_move),
+        "no data shard needs to move"
+    );
     let started = Instant::now();
     for seed in 0..12 {
-        assert_same(&gateway, &format!("object-{seed}"), &pattern(seed, 100_000)).await;
+        assert_reads_back(&gateway, &format!("object-{seed}"), &pattern(seed, 100_000)).await;
     }
     assert!(
         started.elapsed() < Duration::from_secs(10),
@@ -174,15 +178,15 @@ async fn node_dying_during_write_gets_a_substitute() {
     let mut cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway().await;
     cluster.slow_disk(4, Duration::from_secs(30));
-    let putting = tokio::spawn({
+    let put_task = tokio::spawn({
         let gateway = gateway.clone();
         async move { put(&gateway, "object", pattern(1, 31 * MIB)).await }
     });
     tokio::time::sleep(Duration::from_millis(30)).await;
     cluster.slow_disk(4, Duration::ZERO);
     cluster.stop_node(4).await;
-    putting.await.unwrap().unwrap();
-    assert_same(&gateway, "object", &pattern(1, 31 * MIB)).await;
+    put_task.await.unwrap().unwrap();
+    assert_reads_back(&gateway, "object", &pattern(1, 31 * MIB)).await;
     let rows = cluster.stripes().await;
     let on_dead_node = rows.iter().any(|row| {
         row.overrides
@@ -205,10 +209,10 @@ async fn slow_node_costs_one_hedge_delay() {
     cluster.slow_disk(6, Duration::from_secs(6));
     let started = Instant::now();
     put(&gateway, "object", pattern(2, 25 * MIB)).await.unwrap();
-    let took = started.elapsed();
-    assert!(took < Duration::from_secs(5), "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     assert!(gateway.counters().write_hedges.load(Ordering::Relaxed) >= 1);
-    assert_same(&gateway, "object", &pattern(2, 25 * MIB)).await;
+    assert_reads_back(&gateway, "object", &pattern(2, 25 * MIB)).await;
     let rows = cluster.stripes().await;
     let mut moved = rows.iter().filter(|row| row.data_bytes as usize > MIB);
     assert!(moved.clone().count() == 3 && moved.all(|row| !row.overrides.is_empty()));
@@ -216,12 +220,12 @@ async fn slow_node_costs_one_hedge_delay() {
     // Once the node responds again, its staging slots are returned and it receives shards as
     // before.
     cluster.slow_disk(6, Duration::ZERO);
-    let settled = async {
+    let slots_returned = async {
         while gateway.free_credits() < 14 * 16 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), settled)
+    tokio::time::timeout(Duration::from_secs(30), slots_returned)
         .await
         .expect("the staging slots were not returned");
     put(&gateway, "later", pattern(3, 1000)).await.unwrap();
@@ -315,9 +319,9 @@ async fn hung_disk_does_not_affect_sibling_disks() {
             .unwrap();
     }
     let rows = cluster.stripes().await;
-    let mut later = rows.iter().filter(|row| row.data_bytes == 100_001);
+    let mut later_rows = rows.iter().filter(|row| row.data_bytes == 100_001);
     assert!(
-        later.any(|row| is_at_home(row, 104) == Some(true)),
+        later_rows.any(|row| is_at_home(row, 104) == Some(true)),
         "the node's other disk was avoided too"
     );
 }
@@ -338,7 +342,7 @@ async fn four_hung_nodes_do_not_block_requests() {
         cluster.slow_disk(id, hang);
     }
     let started = Instant::now();
-    let putting: Vec<_> = (0..32_u64)
+    let put_task: Vec<_> = (0..32_u64)
         .map(|number| {
             let gateway = gateway.clone();
             let bytes = if number % 8 == 0 { 12 * MIB } else { 5000 };
@@ -347,7 +351,7 @@ async fn four_hung_nodes_do_not_block_requests() {
             })
         })
         .collect();
-    for put in putting {
+    for put in put_task {
         put.await.unwrap();
     }
     assert!(
@@ -401,7 +405,7 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     };
     assert!(matches!(rejected, WriteError::Full(_)), "{rejected}");
     // Existing objects are still readable.
-    assert_same(&gateway, "first", &pattern(1, 100_000)).await;
+    assert_reads_back(&gateway, "first", &pattern(1, 100_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -418,7 +422,7 @@ async fn failed_flush_does_not_count_as_durable() {
         round_trip(&gateway, &format!("object-{seed}"), seed, 100_000).await;
     }
     let rows = cluster.stripes().await;
-    let after: Vec<_> = rows
+    let substituted_rows: Vec<_> = rows
         .iter()
         .filter(|row| {
             row.overrides
@@ -426,7 +430,10 @@ async fn failed_flush_does_not_count_as_durable() {
                 .any(|entry| entry.target != TargetId(9))
         })
         .collect();
-    assert!(!after.is_empty(), "no shard was written to a substitute");
+    assert!(
+        !substituted_rows.is_empty(),
+        "no shard was written to a substitute"
+    );
     let intact = gateway.verify(&rows).await;
     assert!(intact.iter().all(|intact| *intact >= 13), "{intact:?}");
 }
@@ -454,7 +461,7 @@ async fn damaged_shards_are_read_around_and_counted() {
     let body = pattern(1, 21 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    assert_same(&gateway, "object", &body).await;
+    assert_reads_back(&gateway, "object", &body).await;
     assert!(gateway.counters().bad_shards.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
     assert!(
@@ -482,19 +489,19 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
             .filter_map(|(id, node)| node.target(TargetId(*id)));
         targets.map(|target| target.damaged().len()).sum()
     };
-    let eventually = async |what: &str, condition: &dyn Fn() -> bool| {
+    let eventually = async |description: &str, condition: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !condition() {
             assert!(
                 started.elapsed() < Duration::from_secs(30),
-                "{what}: {} shards known to be damaged",
+                "{description}: {} shards known to be damaged",
                 damaged_count()
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     assert_eq!(damaged_count(), 0);
-    assert_same(&gateway, "object", &body).await;
+    assert_reads_back(&gateway, "object", &body).await;
     let bad_shards = gateway.counters().bad_shards.load(Ordering::Relaxed);
     assert!(bad_shards > 0);
     eventually("every one is noticed", &|| {
@@ -517,7 +524,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     };
     eventually("each is counted", &|| rebuilt() >= bad_shards).await;
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
-    assert_same(&gateway, "object", &body).await;
+    assert_reads_back(&gateway, "object", &body).await;
     assert_eq!(
         gateway.counters().reconstructions.load(Ordering::Relaxed),
         reconstructions
@@ -533,17 +540,17 @@ async fn damaged_shards_are_read_around_for_slow_client() {
     let body = pattern(1, 20 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    let mut reading = gateway
+    let mut object = gateway
         .get(&Root, &ObjectKey::new("object").unwrap(), ReadRange::All)
         .await
         .unwrap();
-    let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
+    let mut actual = object.body.next().await.unwrap().unwrap().to_vec();
     // That read started the prefetch of the second stripe.
     tokio::time::sleep(Duration::from_secs(4)).await;
-    while let Some(bytes) = reading.body.next().await {
-        found.extend_from_slice(&bytes.unwrap());
+    while let Some(bytes) = object.body.next().await {
+        actual.extend_from_slice(&bytes.unwrap());
     }
-    assert!(found == body);
+    assert!(actual == body);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -568,16 +575,16 @@ async fn cancelled_reader_does_not_consume_shared_read_deadline() {
         .get(&Root, &key, ReadRange::From(10 * MIB as u64, None))
         .await
         .unwrap();
-    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
+    let mut object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let mut actual = object.body.next().await.unwrap().unwrap().to_vec();
     assert!(other.body.next().now_or_never().is_none());
     assert_eq!(gateway.counters().shared_reads.load(Ordering::Relaxed), 1);
     drop(other);
     tokio::time::sleep(Duration::from_secs(4)).await;
-    while let Some(bytes) = reading.body.next().await {
-        found.extend_from_slice(&bytes.unwrap());
+    while let Some(bytes) = object.body.next().await {
+        actual.extend_from_slice(&bytes.unwrap());
     }
-    assert!(found == body);
+    assert!(actual == body);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -598,7 +605,7 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     };
     let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(extent).collect();
     let key = ObjectKey::new("object").unwrap();
-    let replace = |bucket: &OpenBucket, id: CommandId| {
+    let replace = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
             size: (extents.len() * BYTES) as u64,
@@ -621,18 +628,18 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
         }
     };
     gateway.commit(&Root, &key, replace).await.unwrap();
-    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let mut object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     cluster.stop_metadata().await;
-    let mut found = Vec::new();
+    let mut actual = Vec::new();
     let broken = loop {
-        match reading.body.next().await.unwrap() {
-            Ok(bytes) => found.extend_from_slice(&bytes),
+        match object.body.next().await.unwrap() {
+            Ok(bytes) => actual.extend_from_slice(&bytes),
             Err(error) => break error,
         }
     };
     assert!(matches!(broken, ReadError::Metadata(_)), "{broken}");
-    assert_eq!(found.len(), SEGMENTS_MAX * BYTES);
-    assert!(body.starts_with(&found));
+    assert_eq!(actual.len(), SEGMENTS_MAX * BYTES);
+    assert!(body.starts_with(&actual));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -678,7 +685,7 @@ async fn late_shards_are_awaited_when_required() {
         .values()
         .take(5)
         .for_each(|disk| disk.set_faults(slow));
-    assert_same(&gateway, "object", &body).await;
+    assert_reads_back(&gateway, "object", &body).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -691,8 +698,8 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
     let before = commits();
     let mut body = Body::new(pattern(2, 100_000));
     body.pause = Some(Duration::from_millis(1));
-    let mut putting = Box::pin(gateway.put(&Root, object("object"), &mut body));
-    assert!((&mut putting).now_or_never().is_none());
+    let mut put_task = Box::pin(gateway.put(&Root, object("object"), &mut body));
+    assert!((&mut put_task).now_or_never().is_none());
     // The PUT was authorized before this configuration change, so its commit is rejected.
     let name = BucketName::new("another").unwrap();
     cluster
@@ -703,15 +710,15 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
         })
         .await;
     while commits() == before {
-        assert!((&mut putting).now_or_never().is_none());
+        assert!((&mut put_task).now_or_never().is_none());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    drop(putting);
+    drop(put_task);
     let stripe = StripeId {
         counter: first.counter + 1,
         ..first
     };
-    let is_gone = async || {
+    let is_garbage = async || {
         let query = IndexQuery::StripeStates {
             stripes: vec![stripe],
         };
@@ -724,7 +731,7 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
         response == IndexResponse::StripeStates(vec![StripeState::Garbage])
     };
     let collected = async {
-        while !is_gone().await {
+        while !is_garbage().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
@@ -816,7 +823,7 @@ async fn store_with_faulty_codec(
 async fn wrong_reconstruction_is_never_sent() {
     let (_cluster, gateway, codec, body) = store_with_faulty_codec(0, 1).await;
     // The read succeeds by using another parity shard.
-    assert_same(&gateway, "object", &body).await;
+    assert_reads_back(&gateway, "object", &body).await;
     codec.corrupts_rebuilt.store(true, Ordering::Relaxed);
     let rejected = read(&gateway, "object", ReadRange::All).await;
     assert!(
@@ -830,6 +837,6 @@ async fn wrong_reconstruction_is_never_sent() {
 async fn read_succeeds_with_any_one_bad_parity_shard() {
     for parity in 0..4 {
         let (_cluster, gateway, _codec, body) = store_with_faulty_codec(parity, 3).await;
-        assert_same(&gateway, "object", &body).await;
+        assert_reads_back(&gateway, "object", &body).await;
     }
 }

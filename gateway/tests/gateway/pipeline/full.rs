@@ -1,7 +1,7 @@
 //! Tests that full disks may narrow a stripe's spread, but never so far that losing one or two
 //! nodes loses the object.
 
-use crate::support::harness::{Cluster, assert_same, pattern, put};
+use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
 use tenfour_node::disk::Faults;
 use tenfour_ops::transfer::WriteError;
@@ -9,7 +9,7 @@ use tenfour_ops::transfer::WriteError;
 const MIB: usize = 1 << 20;
 
 /// Makes these disks full, apart from their preallocated space.
-fn fill(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
+fn fill_disks(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
     let full = Faults {
         space_bytes: Some(0),
         ..Faults::default()
@@ -61,7 +61,7 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored = Vec::new();
     // Disks 0 to 6 are full, so seven nodes have free space.
-    fill(&cluster, 0..=6);
+    fill_disks(&cluster, 0..=6);
     assert!(
         store_until(&cluster, &gateway, &mut stored, 7)
             .await
@@ -69,12 +69,12 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     );
     assert_eq!(min_node_tolerance(&cluster).await, Some(2));
 
-    fill(&cluster, 7..=7);
-    let rejected = store_until(&cluster, &gateway, &mut stored, 15)
+    fill_disks(&cluster, 7..=7);
+    let error = store_until(&cluster, &gateway, &mut stored, 15)
         .await
         .expect("a PUT should be rejected with only six nodes free");
-    let text = rejected.to_string();
-    assert!(matches!(rejected, WriteError::Full(_)), "{text}");
+    let text = error.to_string();
+    assert!(matches!(error, WriteError::Full(_)), "{text}");
     assert!(
         text.contains("would not survive the loss of 2 nodes") && text.contains("t7 of n7"),
         "{text}"
@@ -82,12 +82,12 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     assert!(!text.contains("t9 of n9"), "{text}");
     // Small objects and multi-stripe objects are rejected too.
     for bytes in [5000, 25 * MIB] {
-        let rejected = put(&gateway, "another", pattern(1, bytes)).await;
-        assert!(matches!(rejected, Err(WriteError::Full(_))), "{rejected:?}");
+        let error = put(&gateway, "another", pattern(1, bytes)).await;
+        assert!(matches!(error, Err(WriteError::Full(_))), "{error:?}");
     }
     assert_eq!(min_node_tolerance(&cluster).await, Some(2));
     for (number, key) in (0..).zip(&stored) {
-        assert_same(&gateway, key, &pattern(number, 10 * MIB)).await;
+        assert_reads_back(&gateway, key, &pattern(number, 10 * MIB)).await;
     }
 }
 
@@ -103,7 +103,7 @@ async fn down_nodes_do_not_cause_rejection() {
         .unwrap();
     assert_eq!(min_node_tolerance(&cluster).await, Some(1));
     // A stripe on five nodes survives one node loss, and so does one on four.
-    fill(&cluster, 0..=0);
+    fill_disks(&cluster, 0..=0);
     let mut stored = Vec::new();
     assert!(
         store_until(&cluster, &gateway, &mut stored, 10)
@@ -111,12 +111,9 @@ async fn down_nodes_do_not_cause_rejection() {
             .is_none()
     );
     assert_eq!(min_node_tolerance(&cluster).await, Some(1));
-    fill(&cluster, 1..=1);
-    let rejected = store_until(&cluster, &gateway, &mut stored, 15)
+    fill_disks(&cluster, 1..=1);
+    let error = store_until(&cluster, &gateway, &mut stored, 15)
         .await
         .expect("a PUT should be rejected with only three nodes free");
-    assert!(
-        rejected.to_string().contains("the loss of a node"),
-        "{rejected}"
-    );
+    assert!(error.to_string().contains("the loss of a node"), "{error}");
 }

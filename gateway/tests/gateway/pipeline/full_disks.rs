@@ -1,7 +1,7 @@
 //! Tests that, in clusters with few nodes, full disks never narrow a stripe so far that one disk
 //! loss destroys it.
 
-use crate::support::harness::{Cluster, assert_same, pattern, put};
+use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
 use tenfour_node::disk::Faults;
 use tenfour_ops::transfer::WriteError;
@@ -14,9 +14,9 @@ async fn fill_and_store(
     cluster: &Cluster,
     gateway: &Gateway,
     disk: u32,
-    stored: &mut u64,
+    stored_count: &mut u64,
 ) -> Option<WriteError> {
-    let misplaced = async || {
+    let substituted_stripe_count = async || {
         cluster
             .stripes()
             .await
@@ -24,7 +24,7 @@ async fn fill_and_store(
             .filter(|row| !row.overrides.is_empty())
             .count()
     };
-    let expects_rejection = misplaced().await > 0;
+    let expects_rejection = substituted_stripe_count().await > 0;
     cluster.disks[&disk].set_faults(Faults {
         space_bytes: Some(0),
         ..Faults::default()
@@ -32,15 +32,15 @@ async fn fill_and_store(
     for _ in 0..40 {
         match put(
             gateway,
-            &format!("object-{stored}"),
-            pattern(*stored, OBJECT_BYTES),
+            &format!("object-{stored_count}"),
+            pattern(*stored_count, OBJECT_BYTES),
         )
         .await
         {
-            Ok(_) => *stored += 1,
+            Ok(_) => *stored_count += 1,
             Err(error) => return Some(error),
         }
-        if !expects_rejection && misplaced().await >= 2 {
+        if !expects_rejection && substituted_stripe_count().await >= 2 {
             return None;
         }
     }
@@ -51,10 +51,10 @@ async fn fill_and_store(
 /// they cannot, so PUTs must be rejected.
 async fn assert_tolerance_kept_or_rejected(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
     let gateway = cluster.gateway_that_never_hedges().await;
-    let mut stored = 0;
-    let first = fill_and_store(&cluster, &gateway, full[0], &mut stored).await;
+    let mut stored_count = 0;
+    let first = fill_and_store(&cluster, &gateway, full[0], &mut stored_count).await;
     assert!(first.is_none(), "{first:?}");
-    let second = fill_and_store(&cluster, &gateway, full[1], &mut stored).await;
+    let second = fill_and_store(&cluster, &gateway, full[1], &mut stored_count).await;
     assert!(matches!(second, Some(WriteError::Full(_))), "{second:?}");
     let map = cluster.sync_nodes_to_map().await;
     for row in cluster.stripes().await {
@@ -65,8 +65,8 @@ async fn assert_tolerance_kept_or_rejected(cluster: Cluster, full: [u32; 2], exp
             row.overrides
         );
     }
-    let last = stored - 1;
-    assert_same(
+    let last = stored_count - 1;
+    assert_reads_back(
         &gateway,
         &format!("object-{last}"),
         &pattern(last, OBJECT_BYTES),

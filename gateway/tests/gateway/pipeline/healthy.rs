@@ -2,7 +2,7 @@
 //! requests.
 
 use crate::support::harness::{
-    Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip,
+    Body, Cluster, Root, assert_reads_back, object, pattern, put, read, round_trip,
 };
 use md5::{Digest as _, Md5};
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
-    Destination, OpenBucket, ReadError, ReadRange, Sink as _, SourceError, WriteError,
+    AuthorizedBucket, BodyStream as _, Destination, ReadError, ReadRange, SourceError, WriteError,
 };
 use tenfour_rdma::Provider;
 use tenfour_types::{CommandId, ETag, Headers, Manifest, ObjectKey, PartRef, UploadId};
@@ -98,7 +98,7 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
             ..cluster.gateway_config()
         })
         .await;
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen_etags = std::collections::BTreeSet::new();
     for bytes in [0, 1, 2, 5000, 12 * MIB, 12 * MIB + 1] {
         let body = pattern(3, bytes);
         let first = put(&gateway, "object", body.clone())
@@ -119,13 +119,13 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
             first.to_string().ends_with("-1") && first.md5 != md5(&body),
             "{first}"
         );
-        assert!(seen.insert(first.to_string()), "{bytes} bytes");
+        assert!(seen_etags.insert(first.to_string()), "{bytes} bytes");
         if let Some(last) = bytes.checked_sub(1) {
             let mut other = body.clone();
             other[last] ^= 1;
             let other = put(&gateway, "object", other).await.unwrap().summary.etag;
             assert!(
-                seen.insert(other.to_string()),
+                seen_etags.insert(other.to_string()),
                 "changing the last of {bytes} bytes should change the ETag"
             );
         }
@@ -168,11 +168,11 @@ async fn ranges_return_the_right_bytes() {
     ];
     for (number, first) in edges.iter().enumerate() {
         for end in edges.iter().skip(number + 1) {
-            let found = read(&gateway, "object", ReadRange::From(*first, Some(*end)))
+            let actual = read(&gateway, "object", ReadRange::From(*first, Some(*end)))
                 .await
                 .unwrap();
             assert!(
-                found == body[*first as usize..*end as usize],
+                actual == body[*first as usize..*end as usize],
                 "{first}..{end}"
             );
         }
@@ -204,18 +204,18 @@ async fn ranges_return_the_right_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_gateways_read_each_others_writes_at_once_from_three_replicas() {
+async fn writes_are_immediately_visible_through_other_gateway() {
     let cluster = Cluster::start(14, 3).await;
-    let (one, other) = (cluster.gateway().await, cluster.gateway().await);
+    let (first_gateway, other) = (cluster.gateway().await, cluster.gateway().await);
     for seed in 0..20 {
         let (writer, reader) = if seed % 2 == 0 {
-            (&one, &other)
+            (&first_gateway, &other)
         } else {
-            (&other, &one)
+            (&other, &first_gateway)
         };
         let body = pattern(seed, 5000 + seed as usize);
         put(writer, "shared", body.clone()).await.unwrap();
-        assert_same(reader, "shared", &body).await;
+        assert_reads_back(reader, "shared", &body).await;
     }
 }
 
@@ -226,14 +226,14 @@ async fn reader_finishes_the_version_it_opened() {
     let old = pattern(1, 25 * MIB);
     put(&gateway, "object", old.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     put(&gateway, "object", pattern(2, 100)).await.unwrap();
-    let mut found = Vec::new();
-    while let Some(bytes) = reading.body.next().await {
-        found.extend_from_slice(&bytes.unwrap());
+    let mut actual = Vec::new();
+    while let Some(bytes) = object_reader.body.next().await {
+        actual.extend_from_slice(&bytes.unwrap());
     }
-    assert!(found == old);
-    assert_same(&gateway, "object", &pattern(2, 100)).await;
+    assert!(actual == old);
+    assert_reads_back(&gateway, "object", &pattern(2, 100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,8 +248,8 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let body = pattern(1, 25 * MIB);
     put(&gateway, "read", body.clone()).await.unwrap();
     let key = ObjectKey::new("read").unwrap();
-    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
+    let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let mut actual = object_reader.body.next().await.unwrap().unwrap().to_vec();
     let wait_for_rows = async |max_rows: usize| {
         while cluster.stripes().await.len() > max_rows {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -271,13 +271,13 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     timeout(limit, wait_for_rows(3))
         .await
         .expect("deleted data should be released while another object is being read");
-    while let Some(bytes) = reading.body.next().await {
-        found.extend_from_slice(&bytes.unwrap());
+    while let Some(bytes) = object_reader.body.next().await {
+        actual.extend_from_slice(&bytes.unwrap());
     }
-    assert!(found == body);
+    assert!(actual == body);
 
-    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-    reading.body.next().await.unwrap().unwrap();
+    let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    object_reader.body.next().await.unwrap().unwrap();
     delete(&gateway, "read").await;
     timeout(limit, wait_for_rows(0))
         .await
@@ -286,7 +286,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
 
 async fn delete(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
-    let delete = |bucket: &OpenBucket, _| IndexCommand::DeleteObject {
+    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
@@ -342,7 +342,7 @@ async fn failed_uploads_are_not_visible() {
         matches!(conflict, Err(WriteError::PreconditionFailed)),
         "{conflict:?}"
     );
-    assert_same(&gateway, "once", &pattern(3, 10)).await;
+    assert_reads_back(&gateway, "once", &pattern(3, 10)).await;
     for key in ["cut", "wrong", "large"] {
         assert!(
             matches!(
@@ -365,7 +365,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
     let gateway = cluster.gateway().await;
     let key = ObjectKey::new("object").unwrap();
     let created = std::sync::Mutex::new(None);
-    let create = |bucket: &OpenBucket, id: CommandId| {
+    let create = |bucket: &AuthorizedBucket, id: CommandId| {
         *created.lock().unwrap() = Some(UploadId(id));
         let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
         IndexCommand::CreateUpload {
@@ -385,13 +385,13 @@ async fn parts_become_one_object_and_can_be_read_alone() {
     ];
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(&bodies) {
-        let to = Destination::Part {
+        let destination = Destination::Part {
             key: key.clone(),
             upload,
             number,
         };
         let stored = gateway
-            .put(&Root, to, &mut Body::new(body.clone()))
+            .put(&Root, destination, &mut Body::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
@@ -413,7 +413,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
         "{rejected:?}"
     );
     let whole = bodies.concat();
-    let complete = |bucket: &OpenBucket, id: CommandId| {
+    let complete = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
             size: whole.len() as u64,
@@ -439,7 +439,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
         }
     };
     gateway.commit(&Root, &key, complete).await.unwrap();
-    assert_same(&gateway, "object", &whole).await;
+    assert_reads_back(&gateway, "object", &whole).await;
     for (number, body) in (1..).zip(&bodies) {
         assert!(
             read(&gateway, "object", ReadRange::Part(number))
@@ -500,7 +500,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
     for (number, slow) in (0..).zip(slow) {
         slow.await.unwrap().unwrap();
-        assert_same(
+        assert_reads_back(
             &gateway,
             &format!("slow-{number}"),
             &pattern(number, 11 * MIB),
@@ -524,12 +524,12 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let body = pattern(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    let mut pausing = Vec::new();
+    let mut paused_readers = Vec::new();
     for _ in 0..5 {
-        let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+        let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
         // Hold the chunk, as the connection of a stalled client would.
-        let first = reading.body.next().await.unwrap().unwrap();
-        pausing.push((reading.body, first));
+        let first = object_reader.body.next().await.unwrap().unwrap();
+        paused_readers.push((object_reader.body, first));
     }
     round_trip(&gateway, "other", 2, 12 * MIB).await;
     let fetched = || {
@@ -541,7 +541,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
             .load(Ordering::Relaxed)
     };
     let before = fetched();
-    let (reader, first) = &mut pausing[0];
+    let (reader, first) = &mut paused_readers[0];
     *first = [&first[..], &reader.next().await.unwrap().unwrap()]
         .concat()
         .into();
@@ -550,7 +550,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
         refetched > 0 && refetched < MIB as u64,
         "refetched {refetched} bytes for a client that may pause again at once"
     );
-    for (mut reader, first) in pausing {
+    for (mut reader, first) in paused_readers {
         let mut received = vec![first];
         while let Some(bytes) = reader.next().await {
             received.push(bytes.unwrap());
@@ -571,13 +571,13 @@ async fn slow_steady_readers_leave_memory_for_others() {
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
     // Reach the limit on memory lent to connections, so that further data is copied.
-    let mut reading = gateway
+    let mut object_reader = gateway
         .get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64)))
         .await
         .unwrap();
-    let mut held = Vec::new();
-    while let Some(bytes) = reading.body.next().await {
-        held.push(bytes.unwrap());
+    let mut held_chunks = Vec::new();
+    while let Some(bytes) = object_reader.body.next().await {
+        held_chunks.push(bytes.unwrap());
     }
     let mut slow = Vec::new();
     for _ in 0..2 {
@@ -621,14 +621,14 @@ async fn nothing_leaks_over_many_operations() {
         )
         .await;
     }
-    let settled = async {
+    let resources_returned = async {
         while gateway.free_bytes() != free || gateway.free_credits() != credits {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let waited = tokio::time::timeout(Duration::from_secs(3), settled).await;
+    let wait_result = tokio::time::timeout(Duration::from_secs(3), resources_returned).await;
     assert!(
-        waited.is_ok(),
+        wait_result.is_ok(),
         "{} of {free} bytes, {} of {credits} credits",
         gateway.free_bytes(),
         gateway.free_credits()

@@ -17,7 +17,7 @@ const NODES: u32 = 14;
 const BODY_BYTES: usize = 3 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum LinkState {
     Up,
     /// Connections are closed, and new ones fail.
     Cut,
@@ -28,7 +28,7 @@ enum State {
 /// A link to all nodes, simulated by one proxy per node.
 struct Rail {
     address: &'static str,
-    state: watch::Sender<State>,
+    state: watch::Sender<LinkState>,
     connections: Arc<AtomicUsize>,
 }
 
@@ -36,7 +36,7 @@ impl Rail {
     fn new(address: &'static str) -> Self {
         Self {
             address,
-            state: watch::Sender::new(State::Up),
+            state: watch::Sender::new(LinkState::Up),
             connections: Arc::default(),
         }
     }
@@ -50,7 +50,7 @@ impl Rail {
         let (state, connections) = (self.state.subscribe(), self.connections.clone());
         tokio::spawn(async move {
             while let Ok((downstream, _)) = listener.accept().await {
-                if *state.borrow() != State::Cut {
+                if *state.borrow() != LinkState::Cut {
                     tokio::spawn(relay(downstream, node, state.clone(), connections.clone()));
                 }
             }
@@ -66,7 +66,7 @@ impl Rail {
 async fn relay(
     mut downstream: TcpStream,
     node: SocketAddr,
-    mut state: watch::Receiver<State>,
+    mut state: watch::Receiver<LinkState>,
     connections: Arc<AtomicUsize>,
 ) {
     let Ok(mut upstream) = TcpStream::connect(node).await else {
@@ -75,23 +75,23 @@ async fn relay(
     connections.fetch_add(1, Ordering::Relaxed);
     tokio::select! {
         biased;
-        _ = state.wait_for(|state| *state != State::Up) => {}
+        _ = state.wait_for(|state| *state != LinkState::Up) => {}
         _ = copy_bidirectional(&mut downstream, &mut upstream) => {}
     }
     // Keep both ends open for as long as the link is silent.
-    let _ = state.wait_for(|state| *state != State::Silent).await;
+    let _ = state.wait_for(|state| *state != LinkState::Silent).await;
     connections.fetch_sub(1, Ordering::Relaxed);
 }
 
-async fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
+async fn eventually(description: &str, condition: impl Fn() -> bool) {
+    let poll_loop = async {
         while !condition() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(90), waiting)
+    timeout(Duration::from_secs(90), poll_loop)
         .await
-        .unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting for: {description}"));
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.
@@ -108,7 +108,7 @@ async fn run_requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
     }
 }
 
-async fn assert_failover(failure: State) {
+async fn assert_failover(failure: LinkState) {
     let rails = [Rail::new("127.0.0.2"), Rail::new("127.0.0.3")];
     let cluster = Cluster::start_hybrid(NODES, |_, endpoints| {
         let Ok(Endpoint::Tcp(node)) = endpoints[1].parse() else {
@@ -140,7 +140,7 @@ async fn assert_failover(failure: State) {
         rails[0].state.send_replace(failure);
         eventually("the other link has all", || connections()[1] >= 14).await;
         wait_for_requests(4).await;
-        rails[0].state.send_replace(State::Up);
+        rails[0].state.send_replace(LinkState::Up);
         eventually("both links are used again", || connections() == [7, 7]).await;
         wait_for_requests(2).await;
     };
@@ -154,10 +154,10 @@ async fn assert_failover(failure: State) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_one_of_two_links_is_cut() {
-    assert_failover(State::Cut).await;
+    assert_failover(LinkState::Cut).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_one_of_two_links_goes_silent() {
-    assert_failover(State::Silent).await;
+    assert_failover(LinkState::Silent).await;
 }

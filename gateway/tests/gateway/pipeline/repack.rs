@@ -1,6 +1,6 @@
 //! Tests repacking of small objects that are alone in a stripe, or whose neighbours were deleted.
 
-use crate::support::harness::{Body, Cluster, Root, assert_same, pattern, put};
+use crate::support::harness::{Body, Cluster, Root, assert_reads_back, pattern, put};
 use futures::future::join_all;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tenfour_kms::{EncryptionRequest, KeysConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
 use tenfour_ops::requester::{AccessRequest, Requester};
-use tenfour_ops::transfer::{Destination, OpenBucket, ReadRange};
+use tenfour_ops::transfer::{AuthorizedBucket, Destination, ReadRange};
 use tenfour_rdma::Provider;
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use tokio::time::timeout;
@@ -28,12 +28,12 @@ async fn repack(gateway: &Gateway) -> usize {
 }
 
 async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
-    let waited = async {
+    let poll_loop = async {
         while cluster.stripes().await.len() != stripes {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), waited)
+    timeout(Duration::from_secs(60), poll_loop)
         .await
         .expect("the old stripes were not released");
 }
@@ -50,7 +50,7 @@ async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 
     };
     let before = fetched();
     for (key, image) in images {
-        assert_same(gateway, key, image).await;
+        assert_reads_back(gateway, key, image).await;
     }
     fetched() - before
 }
@@ -111,19 +111,19 @@ async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: b
         .unwrap();
     let mut headers = Headers::default();
     encryption.add_to_headers(&mut headers);
-    let to = Destination::Object {
+    let destination = Destination::Object {
         key: key.clone(),
         headers,
         precondition: Precondition::None,
     };
     encryption
-        .store(gateway, &Root, to, &mut Body::new(image.to_vec()))
+        .store(gateway, &Root, destination, &mut Body::new(image.to_vec()))
         .await
         .unwrap();
 }
 
 async fn delete(gateway: &Gateway, key: &ObjectKey) {
-    let delete = |bucket: &OpenBucket, _| IndexCommand::DeleteObject {
+    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
@@ -134,10 +134,10 @@ async fn delete(gateway: &Gateway, key: &ObjectKey) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repacking_frees_sparse_stripes_including_encrypted() {
     let cluster = Cluster::start(14, 1).await;
-    let masters = MasterKeys::single(&DataKey::random());
+    let master_keys = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
-            masters,
+            masters: master_keys,
             ..KeysConfig::default()
         },
         ..cluster.gateway_config()
@@ -153,8 +153,8 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
         .take(100)
         .collect();
     let images: Vec<_> = (0..100).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
-    let all: Vec<_> = keys.iter().zip(&images).enumerate().collect();
-    for batch in all.chunks(10) {
+    let objects: Vec<_> = keys.iter().zip(&images).enumerate().collect();
+    for batch in objects.chunks(10) {
         join_all(
             batch
                 .iter()
@@ -163,11 +163,11 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
         .await;
     }
     let (survivors, deleted): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|(number, _)| number % 10 < 2);
+        objects.into_iter().partition(|(number, _)| number % 10 < 2);
     for (_, (key, _)) in deleted {
         delete(&gateway, key).await;
     }
-    let live = async || -> usize {
+    let live_bytes = async || -> usize {
         cluster
             .stripes()
             .await
@@ -176,7 +176,7 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
             .sum()
     };
     let reclaimed = async {
-        while live().await != survivors.len() * IMAGE_BYTES {
+        while live_bytes().await != survivors.len() * IMAGE_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -187,7 +187,7 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
     assert_eq!(repack(&gateway).await, 20);
     wait_for_stripe_count(&cluster, 2).await;
     for (_, (key, image)) in survivors {
-        let mut reading = gateway
+        let mut object = gateway
             .get(&Root, key, ReadRange::All)
             .await
             .unwrap()
@@ -195,27 +195,27 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
         unlock(
             &gateway,
             &root_access(),
-            &mut reading,
+            &mut object,
             None,
             ReadScope::Bytes,
         )
         .await
         .unwrap();
-        let mut found = Vec::new();
-        while let Some(bytes) = reading.body.next().await {
-            found.extend_from_slice(&bytes.unwrap());
+        let mut actual = Vec::new();
+        while let Some(bytes) = object.body.next().await {
+            actual.extend_from_slice(&bytes.unwrap());
         }
-        assert!(found == *image, "{key}");
+        assert!(actual == *image, "{key}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_object_does_not_block_repacking() {
     let cluster = Cluster::start(14, 1).await;
-    let masters = MasterKeys::single(&DataKey::random());
+    let master_keys = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
-            masters,
+            masters: master_keys,
             ..KeysConfig::default()
         },
         ..cluster.gateway_config()
@@ -237,7 +237,7 @@ async fn unreadable_object_does_not_block_repacking() {
     let without_key = cluster.gateway_with(cluster.gateway_config()).await;
     assert_eq!(repack(&without_key).await, 10);
     for (key, image) in keys.iter().zip(&images) {
-        let mut reading = gateway
+        let mut object = gateway
             .get(&Root, key, ReadRange::All)
             .await
             .unwrap()
@@ -245,16 +245,16 @@ async fn unreadable_object_does_not_block_repacking() {
         unlock(
             &gateway,
             &root_access(),
-            &mut reading,
+            &mut object,
             None,
             ReadScope::Bytes,
         )
         .await
         .unwrap();
-        let mut found = Vec::new();
-        while let Some(bytes) = reading.body.next().await {
-            found.extend_from_slice(&bytes.unwrap());
+        let mut actual = Vec::new();
+        while let Some(bytes) = object.body.next().await {
+            actual.extend_from_slice(&bytes.unwrap());
         }
-        assert!(found == *image, "{key}");
+        assert!(actual == *image, "{key}");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of small objects that share stripes.
 
-use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern, put, read};
+use crate::support::harness::{Body, Cluster, Root, assert_reads_back, object, pattern, put, read};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_node::Node;
 use tenfour_ops::transfer::{
-    Destination, OpenBucket, ReadError, ReadRange, SourceError, WriteError,
+    AuthorizedBucket, Destination, ReadError, ReadRange, SourceError, WriteError,
 };
 use tenfour_rdma::Provider;
 use tenfour_types::ObjectKey;
@@ -21,7 +21,7 @@ const SIZES: [usize; 10] = [
 const IMAGE_BYTES: usize = 100 << 10;
 
 async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
-    let putting = objects.iter().map(|(key, body)| {
+    let put_tasks = objects.iter().map(|(key, body)| {
         let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
         tokio::spawn(async move {
             gateway
@@ -30,7 +30,7 @@ async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
                 .unwrap()
         })
     });
-    for put in join_all(putting).await {
+    for put in join_all(put_tasks).await {
         put.unwrap();
     }
 }
@@ -65,7 +65,7 @@ fn fetched(gateway: &Gateway) -> (u64, u64) {
 
 async fn delete(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
-    let delete = |bucket: &OpenBucket, _| IndexCommand::DeleteObject {
+    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
@@ -104,11 +104,11 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         objects.iter().map(|(_, body)| body.len()).sum::<usize>()
     );
     for (key, body) in &objects {
-        assert_same(&other, key, body).await;
-        let (from, end) = (body.len() / 3, body.len() / 2 + 1);
-        let range = ReadRange::From(from as u64, Some(end as u64));
+        assert_reads_back(&other, key, body).await;
+        let (start, end) = (body.len() / 3, body.len() / 2 + 1);
+        let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(
-            read(&gateway, key, range).await.unwrap() == body[from..end],
+            read(&gateway, key, range).await.unwrap() == body[start..end],
             "{key}"
         );
     }
@@ -117,7 +117,7 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         cluster.stop_node(id).await;
     }
     for (key, body) in objects.iter().take(32) {
-        assert_same(&other, key, body).await;
+        assert_reads_back(&other, key, body).await;
     }
 }
 
@@ -179,7 +179,7 @@ async fn failing_or_slow_clients_do_not_block_others() {
     assert!(!slow.is_finished());
     slow.abort();
     for (key, body) in &objects {
-        assert_same(&gateway, key, body).await;
+        assert_reads_back(&gateway, key, body).await;
     }
     for key in ["refused", "cut", "wrong", "slow"] {
         assert!(
@@ -214,7 +214,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
 
     let before = fetched(&gateway);
     for (key, image) in &images {
-        assert_same(&gateway, key, image).await;
+        assert_reads_back(&gateway, key, image).await;
     }
     let fetches = fetched(&gateway).0 - before.0;
     assert!(
@@ -247,7 +247,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         .await
         .expect("one stripe should remain");
     assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
-    assert_same(&gateway, &last.0, &last.1).await;
+    assert_reads_back(&gateway, &last.0, &last.1).await;
     delete(&gateway, &last.0).await;
     timeout(limit, wait_for_rows(0))
         .await
@@ -275,7 +275,7 @@ async fn lone_object_is_split_over_ten_nodes() {
                 .iter()
                 .any(|row| row.data_bytes as usize == bytes)
         );
-        assert_same(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
+        assert_reads_back(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
     }
     assert_eq!(gateway.counters().shared_stripes.load(Ordering::Relaxed), 0);
 }
@@ -301,8 +301,8 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
     // Shorter than the memory timeout.
     let limit = Duration::from_secs(10);
     for bytes in [4096, 65_536, 262_144] {
-        let quick = put(&gateway, "quick", pattern(2, bytes));
-        timeout(limit, quick)
+        let small_put = put(&gateway, "quick", pattern(2, bytes));
+        timeout(limit, small_put)
             .await
             .unwrap_or_else(|_| panic!("a PUT of {bytes} bytes was blocked"))
             .unwrap();

@@ -37,21 +37,22 @@ async fn stale_map_is_refreshed_transparently() {
     let cluster = Cluster::start(15, 1).await;
     // Add a replica that never responds, so that waiting for map updates from it leaves the gateway
     // behind.
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let silent_replica = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = cluster.gateway_config();
     config
         .metadata_peers
-        .push(silent.local_addr().unwrap().into());
-    let (current, behind) = (cluster.gateway().await, cluster.gateway_with(config).await);
-    let stale = || behind.counters().stale_views.load(Ordering::Relaxed);
+        .push(silent_replica.local_addr().unwrap().into());
+    let (fresh_gateway, stale_gateway) =
+        (cluster.gateway().await, cluster.gateway_with(config).await);
+    let stale_rejections = || stale_gateway.counters().stale_views.load(Ordering::Relaxed);
 
     let mut latencies = Vec::new();
     for round in 0..20 {
-        make_map_stale(&cluster, &behind).await;
-        let before = stale();
+        make_map_stale(&cluster, &stale_gateway).await;
+        let before = stale_rejections();
         let started = std::time::Instant::now();
-        round_trip(&behind, &format!("put-{round}"), round, 3 << 20).await;
-        if stale() > before {
+        round_trip(&stale_gateway, &format!("put-{round}"), round, 3 << 20).await;
+        if stale_rejections() > before {
             latencies.push(started.elapsed());
         }
         if latencies.len() == 3 {
@@ -63,7 +64,7 @@ async fn stale_map_is_refreshed_transparently() {
         !latencies.is_empty(),
         "no write was rejected for a stale map"
     );
-    current.metadata().refresh_map().await.unwrap();
+    fresh_gateway.metadata().refresh_map().await.unwrap();
     let rows = cluster.stripes().await;
-    assert_eq!(current.verify(&rows).await, vec![14; rows.len()]);
+    assert_eq!(fresh_gateway.verify(&rows).await, vec![14; rows.len()]);
 }

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 
 /// An unsigned request.
 #[derive(Clone)]
-pub struct Call {
+pub struct TestRequest {
     pub method: &'static str,
     pub path: String,
     pub headers: Vec<(String, String)>,
@@ -53,7 +53,7 @@ impl TestResponse {
     }
 }
 
-impl Call {
+impl TestRequest {
     pub fn new(method: &'static str, path: &str, user: (&str, &str)) -> Self {
         Self {
             method,
@@ -119,8 +119,8 @@ impl Call {
         headers.push((self.date_header.into(), timestamp.clone()));
         headers.push(("x-amz-content-sha256".into(), self.payload.clone()));
         headers.sort();
-        let names: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
-        let names = names.join(";");
+        let signed_headers: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
+        let signed_headers = signed_headers.join(";");
         let (path, query) = self.path.split_once('?').unwrap_or((&self.path, ""));
         let mut pairs: Vec<String> = query
             .split('&')
@@ -134,23 +134,23 @@ impl Call {
             })
             .collect();
         pairs.sort();
-        let lines: String = headers
+        let canonical_headers: String = headers
             .iter()
             .map(|(name, value)| format!("{name}:{value}\n"))
             .collect();
         let canonical = format!(
-            "{}\n{path}\n{}\n{lines}\n{names}\n{}",
+            "{}\n{path}\n{}\n{canonical_headers}\n{signed_headers}\n{}",
             self.method,
             pairs.join("&"),
             self.payload
         );
-        let text = format!(
+        let string_to_sign = format!(
             "AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}",
             hex::encode(digest(&SHA256, canonical.as_bytes()))
         );
-        let signature = sign(&self.user.1, &scope, &text);
+        let signature = sign(&self.user.1, &scope, &string_to_sign);
         let authorization = format!(
-            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
+            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={signed_headers}, Signature={signature}",
             self.user.0
         );
         let mut request = Request::builder()
@@ -183,7 +183,7 @@ pub fn form(
     path: &str,
     user: (&str, &str),
     signed: OffsetDateTime,
-    until: OffsetDateTime,
+    expires_at: OffsetDateTime,
 ) -> Request<Full<Bytes>> {
     let (timestamp, scope) = timestamp_and_scope(signed);
     let credential = format!("{}/{scope}", user.0);
@@ -196,9 +196,9 @@ pub fn form(
     let conditions = fields
         .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
         .join(",");
-    let until = until.format(&Rfc3339).unwrap();
+    let expires_at = expires_at.format(&Rfc3339).unwrap();
     let policy = STANDARD.encode(format!(
-        "{{\"expiration\":\"{until}\",\"conditions\":[{conditions}]}}"
+        "{{\"expiration\":\"{expires_at}\",\"conditions\":[{conditions}]}}"
     ));
     let signature = sign(user.1, &scope, &policy);
     let signed = [("policy", policy.as_str()), ("x-amz-signature", &signature)];

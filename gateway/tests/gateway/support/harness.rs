@@ -17,11 +17,11 @@ use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{Node, NodeConfig, TargetConfig};
 use tenfour_ops::transfer::{
-    AccessError, Authorize, ComputedDigests, Destination, ReadError, ReadRange, Sink, Source,
-    SourceError, Stored, Summary, WriteError,
+    AccessError, Authorize, BodyStream, BodySummary, ComputedDigests, Destination, PutResult,
+    ReadError, ReadRange, Source, SourceError, WriteError,
 };
 use tenfour_placement::ClusterMap;
-use tenfour_rdma::{Advertised, ClusterKey, Endpoint, Fabric, Provider};
+use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, Headers, NodeId, ObjectKey, StripeRow, TargetId};
 
 const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
@@ -54,17 +54,17 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster whose nodes are reached over shared memory.
     pub async fn start(nodes: u32, replicas: u64) -> Self {
-        Self::start_as(nodes, replicas, 1, false, |_, endpoints| endpoints).await
+        Self::start_with_options(nodes, replicas, 1, false, |_, endpoints| endpoints).await
     }
 
     /// Starts nodes with two disks each: node 7 has disks 7 and 107.
     pub async fn start_with_two_disks_each(nodes: u32) -> Self {
-        Self::start_as(nodes, 1, 2, false, |_, endpoints| endpoints).await
+        Self::start_with_options(nodes, 1, 2, false, |_, endpoints| endpoints).await
     }
 
     /// Starts nodes with several disks each: node 7 has disks 7, 107, 207 and so on.
     pub async fn start_with_disks_each(nodes: u32, disks: usize) -> Self {
-        Self::start_as(nodes, 1, disks, false, |_, endpoints| endpoints).await
+        Self::start_with_options(nodes, 1, disks, false, |_, endpoints| endpoints).await
     }
 
     /// Sends each node's heartbeat until the task is aborted or the runtime ends.
@@ -92,10 +92,10 @@ impl Cluster {
         nodes: u32,
         register: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
-        Self::start_as(nodes, 1, 1, true, register).await
+        Self::start_with_options(nodes, 1, 1, true, register).await
     }
 
-    async fn start_as(
+    async fn start_with_options(
         nodes: u32,
         replicas: u64,
         disks_each: usize,
@@ -151,7 +151,7 @@ impl Cluster {
             cluster.start_node(id).await;
             let endpoints = cluster.nodes[&id].endpoints().iter();
             let endpoints = endpoints
-                .map(|replica_dir| Advertised::local(replica_dir.clone()).to_string())
+                .map(|replica_dir| AdvertisedEndpoint::local(replica_dir.clone()).to_string())
                 .collect();
             let command = ClusterCommand::RegisterNode {
                 node: NodeId(id),
@@ -290,7 +290,7 @@ impl Cluster {
                 limit: 4096,
             };
             match self.metadata.query(group, query).await.unwrap().response {
-                IndexResponse::Stripes(found) => rows.extend(found),
+                IndexResponse::Stripes(actual) => rows.extend(actual),
                 other => panic!("{other:?}"),
             }
         }
@@ -367,14 +367,14 @@ impl Source for Body {
         self.size
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
         if let Some(pause) = self.pause {
             tokio::time::sleep(pause).await;
         }
         let chunk = self
             .remaining
-            .split_to(into.len().min(self.chunk_size).min(self.remaining.len()));
-        into[..chunk.len()].copy_from_slice(&chunk);
+            .split_to(buffer.len().min(self.chunk_size).min(self.remaining.len()));
+        buffer[..chunk.len()].copy_from_slice(&chunk);
         Ok(chunk.len())
     }
 
@@ -382,12 +382,12 @@ impl Source for Body {
         self.md5.is_some()
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         self.finish_result.clone()?;
         if self.md5.is_some() && self.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
-        Ok(Summary {
+        Ok(BodySummary {
             etag: digests.etag,
             checksums: Vec::new(),
         })
@@ -402,24 +402,23 @@ pub fn object(key: &str) -> Destination {
     }
 }
 
-pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<Stored, WriteError> {
+pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<PutResult, WriteError> {
     gateway.put(&Root, object(key), &mut Body::new(bytes)).await
 }
 
-pub async fn read(
-    gateway: &Gateway,
-    key: &str,
-    requested: ReadRange,
-) -> Result<Vec<u8>, ReadError> {
-    let mut reading = gateway
-        .get(&Root, &ObjectKey::new(key).unwrap(), requested)
+pub async fn read(gateway: &Gateway, key: &str, range: ReadRange) -> Result<Vec<u8>, ReadError> {
+    let mut object_reader = gateway
+        .get(&Root, &ObjectKey::new(key).unwrap(), range)
         .await?;
-    let mut all = Vec::new();
-    while let Some(bytes) = reading.body.next().await {
-        all.extend_from_slice(&bytes?);
+    let mut data = Vec::new();
+    while let Some(bytes) = object_reader.body.next().await {
+        data.extend_from_slice(&bytes?);
     }
-    assert_eq!(all.len() as u64, reading.range.1 - reading.range.0);
-    Ok(all)
+    assert_eq!(
+        data.len() as u64,
+        object_reader.range.1 - object_reader.range.0
+    );
+    Ok(data)
 }
 
 /// Stores an object, and reads it back through the same gateway.
@@ -428,17 +427,17 @@ pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, bytes: usize) {
     put(gateway, key, body.clone())
         .await
         .unwrap_or_else(|error| panic!("{key}: {error}"));
-    assert_same(gateway, key, &body).await;
+    assert_reads_back(gateway, key, &body).await;
 }
 
-pub async fn assert_same(gateway: &Gateway, key: &str, body: &[u8]) {
-    let found = read(gateway, key, ReadRange::All)
+pub async fn assert_reads_back(gateway: &Gateway, key: &str, body: &[u8]) {
+    let actual = read(gateway, key, ReadRange::All)
         .await
         .unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(
-        found == body,
+        actual == body,
         "{key}: stored {} bytes, read back {} different bytes",
         body.len(),
-        found.len()
+        actual.len()
     );
 }

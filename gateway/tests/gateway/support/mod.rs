@@ -28,7 +28,7 @@ pub struct ModelServer {
     pub tokens: Arc<TokenService>,
     pub shortage: Shortage,
     stop: oneshot::Sender<()>,
-    running: JoinHandle<()>,
+    server_task: JoinHandle<()>,
 }
 
 impl ModelServer {
@@ -51,9 +51,13 @@ impl ModelServer {
         let server = Server::bind(Arc::new(model.clone()), config, admin)
             .await
             .unwrap();
-        let (address, tokens, shortage) = (server.local_addr(), server.tokens(), server.shortage());
+        let (address, tokens, shortage) = (
+            server.local_addr(),
+            server.token_service(),
+            server.shortage(),
+        );
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.run(async move {
+        let server_task = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         Self {
@@ -62,12 +66,12 @@ impl ModelServer {
             tokens,
             shortage,
             stop,
-            running,
+            server_task,
         }
     }
 
     pub async fn stop(self) {
         let _ = self.stop.send(());
-        self.running.await.unwrap();
+        self.server_task.await.unwrap();
     }
 }

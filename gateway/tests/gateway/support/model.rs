@@ -19,10 +19,10 @@ use tenfour_metadata_client::api::{
     User,
 };
 use tenfour_ops::attributes::split;
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::transfer::{
-    Authorize, ComputedDigests, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Sink,
-    Source, SourceError, Stored, WriteError,
+    Authorize, AuthorizedBucket, BodyStream, ComputedDigests, Destination, OpenObject, PutResult,
+    ReadError, ReadRange, Source, SourceError, WriteError,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
@@ -44,9 +44,9 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct Model {
     state: Arc<Mutex<State>>,
     /// The configuration that a gateway would have cached.
-    cached: Arc<Mutex<Arc<Config>>>,
+    cached_config: Arc<Mutex<Arc<Config>>>,
     /// Makes the next write or delete take effect, but never respond.
-    pub hangs_next: Arc<AtomicBool>,
+    pub hang_next_write: Arc<AtomicBool>,
     /// Makes configuration refreshes fail after a short delay.
     pub metadata_down: Arc<AtomicBool>,
     /// Number of configuration refreshes.
@@ -55,7 +55,7 @@ pub struct Model {
     pub puts: Arc<AtomicUsize>,
     /// Wraps object keys. The object data itself is stored unencrypted.
     keys: Arc<KeyManager>,
-    encryption: EncryptionRules,
+    encryption: EncryptionSettings,
 }
 
 #[derive(Default)]
@@ -89,14 +89,14 @@ impl State {
         }
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut Config)) {
+    fn update_config(&mut self, change: impl FnOnce(&mut Config)) {
         let mut config = (*self.config).clone();
         config.version = ConfigVersion(config.version.0 + 1);
         change(&mut config);
         self.config = Arc::new(config);
     }
 
-    fn check(
+    fn check_precondition(
         &self,
         bucket: BucketId,
         key: &str,
@@ -106,7 +106,7 @@ impl State {
             .objects
             .get(&(bucket, key.to_owned()))
             .map(|object| &object.manifest);
-        let holds = match (precondition, existing) {
+        let is_satisfied = match (precondition, existing) {
             (Precondition::None, _)
             | (Precondition::Absent, None)
             | (Precondition::Present, Some(_)) => true,
@@ -117,7 +117,7 @@ impl State {
             (Precondition::Version(version), Some(manifest)) => manifest.version == *version,
             (Precondition::Version(_), None) | (Precondition::Absent, Some(_)) => false,
         };
-        if holds {
+        if is_satisfied {
             Ok(())
         } else {
             Err(OpError::PreconditionFailed)
@@ -154,7 +154,7 @@ impl State {
         }
         self.uploads.remove(&upload_key);
         self.completed.insert(upload_key.2, manifest.etag);
-        let done = IndexDone::Completed {
+        let result = IndexDone::Completed {
             version: manifest.version,
             etag: manifest.etag,
         };
@@ -166,13 +166,13 @@ impl State {
             parts: Some(sizes),
         };
         self.objects.insert((upload_key.0, upload_key.1), object);
-        Ok(done)
+        Ok(result)
     }
 }
 
 impl Model {
     /// Creates a model with a master key.
-    pub fn with_keys(encryption: EncryptionRules) -> Self {
+    pub fn with_keys(encryption: EncryptionSettings) -> Self {
         Self {
             keys: Arc::new(KeyManager::new(&DataKey::random())),
             encryption,
@@ -188,15 +188,15 @@ impl Model {
             enabled: true,
             root,
         };
-        self.state.lock().change(|config| {
+        self.state.lock().update_config(|config| {
             config.users.insert(access_key.into(), user);
         });
     }
 
     /// Changes buckets and users, as an administrator would.
     #[allow(dead_code, reason = "not every front end is notified of changes")]
-    pub fn change(&self, change: impl FnOnce(&mut Config)) {
-        self.state.lock().change(change);
+    pub fn update_config(&self, change: impl FnOnce(&mut Config)) {
+        self.state.lock().update_config(change);
     }
 
     /// Returns the number of objects and of uploads.
@@ -208,22 +208,22 @@ impl Model {
     fn store(
         &self,
         bucket: Bucket,
-        to: Destination,
+        destination: Destination,
         bytes: Vec<u8>,
-        summary: tenfour_ops::transfer::Summary,
-    ) -> Result<Stored, WriteError> {
+        summary: tenfour_ops::transfer::BodySummary,
+    ) -> Result<PutResult, WriteError> {
         let mut state = self.state.lock();
         let version = state.next_command_id();
         let modified_ms = tenfour_ops::now_ms();
         let (etag, checksums, size) = (summary.etag, summary.checksums.clone(), bytes.len() as u64);
-        match to {
+        match destination {
             Destination::Object {
                 key,
                 headers,
                 precondition,
             } => {
                 state
-                    .check(bucket.id, key.as_str(), &precondition)
+                    .check_precondition(bucket.id, key.as_str(), &precondition)
                     .map_err(|error| match error {
                         OpError::NoSuchKey => WriteError::NoSuchKey,
                         _ => WriteError::PreconditionFailed,
@@ -270,7 +270,7 @@ impl Model {
                 upload.parts.insert(number, (part, bytes.into()));
             }
         }
-        Ok(Stored {
+        Ok(PutResult {
             version,
             version_id: None,
             summary,
@@ -279,7 +279,11 @@ impl Model {
         })
     }
 
-    fn apply(&self, bucket: &OpenBucket, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
+    fn apply(
+        &self,
+        bucket: &AuthorizedBucket,
+        command: &MakeCommand<'_>,
+    ) -> Result<IndexDone, OpError> {
         let mut state = self.state.lock();
         let id = state.next_command_id();
         match command(bucket, id) {
@@ -288,7 +292,7 @@ impl Model {
                 key,
                 precondition,
             } => {
-                state.check(bucket, key.as_str(), &precondition)?;
+                state.check_precondition(bucket, key.as_str(), &precondition)?;
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexDone::Deleted { existed })
             }
@@ -301,7 +305,7 @@ impl Model {
                 conditions,
                 ..
             } => {
-                state.check(bucket, key.as_str(), &conditions.object)?;
+                state.check_precondition(bucket, key.as_str(), &conditions.object)?;
                 let map_key = (bucket, key.to_string());
                 let existing = state.objects.get(&map_key).map(|object| &object.manifest);
                 let matches = |requested: Option<u64>, matches: fn(&Manifest) -> u64| {
@@ -359,7 +363,7 @@ impl Model {
                     .uploads
                     .contains_key(&(bucket, key.to_string(), upload))
                 {
-                    state.check(bucket, key.as_str(), &precondition)?;
+                    state.check_precondition(bucket, key.as_str(), &precondition)?;
                 }
                 state.complete(
                     (bucket, key.to_string(), upload),
@@ -379,7 +383,7 @@ impl Model {
                     .uploads
                     .contains_key(&(bucket, key.to_string(), upload))
                 {
-                    state.check(bucket, key.as_str(), &precondition)?;
+                    state.check_precondition(bucket, key.as_str(), &precondition)?;
                 }
                 state.complete((bucket, key.to_string(), upload), manifest, new.attributes)
             }
@@ -434,14 +438,14 @@ impl Model {
         }
     }
 
-    async fn hang(&self) {
-        if self.hangs_next.swap(false, Ordering::Relaxed) {
+    async fn hang_if_requested(&self) {
+        if self.hang_next_write.swap(false, Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
     }
 
-    fn open(&self, bucket: Bucket) -> OpenBucket {
-        OpenBucket::new(bucket, &self.cached.lock())
+    fn open(&self, bucket: Bucket) -> AuthorizedBucket {
+        AuthorizedBucket::new(bucket, &self.cached_config.lock())
     }
 
     fn bucket(
@@ -460,7 +464,7 @@ pub struct ModelBody {
 }
 
 #[async_trait::async_trait]
-impl Sink for ModelBody {
+impl BodyStream for ModelBody {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
         if self.bytes.is_empty() {
             return None;
@@ -494,12 +498,12 @@ impl Backend for Model {
         self.keys.clone()
     }
 
-    fn encryption_rules(&self) -> EncryptionRules {
+    fn encryption_settings(&self) -> EncryptionSettings {
         self.encryption
     }
 
     fn config(&self) -> Arc<Config> {
-        self.cached.lock().clone()
+        self.cached_config.lock().clone()
     }
 
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
@@ -509,29 +513,29 @@ impl Backend for Model {
             return Err(OpError::Metadata("the model has none".into()));
         }
         let config = self.state.lock().config.clone();
-        *self.cached.lock() = config.clone();
+        *self.cached_config.lock() = config.clone();
         Ok(config)
     }
 
     async fn put(
         &self,
         authorizer: &dyn Authorize,
-        to: Destination,
+        destination: Destination,
         source: &mut dyn Source,
-    ) -> Result<Stored, WriteError> {
+    ) -> Result<PutResult, WriteError> {
         let bucket = self.bucket(authorizer)?;
         let mut bytes = Vec::new();
         let mut buffer = vec![0; 300_000];
         while (bytes.len() as u64) < source.size() {
-            let reading = source.read(&mut buffer);
-            let read = match &to {
+            let read_future = source.read(&mut buffer);
+            let read = match &destination {
                 Destination::Object { key, .. }
                     if key.as_str().ends_with(WRITE_TIMES_OUT_SUFFIX) =>
                 {
-                    let read = tokio::time::timeout(SHORT_TIMEOUT, reading).await;
+                    let read = tokio::time::timeout(SHORT_TIMEOUT, read_future).await;
                     read.map_err(|_| WriteError::Unavailable("the model gives up here".into()))?
                 }
-                _ => reading.await,
+                _ => read_future.await,
             };
             match read? {
                 0 => return Err(SourceError::Truncated.into()),
@@ -547,9 +551,9 @@ impl Backend for Model {
                 crc64: Some(tenfour_erasure::crc64(&bytes)),
             })
             .await?;
-        let stored = self.store(bucket, to, bytes, summary)?;
+        let stored = self.store(bucket, destination, bytes, summary)?;
         self.puts.fetch_add(1, Ordering::Relaxed);
-        self.hang().await;
+        self.hang_if_requested().await;
         Ok(stored)
     }
 
@@ -596,11 +600,11 @@ impl Backend for Model {
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
         let bucket = self.bucket(authorizer)?;
-        let done = self.apply(&self.open(bucket), command)?;
-        if matches!(done, IndexDone::Deleted { .. }) {
-            self.hang().await;
+        let result = self.apply(&self.open(bucket), command)?;
+        if matches!(result, IndexDone::Deleted { .. }) {
+            self.hang_if_requested().await;
         }
-        Ok(done)
+        Ok(result)
     }
 
     async fn query(
@@ -626,13 +630,13 @@ impl Backend for Model {
                 let all = state
                     .uploads
                     .iter()
-                    .filter(|((known, ..), _)| *known == bucket)
+                    .filter(|((candidate, ..), _)| *candidate == bucket)
                     .map(|(_, upload)| &upload.view);
-                let found = all
+                let matching = all
                     .filter(|upload| upload.key.starts_with(&prefix))
                     .filter(is_after);
                 Ok(IndexResponse::Uploads(
-                    found.take(limit as usize).cloned().collect(),
+                    matching.take(limit as usize).cloned().collect(),
                 ))
             }
             IndexQuery::Parts {
@@ -642,27 +646,34 @@ impl Backend for Model {
                 after,
                 limit,
             } => {
-                let found = state
-                    .uploads
-                    .get(&(bucket, key.to_string(), upload))
-                    .map(|upload| {
-                        let all: Vec<Part> = upload
-                            .parts
-                            .range(after + 1..)
-                            .map(|(_, (part, _))| part.clone())
-                            .collect();
-                        let more = all.len() > limit as usize;
-                        PartView {
-                            upload: upload.view.clone(),
-                            parts: all.into_iter().take(limit as usize).collect(),
-                            has_more: more,
-                        }
-                    });
-                Ok(IndexResponse::Parts(found))
+                let matching =
+                    state
+                        .uploads
+                        .get(&(bucket, key.to_string(), upload))
+                        .map(|upload| {
+                            let all: Vec<Part> = upload
+                                .parts
+                                .range(after + 1..)
+                                .map(|(_, (part, _))| part.clone())
+                                .collect();
+                            let has_more = all.len() > limit as usize;
+                            PartView {
+                                upload: upload.view.clone(),
+                                parts: all.into_iter().take(limit as usize).collect(),
+                                has_more,
+                            }
+                        });
+                Ok(IndexResponse::Parts(matching))
             }
             IndexQuery::IsEmpty { bucket } => {
-                let objects = state.objects.keys().any(|(known, _)| *known == bucket);
-                let uploads = state.uploads.keys().any(|(known, ..)| *known == bucket);
+                let objects = state
+                    .objects
+                    .keys()
+                    .any(|(candidate, _)| *candidate == bucket);
+                let uploads = state
+                    .uploads
+                    .keys()
+                    .any(|(candidate, ..)| *candidate == bucket);
                 Ok(IndexResponse::IsEmpty(!objects && !uploads))
             }
             other => Err(OpError::Invalid(format!(
@@ -685,7 +696,7 @@ impl Backend for Model {
             let prefix_end = request
                 .delimiter
                 .as_ref()
-                .and_then(|delimiter| rest.find(delimiter).map(|at| at + delimiter.len()));
+                .and_then(|delimiter| rest.find(delimiter).map(|index| index + delimiter.len()));
             let entry = match prefix_end {
                 Some(prefix_end) => {
                     ListEntry::CommonPrefix(key[..request.prefix.len() + prefix_end].to_owned())
@@ -782,7 +793,10 @@ impl Backend for Model {
         ))
     }
 
-    async fn cluster(&self, command: ClusterCommand) -> Result<ClusterDone, OpError> {
+    async fn commit_cluster_command(
+        &self,
+        command: ClusterCommand,
+    ) -> Result<ClusterDone, OpError> {
         let mut state = self.state.lock();
         let settings = match &command {
             ClusterCommand::CreateBucketWithSettings { settings, .. } => {
@@ -818,7 +832,7 @@ impl Backend for Model {
                     created_ms,
                     state: BucketState::Open,
                 };
-                state.change(|config| {
+                state.update_config(|config| {
                     config.buckets.insert(name, bucket.clone());
                     if let Some(settings) = settings {
                         config.settings.insert(id, settings);
@@ -830,7 +844,7 @@ impl Backend for Model {
                 bucket,
                 change: BucketChange::Document { name, text },
             } => {
-                state.change(|config| {
+                state.update_config(|config| {
                     let mut settings = (*config.settings_of(bucket)).clone();
                     settings.documents.remove(&name);
                     settings.documents.extend(text.map(|text| (name, text)));
@@ -841,7 +855,9 @@ impl Backend for Model {
             ClusterCommand::CloseBucket { .. } => Ok(ClusterDone::Closing { round: 1 }),
             ClusterCommand::FinishCloseBucket { bucket, empty, .. } => {
                 if empty {
-                    state.change(|config| config.buckets.retain(|_, known| known.id != bucket));
+                    state.update_config(|config| {
+                        config.buckets.retain(|_, candidate| candidate.id != bucket)
+                    });
                 }
                 Ok(ClusterDone::Done)
             }

@@ -29,7 +29,7 @@ pub struct RdmaFront {
     pub status: RdmaServerStatus,
     _dir: tempfile::TempDir,
     stop: oneshot::Sender<()>,
-    running: JoinHandle<()>,
+    server_task: JoinHandle<()>,
 }
 
 /// Returns a configuration that listens on shm and TCP, and on the RDMA device if there is one.
@@ -38,21 +38,23 @@ fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
     let dir = tempfile::tempdir().unwrap();
     let shm = Endpoint::Shm(dir.path().join("s3.sock"));
     let tcp: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
-    let listen = [Some(shm), Some(tcp), device()].into_iter().flatten();
+    let listen = [Some(shm), Some(tcp), rdma_device_endpoint()]
+        .into_iter()
+        .flatten();
     (dir, RdmaConfig::new(listen.map(Into::into).collect()))
 }
 
 impl RdmaFront {
-    pub async fn open(backend: impl Backend, change: impl FnOnce(&mut RdmaConfig)) -> Self {
+    pub async fn open(backend: impl Backend, configure: impl FnOnce(&mut RdmaConfig)) -> Self {
         let (dir, mut config) = temp_config();
-        change(&mut config);
+        configure(&mut config);
         let server = RdmaServer::bind(Arc::new(backend), config).await.unwrap();
         let (endpoints, status) = (server.endpoints(), server.status());
         let mut endpoints = endpoints.into_iter();
         let [shm, tcp] = [(); 2].map(|()| endpoints.next().unwrap());
         let verbs = endpoints.next();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.run(async move { drop(stopped.await) }));
+        let server_task = tokio::spawn(server.run(async move { drop(stopped.await) }));
         Self {
             shm,
             tcp,
@@ -60,7 +62,7 @@ impl RdmaFront {
             status,
             _dir: dir,
             stop,
-            running,
+            server_task,
         }
     }
 
@@ -93,14 +95,14 @@ impl RdmaFront {
     /// Waits until all clients have disconnected and their memory is freed.
     pub async fn wait_until_empty(&self) {
         eventually("the door is empty again", || {
-            self.status.used_bytes() == 0 && self.status.connections() == 0
+            self.status.used_bytes() == 0 && self.status.connection_permits() == 0
         })
         .await;
     }
 
     pub async fn stop(self) {
         let _ = self.stop.send(());
-        self.running.await.unwrap();
+        self.server_task.await.unwrap();
     }
 }
 
@@ -112,7 +114,7 @@ pub fn scale_timeouts() {
 }
 
 /// Returns an endpoint on the virtual machine's RDMA device, if there is one.
-fn device() -> Option<Endpoint> {
+fn rdma_device_endpoint() -> Option<Endpoint> {
     let addresses = std::env::var("RXE_IPS").ok()?;
     Provider::Verbs.available().ok()?;
     Some(
@@ -131,12 +133,12 @@ pub fn scaled(time: Duration) -> Duration {
     }
 }
 
-pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
         assert!(
             started.elapsed() < scaled(Duration::from_secs(20)),
-            "{what}: not within 20 s"
+            "{description}: not within 20 s"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -157,10 +159,10 @@ pub fn domain(provider: Provider) -> Domain {
 }
 
 pub fn today() -> String {
-    let since = std::time::SystemTime::now()
+    let since_epoch = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();
-    format_date((since.as_secs() / 86_400) as i64)
+    format_date((since_epoch.as_secs() / 86_400) as i64)
 }
 
 /// Connects without logging in, and returns the connection and both greetings. Retries at the
@@ -274,9 +276,9 @@ impl RawClient {
     /// Builds the next frame for `message`, and advances the sequence number.
     pub fn frame(&mut self, message: &ToGateway) -> Vec<u8> {
         let message = message.to_bytes();
-        let head = self.sealer.header(&message).unwrap();
+        let header = self.sealer.header(&message).unwrap();
         self.sealer.advance();
-        [&head[..], &message].concat()
+        [&header[..], &message].concat()
     }
 
     pub async fn send(&mut self, message: &ToGateway) {
@@ -316,7 +318,7 @@ impl RawClient {
         assert!(closed.is_ok(), "the connection is still open");
     }
 
-    pub async fn frozen(&self, bytes: &[u8]) -> Frozen {
+    pub async fn frozen_buffer(&self, bytes: &[u8]) -> Frozen {
         let mut buffer = self.domain.pool().lease(bytes.len()).await.unwrap();
         buffer.copy_from_slice(bytes);
         buffer.freeze()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Whether Python can import these modules. If not, the test is skipped, or fails if `CI` is set.
-pub fn python_has(modules: &str) -> bool {
+pub fn python_has_modules(modules: &str) -> bool {
     let imported = Command::new("python3")
         .args(["-c", &format!("import {modules}")])
         .output();

@@ -7,12 +7,12 @@ mod dynamic;
 mod rejected;
 mod verbs;
 
-use crate::support::client::{Call, TestResponse};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::{ALICE, ModelServer};
 use hyper::StatusCode;
 
-const TOKEN: &str = "x-amz-rdma-token";
-const REPLY: &str = "x-amz-rdma-reply";
+const TOKEN_HEADER: &str = "x-amz-rdma-token";
+const REPLY_HEADER: &str = "x-amz-rdma-reply";
 /// A DC descriptor as cuObject sends it, 81 characters long.
 const DC_TOKEN: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
@@ -24,7 +24,7 @@ fn queue_pair() -> String {
     tenfour_types::rdma_token::QueuePairToken::new(0x1234, gid, 1, 0).to_string()
 }
 
-async fn ok(call: Call, server: &ModelServer) -> TestResponse {
+async fn send_ok(call: TestRequest, server: &ModelServer) -> TestResponse {
     let response = call.send(server.address).await;
     assert!(
         response.status.is_success(),
@@ -36,28 +36,30 @@ async fn ok(call: Call, server: &ModelServer) -> TestResponse {
 }
 
 async fn with_bucket(server: ModelServer) -> ModelServer {
-    ok(Call::new("PUT", "/photos", ALICE), &server).await;
+    send_ok(TestRequest::new("PUT", "/photos", ALICE), &server).await;
     server
 }
 
-fn put(path: &str, token: &str) -> Call {
-    Call::new("PUT", path, ALICE)
+fn put(path: &str, token: &str) -> TestRequest {
+    TestRequest::new("PUT", path, ALICE)
         .header("content-length", "0")
-        .header(TOKEN, token)
+        .header(TOKEN_HEADER, token)
 }
 
 /// Status, S3 code, and `x-amz-rdma-reply`.
 fn outcome(response: &TestResponse) -> (u16, String, Option<&str>) {
     let reply = response
         .headers
-        .get(REPLY)
+        .get(REPLY_HEADER)
         .map(|value| value.to_str().unwrap());
     (response.status.as_u16(), response.code(), reply)
 }
 
 /// Reads an object over plain HTTP, or returns `None` if it does not exist.
 async fn read_over_http(server: &ModelServer, path: &str) -> Option<Vec<u8>> {
-    let response = Call::new("GET", path, ALICE).send(server.address).await;
+    let response = TestRequest::new("GET", path, ALICE)
+        .send(server.address)
+        .await;
     match response.status {
         StatusCode::OK => Some(response.body.unwrap().to_vec()),
         StatusCode::NOT_FOUND => None,
@@ -67,9 +69,12 @@ async fn read_over_http(server: &ModelServer, path: &str) -> Option<Vec<u8>> {
 
 /// Creates a multipart upload, and returns its id.
 async fn create_upload(server: &ModelServer, path: &str) -> String {
-    let text = ok(Call::new("POST", &format!("{path}?uploads"), ALICE), server)
-        .await
-        .text();
+    let text = send_ok(
+        TestRequest::new("POST", &format!("{path}?uploads"), ALICE),
+        server,
+    )
+    .await
+    .text();
     let id = text
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once("</UploadId>"));

@@ -2,10 +2,10 @@
 //! objects and uploads must be unchanged, and nothing may be stored.
 
 use super::{
-    DC_TOKEN, REPLY, TOKEN, create_upload, ok, outcome, put, queue_pair, read_over_http,
-    with_bucket,
+    DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_upload, outcome, put, queue_pair, read_over_http,
+    send_ok, with_bucket,
 };
-use crate::support::client::Call;
+use crate::support::client::TestRequest;
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use hyper::StatusCode;
@@ -46,7 +46,11 @@ async fn start() -> ModelServer {
 #[tokio::test]
 async fn unservable_put_is_501_and_stores_nothing() {
     let server = start().await;
-    ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+    send_ok(
+        TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
+        &server,
+    )
+    .await;
     let id = create_upload(&server, "/photos/parts").await;
     let before = (
         server.model.counts(),
@@ -83,8 +87,8 @@ async fn unservable_put_is_501_and_stores_nothing() {
         read_over_http(&server, "/photos/old").await.unwrap(),
         b"old"
     );
-    let parts = ok(
-        Call::new("GET", &format!("/photos/parts?uploadId={id}"), ALICE),
+    let parts = send_ok(
+        TestRequest::new("GET", &format!("/photos/parts?uploadId={id}"), ALICE),
         &server,
     )
     .await
@@ -96,7 +100,11 @@ async fn unservable_put_is_501_and_stores_nothing() {
 #[tokio::test]
 async fn malformed_descriptor_is_400_on_all_data_paths() {
     let server = start().await;
-    ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+    send_ok(
+        TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
+        &server,
+    )
+    .await;
     let id = create_upload(&server, "/photos/parts").await;
     let before = (
         server.model.counts(),
@@ -122,8 +130,8 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
             );
         }
         let body = put("/photos/new", token).body("a body beside it");
-        let body = Call {
-            headers: vec![(TOKEN.into(), token.into())],
+        let body = TestRequest {
+            headers: vec![(TOKEN_HEADER.into(), token.into())],
             ..body
         };
         assert_eq!(
@@ -131,12 +139,12 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
             "InvalidRDMAToken",
             "{token}"
         );
-        let fetched = Call::new("GET", "/photos/old", ALICE)
-            .header(TOKEN, token)
+        let get_response = TestRequest::new("GET", "/photos/old", ALICE)
+            .header(TOKEN_HEADER, token)
             .send(server.address)
             .await;
         assert_eq!(
-            outcome(&fetched),
+            outcome(&get_response),
             (400, "InvalidRDMAToken".into(), None),
             "{token}"
         );
@@ -159,22 +167,22 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
 async fn descriptor_must_be_signed_and_unique() {
     let server = start().await;
     for token in unservable_tokens() {
-        let unsigned = Call::new("PUT", "/photos/k", ALICE)
+        let unsigned = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("content-length", "0")
-            .unsigned(TOKEN, &token);
+            .unsigned(TOKEN_HEADER, &token);
         let response = unsigned.send(server.address).await;
         assert_eq!(outcome(&response), (403, "AccessDenied".into(), None));
-        let fetched = Call::new("GET", "/photos/k", ALICE)
-            .unsigned(TOKEN, &token)
+        let get_response = TestRequest::new("GET", "/photos/k", ALICE)
+            .unsigned(TOKEN_HEADER, &token)
             .send(server.address)
             .await;
-        assert_eq!(outcome(&fetched), (403, "AccessDenied".into(), None));
+        assert_eq!(outcome(&get_response), (403, "AccessDenied".into(), None));
         let duplicated = put("/photos/k", &token)
-            .unsigned(TOKEN, &token)
+            .unsigned(TOKEN_HEADER, &token)
             .send(server.address)
             .await;
         assert_eq!(outcome(&duplicated).1, "InvalidRequest");
-        let wrong = Call {
+        let wrong = TestRequest {
             user: (ALICE.0.into(), "wrong".into()),
             ..put("/photos/k", &token)
         };
@@ -182,7 +190,7 @@ async fn descriptor_must_be_signed_and_unique() {
             outcome(&wrong.send(server.address).await).1,
             "SignatureDoesNotMatch"
         );
-        let other = Call {
+        let other = TestRequest {
             user: (BOB.0.into(), BOB.1.into()),
             ..put("/photos/k", &token)
         };
@@ -195,57 +203,61 @@ async fn descriptor_must_be_signed_and_unique() {
 #[tokio::test]
 async fn unservable_get_falls_back_to_http_with_reason() {
     let server = start().await;
-    ok(
-        Call::new("PUT", "/photos/k", ALICE).body("hello world"),
+    send_ok(
+        TestRequest::new("PUT", "/photos/k", ALICE).body("hello world"),
         &server,
     )
     .await;
-    ok(
-        Call::new("PUT", "/photos/empty", ALICE).header("content-length", "0"),
+    send_ok(
+        TestRequest::new("PUT", "/photos/empty", ALICE).header("content-length", "0"),
         &server,
     )
     .await;
     for token in unservable_tokens() {
-        let get = |path: &str| Call::new("GET", path, ALICE).header(TOKEN, &token);
-        let fetched = ok(get("/photos/k"), &server).await;
+        let get = |path: &str| TestRequest::new("GET", path, ALICE).header(TOKEN_HEADER, &token);
+        let get_response = send_ok(get("/photos/k"), &server).await;
         assert_eq!(
-            (fetched.status, fetched.text().as_str()),
+            (get_response.status, get_response.text().as_str()),
             (StatusCode::OK, "hello world"),
             "{token}"
         );
-        assert_eq!(fetched.headers[REPLY], "501");
-        assert_eq!(fetched.headers["content-length"], "11");
+        assert_eq!(get_response.headers[REPLY_HEADER], "501");
+        assert_eq!(get_response.headers["content-length"], "11");
         assert!(
-            fetched.headers["x-tenfour-transport"]
+            get_response.headers["x-tenfour-transport"]
                 .to_str()
                 .unwrap()
                 .starts_with("http")
         );
         assert!(
-            !fetched.headers["x-tenfour-transport"]
+            !get_response.headers["x-tenfour-transport"]
                 .to_str()
                 .unwrap()
                 .contains("verbs")
         );
         assert!(
-            fetched.headers["x-tenfour-rdma-reason"]
+            get_response.headers["x-tenfour-rdma-reason"]
                 .to_str()
                 .unwrap()
                 .contains("over HTTP")
         );
-        assert!(!fetched.headers.contains_key("x-amz-rdma-bytes-transferred"));
-        let part = ok(get("/photos/k").header("range", "bytes=6-"), &server).await;
+        assert!(
+            !get_response
+                .headers
+                .contains_key("x-amz-rdma-bytes-transferred")
+        );
+        let part = send_ok(get("/photos/k").header("range", "bytes=6-"), &server).await;
         assert_eq!(
             (part.status, part.text().as_str()),
             (StatusCode::PARTIAL_CONTENT, "world")
         );
-        assert_eq!(part.headers[REPLY], "501");
-        let whole = ok(get("/photos/k").header("range", "lines=1-2"), &server).await;
+        assert_eq!(part.headers[REPLY_HEADER], "501");
+        let whole = send_ok(get("/photos/k").header("range", "lines=1-2"), &server).await;
         assert_eq!(
-            (whole.text().as_str(), &whole.headers[REPLY]),
+            (whole.text().as_str(), &whole.headers[REPLY_HEADER]),
             ("hello world", &"501".parse().unwrap())
         );
-        assert_eq!(ok(get("/photos/empty"), &server).await.text(), "");
+        assert_eq!(send_ok(get("/photos/empty"), &server).await.text(), "");
         assert_eq!(
             outcome(&get("/photos/none").send(server.address).await).1,
             "NoSuchKey"
@@ -257,20 +269,28 @@ async fn unservable_get_falls_back_to_http_with_reason() {
 #[tokio::test]
 async fn operations_without_a_data_path_ignore_the_descriptor() {
     let server = start().await;
-    ok(Call::new("PUT", "/photos/k", ALICE).body("hello"), &server).await;
+    send_ok(
+        TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
+        &server,
+    )
+    .await;
     for token in unservable_tokens()
         .iter()
         .map(String::as_str)
         .chain(["nonsense"])
     {
-        let with = |method, path: &str| Call::new(method, path, ALICE).header(TOKEN, token);
-        let head = ok(with("HEAD", "/photos/k"), &server).await;
+        let request_with_token =
+            |method, path: &str| TestRequest::new(method, path, ALICE).header(TOKEN_HEADER, token);
+        let head = send_ok(request_with_token("HEAD", "/photos/k"), &server).await;
         assert_eq!(
-            (&head.headers["content-length"], head.headers.get(REPLY)),
+            (
+                &head.headers["content-length"],
+                head.headers.get(REPLY_HEADER)
+            ),
             (&"5".parse().unwrap(), None)
         );
-        ok(
-            with("PUT", "/photos/copy").header("x-amz-copy-source", "/photos/k"),
+        send_ok(
+            request_with_token("PUT", "/photos/copy").header("x-amz-copy-source", "/photos/k"),
             &server,
         )
         .await;
@@ -279,14 +299,14 @@ async fn operations_without_a_data_path_ignore_the_descriptor() {
             b"hello"
         );
         assert!(
-            ok(with("GET", "/photos?list-type=2"), &server)
+            send_ok(request_with_token("GET", "/photos?list-type=2"), &server)
                 .await
                 .text()
                 .contains("<KeyCount>2<")
         );
-        ok(with("POST", "/photos/up?uploads"), &server).await;
-        ok(with("HEAD", "/photos"), &server).await;
-        ok(with("DELETE", "/photos/copy"), &server).await;
+        send_ok(request_with_token("POST", "/photos/up?uploads"), &server).await;
+        send_ok(request_with_token("HEAD", "/photos"), &server).await;
+        send_ok(request_with_token("DELETE", "/photos/copy"), &server).await;
         assert_eq!(read_over_http(&server, "/photos/copy").await, None);
     }
     server.stop().await;
@@ -296,29 +316,34 @@ async fn operations_without_a_data_path_ignore_the_descriptor() {
 #[tokio::test]
 async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     let server = start().await;
-    let with = |token: &str, path: &str| {
-        Call::new("PUT", path, ALICE)
-            .header(TOKEN, token)
+    let request_with_token = |token: &str, path: &str| {
+        TestRequest::new("PUT", path, ALICE)
+            .header(TOKEN_HEADER, token)
             .body("by http")
     };
     for token in [DC_TOKEN.to_owned(), queue_pair()] {
-        let stored = ok(with(&token, "/photos/k"), &server).await;
-        assert_eq!(stored.headers[REPLY], "501");
+        let stored = send_ok(request_with_token(&token, "/photos/k"), &server).await;
+        assert_eq!(stored.headers[REPLY_HEADER], "501");
         assert_eq!(
             read_over_http(&server, "/photos/k").await.unwrap(),
             b"by http"
         );
-        ok(Call::new("DELETE", "/photos/k", ALICE), &server).await;
+        send_ok(TestRequest::new("DELETE", "/photos/k", ALICE), &server).await;
     }
     let rc = unservable_tokens().pop().unwrap();
     assert_eq!(
-        outcome(&with(&rc, "/photos/k").send(server.address).await).1,
+        outcome(
+            &request_with_token(&rc, "/photos/k")
+                .send(server.address)
+                .await
+        )
+        .1,
         "InvalidRequest"
     );
     // An empty body in aws-chunked framing.
     let chunked = put("/photos/k", &rc);
-    let chunked = Call {
-        headers: vec![(TOKEN.into(), rc.clone())],
+    let chunked = TestRequest {
+        headers: vec![(TOKEN_HEADER.into(), rc.clone())],
         ..chunked
     };
     let chunked = chunked
@@ -337,9 +362,10 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     assert_eq!(outcome(&hashed).1, "InvalidRequest");
     // A trailing checksum, which cannot arrive without a body.
     for kind in ["crc32", "sha512"] {
-        let late = put("/photos/k", &rc).header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
+        let trailer_request =
+            put("/photos/k", &rc).header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
         assert_eq!(
-            outcome(&late.send(server.address).await).1,
+            outcome(&trailer_request.send(server.address).await).1,
             "InvalidRequest",
             "{kind}"
         );
@@ -348,20 +374,20 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     server.stop().await;
 }
 
-fn control(path: &str) -> Call {
-    Call::new("POST", path, ALICE).header("content-length", "0")
+fn control(path: &str) -> TestRequest {
+    TestRequest::new("POST", path, ALICE).header("content-length", "0")
 }
 
-fn connect() -> Call {
+fn connect() -> TestRequest {
     control("/.s3rdma-rc/connect")
-        .header(TOKEN, &queue_pair())
+        .header(TOKEN_HEADER, &queue_pair())
         .header("x-amz-rdma-psn", "00a1b2")
 }
 
-fn prepare(target: &str, op: &str) -> Call {
+fn prepare(target: &str, op: &str) -> TestRequest {
     control("/.hipobj-rc/prepare")
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
-        .header(TOKEN, &queue_pair())
+        .header(TOKEN_HEADER, &queue_pair())
         .header("x-amz-rdma-psn", "00a1b2")
         .header("x-amz-rdma-cookie", "deadbeef")
         .header("x-amz-rdma-op", op)
@@ -369,7 +395,7 @@ fn prepare(target: &str, op: &str) -> Call {
         .header("x-amz-rdma-size", "5")
 }
 
-fn session(path: &str) -> Call {
+fn session(path: &str) -> TestRequest {
     control(path)
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
         .header("x-amz-rdma-session", &"5a".repeat(16))
@@ -381,29 +407,31 @@ async fn control_requests_are_signed_like_any_other() {
     let server = start().await;
     for path in CONTROL_PATHS {
         for method in ["POST", "GET", "PUT"] {
-            let wrong = Call::new(method, path, (ALICE.0, "wrong"))
+            let wrong = TestRequest::new(method, path, (ALICE.0, "wrong"))
                 .send(server.address)
                 .await;
             assert_eq!(outcome(&wrong).1, "SignatureDoesNotMatch", "{path}");
-            let unknown_user = Call::new(method, path, ("NOBODY", "wrong"))
+            let unknown_user = TestRequest::new(method, path, ("NOBODY", "wrong"))
                 .send(server.address)
                 .await;
             assert_eq!(outcome(&unknown_user).1, "InvalidAccessKeyId", "{path}");
-            let unsigned = Call::new(method, path, ALICE)
+            let unsigned = TestRequest::new(method, path, ALICE)
                 .unsigned("x-amz-rdma-psn", "1")
                 .send(server.address)
                 .await;
             assert_eq!(outcome(&unsigned).1, "AccessDenied", "{path}");
         }
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
-            let response = Call::new(method, path, ALICE).send(server.address).await;
+            let response = TestRequest::new(method, path, ALICE)
+                .send(server.address)
+                .await;
             assert_eq!(
                 response.status,
                 StatusCode::METHOD_NOT_ALLOWED,
                 "{method} {path}"
             );
         }
-        let with_body = Call::new("POST", path, ALICE)
+        let with_body = TestRequest::new("POST", path, ALICE)
             .body("x")
             .send(server.address)
             .await;
@@ -427,8 +455,8 @@ async fn control_requests_are_signed_like_any_other() {
 #[tokio::test]
 async fn gateway_without_rdma_declines_in_each_protocols_format() {
     let server = start().await;
-    ok(
-        Call::new("PUT", "/photos/k", ALICE).body("hello world"),
+    send_ok(
+        TestRequest::new("PUT", "/photos/k", ALICE).body("hello world"),
         &server,
     )
     .await;
@@ -482,20 +510,20 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
 #[tokio::test]
 async fn invalid_control_requests_get_specific_errors() {
     let server = start().await;
-    ok(
-        Call::new("PUT", "/photos/k", ALICE).body("hello world"),
+    send_ok(
+        TestRequest::new("PUT", "/photos/k", ALICE).body("hello world"),
         &server,
     )
     .await;
-    let with_header = |call: Call, name: &str, value: &str| {
+    let with_header = |call: TestRequest, name: &str, value: &str| {
         let mut call = call;
-        call.headers.retain(|(known, _)| known != name);
+        call.headers.retain(|(header_name, _)| header_name != name);
         call.header(name, value)
     };
     for (call, expected) in [
         (control("/.s3rdma-rc/connect"), (400, "InvalidArgument")),
         (
-            with_header(connect(), TOKEN, "nonsense"),
+            with_header(connect(), TOKEN_HEADER, "nonsense"),
             (400, "InvalidRDMAToken"),
         ),
         (
@@ -503,7 +531,7 @@ async fn invalid_control_requests_get_specific_errors() {
             (400, "InvalidRDMAToken"),
         ),
         (
-            with_header(connect(), TOKEN, DC_TOKEN),
+            with_header(connect(), TOKEN_HEADER, DC_TOKEN),
             (501, "RDMANotSupported"),
         ),
         (control("/.s3rdma-rc/disconnect"), (400, "InvalidArgument")),
@@ -531,14 +559,14 @@ async fn invalid_control_requests_get_specific_errors() {
             (400, "InvalidArgument"),
         ),
         (
-            Call {
+            TestRequest {
                 user: (BOB.0.into(), BOB.1.into()),
                 ..prepare("/photos/k", "GET")
             },
             (403, "AccessDenied"),
         ),
         (
-            Call {
+            TestRequest {
                 user: (BOB.0.into(), BOB.1.into()),
                 ..prepare("/photos/k", "PUT")
             },
@@ -568,7 +596,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
     };
     let server = with_bucket(ModelServer::with_model(model, config).await).await;
     let address = server.address;
-    let mut call = Call::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
+    let mut call = TestRequest::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
     call.headers.push(("host".into(), "photos.s3.test".into()));
     let stored = call.send(address).await;
     assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
@@ -606,7 +634,11 @@ async fn missing_device_is_reported_with_reason() {
         .await,
     )
     .await;
-    ok(Call::new("PUT", "/photos/k", ALICE).body("hello"), &server).await;
+    send_ok(
+        TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
+        &server,
+    )
+    .await;
     for call in [
         connect(),
         prepare("/photos/k", "GET"),
@@ -623,11 +655,14 @@ async fn missing_device_is_reported_with_reason() {
             response.text()
         );
     }
-    let fetched =
-        Call::new("GET", "/photos/k", ALICE).header(TOKEN, &unservable_tokens().pop().unwrap());
-    let fetched = ok(fetched, &server).await;
+    let get_response = TestRequest::new("GET", "/photos/k", ALICE)
+        .header(TOKEN_HEADER, &unservable_tokens().pop().unwrap());
+    let get_response = send_ok(get_response, &server).await;
     assert_eq!(
-        (fetched.text().as_str(), &fetched.headers[REPLY]),
+        (
+            get_response.text().as_str(),
+            &get_response.headers[REPLY_HEADER]
+        ),
         ("hello", &"501".parse().unwrap())
     );
     assert_eq!(counters.declined.load(Ordering::SeqCst), 4);

@@ -3,8 +3,8 @@
 // Without verbs, the dropped values have no destructor.
 #![allow(clippy::drop_non_drop)]
 
-use super::{TOKEN, create_upload, ok, outcome, put, read_over_http, with_bucket};
-use crate::support::client::{Call, TestResponse};
+use super::{TOKEN_HEADER, create_upload, outcome, put, read_over_http, send_ok, with_bucket};
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::open_http;
 use crate::support::harness::{Cluster, pattern};
 use crate::support::model::{Model, READ_FAILS_SUFFIX, WRITE_TIMES_OUT_SUFFIX};
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_api_rdma::token::TokenConfig;
 use tenfour_client::token::{TokenCallError, TokenClient, TokenClientConfig, TokenConnection};
-use tenfour_ops::encryption::EncryptionRules;
+use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_rdma::{
     Admits, Exposed, ForeignConfig, ForeignDomain, ForeignPair, Frozen, OperationError,
     PairAddress, RemoteAddress, Tunables,
@@ -53,14 +53,14 @@ async fn with_deadline<F: Future>(future: F) -> F::Output {
         .expect(NEEDS_DEVICE)
 }
 
-async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..3000 * time_scale() {
         if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("timed out waiting for: {what}");
+    panic!("timed out waiting for: {description}");
 }
 
 fn tokens() -> TokenConfig {
@@ -94,14 +94,14 @@ fn client(address: SocketAddr, user: (&str, &str), pool_bytes: usize) -> TokenCl
     TokenClient::open(config).unwrap()
 }
 
-async fn memory(client: &TokenClient, bytes: &[u8]) -> Frozen {
+async fn registered_copy(client: &TokenClient, bytes: &[u8]) -> Frozen {
     let mut buffer = client.buffer(bytes.len()).await.unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()
 }
 
 /// Waits until all client sessions and their memory are released.
-async fn wait_until_empty(server: &ModelServer) {
+async fn wait_for_sessions_to_end(server: &ModelServer) {
     let tokens = server.tokens.clone();
     eventually("all sessions have ended", || {
         tokens.session_count() == 0 && tokens.used_bytes() == 0
@@ -110,7 +110,7 @@ async fn wait_until_empty(server: &ModelServer) {
 }
 
 /// Sends a PUT with a hand-built descriptor.
-async fn put_with(
+async fn put_with_descriptor(
     server: &ModelServer,
     connection: &TokenConnection<'_>,
     remote: RemoteAddress,
@@ -133,16 +133,16 @@ async fn round_trip_objects(
     for &size in sizes {
         let bytes = pattern(size as u64 + 1, size);
         let http = async |key: &str| {
-            let response = Call::new("GET", &format!("/{bucket}/{key}"), user)
+            let response = TestRequest::new("GET", &format!("/{bucket}/{key}"), user)
                 .send(address)
                 .await;
             assert_eq!(response.status, StatusCode::OK, "{key}");
             response.body.unwrap().to_vec()
         };
-        let body = memory(&client, &bytes).await;
-        let connected = format!("connected-{size}");
+        let body = registered_copy(&client, &bytes).await;
+        let connected_key = format!("connected-{size}");
         let stored = connection
-            .put_object(bucket, &connected, &body, &[("x-amz-meta-of", "me")])
+            .put_object(bucket, &connected_key, &body, &[("x-amz-meta-of", "me")])
             .await
             .unwrap();
         assert_eq!(
@@ -159,45 +159,48 @@ async fn round_trip_objects(
                 .starts_with("http+verbs")
         );
         assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
-        assert!(http(&connected).await == bytes, "{connected} over HTTP");
-        let negotiated = format!("agreed/{size} of ä");
+        assert!(
+            http(&connected_key).await == bytes,
+            "{connected_key} over HTTP"
+        );
+        let negotiated_key = format!("agreed/{size} of ä");
         let stored_again = client
-            .put_agreed((bucket, &negotiated), None, &body)
+            .put_agreed((bucket, &negotiated_key), None, &body)
             .await
             .unwrap();
         assert_eq!(stored_again.etag, stored.etag);
         let path = format!("agreed/{size}%20of%20%C3%A4");
-        assert!(http(&path).await == bytes, "{negotiated} over HTTP");
+        assert!(http(&path).await == bytes, "{negotiated_key} over HTTP");
         drop(body);
         // Read each object back with the other protocol.
-        let into = client.buffer(size + 7).await.unwrap();
+        let buffer = client.buffer(size + 7).await.unwrap();
         let read = connection
-            .get_object(bucket, &negotiated, into, None)
+            .get_object(bucket, &negotiated_key, buffer, None)
             .await
             .map_err(|(_, error)| error)
             .unwrap();
         assert!(
             read.bytes == size && read.buffer[..size] == bytes,
-            "{negotiated}"
+            "{negotiated_key}"
         );
         assert_eq!(read.headers["content-length"], "0");
         assert_eq!(read.headers["x-amz-rdma-reply"], "200");
-        let into = {
-            let mut whole = read.buffer;
-            whole.truncate(size);
-            whole
+        let buffer = {
+            let mut buffer_to_reuse = read.buffer;
+            buffer_to_reuse.truncate(size);
+            buffer_to_reuse
         };
         let read = client
-            .get_agreed((bucket, &connected), into, 0)
+            .get_agreed((bucket, &connected_key), buffer, 0)
             .await
             .map_err(|(_, error)| error)
             .unwrap();
         assert!(
             read.bytes == size && read.buffer[..] == bytes,
-            "{connected}"
+            "{connected_key}"
         );
         let read = connection
-            .get_object(bucket, &connected, read.buffer, Some(0..1))
+            .get_object(bucket, &connected_key, read.buffer, Some(0..1))
             .await;
         let read = read.map_err(|(_, error)| error).unwrap();
         assert_eq!((read.bytes, read.buffer[0]), (1, bytes[0]));
@@ -221,7 +224,7 @@ async fn objects_of_every_size_round_trip_in_both_protocols() {
             &[1, 4 << 10, 1 << 20, 32 << 20],
         )
         .await;
-        wait_until_empty(&server).await;
+        wait_for_sessions_to_end(&server).await;
         server.stop().await;
     })
     .await;
@@ -243,7 +246,7 @@ async fn real_cluster_stores_rdma_uploads() {
         let server = open_http(gateway.clone(), config).await.unwrap();
         let address = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
-        let running = tokio::spawn(server.run(async move {
+        let server_task = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
         let free_before = gateway.free_bytes();
@@ -257,9 +260,9 @@ async fn real_cluster_stores_rdma_uploads() {
         let counter = |name: &str| {
             gateway
                 .counters()
-                .all()
+                .snapshot()
                 .into_iter()
-                .find(|(known, _)| known == name)
+                .find(|(counter_name, _)| counter_name == name)
                 .unwrap()
                 .1
         };
@@ -276,7 +279,7 @@ async fn real_cluster_stores_rdma_uploads() {
             "the pipelines' memory is released"
         );
         let _ = stop.send(());
-        running.await.unwrap();
+        server_task.await.unwrap();
         gateway.shutdown().await;
     })
     .await;
@@ -290,18 +293,18 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         let client = client(server.address, ALICE, 32 << 20);
         let connection = client.connect().await.unwrap();
         let bytes = pattern(9, 3_000_000);
-        let body = memory(&client, &bytes).await;
+        let body = registered_copy(&client, &bytes).await;
         let crc = |value: u32| {
             use base64::Engine as _;
             base64::engine::general_purpose::STANDARD.encode(value.to_be_bytes())
         };
-        let right = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &bytes) as u32;
-        let wrong = [
-            ("x-amz-checksum-crc32c", crc(right ^ 1)),
+        let valid_crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &bytes) as u32;
+        let invalid_checksums = [
+            ("x-amz-checksum-crc32c", crc(valid_crc ^ 1)),
             ("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==".to_owned()),
             ("x-amz-checksum-xxhash3", "AAAAAAAAAAA=".to_owned()),
         ];
-        for (name, value) in &wrong {
+        for (name, value) in &invalid_checksums {
             let rejected = connection
                 .put_object("photos", "k", &body, &[(name, value)])
                 .await
@@ -309,7 +312,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             assert!(rejected.to_string().contains("BadDigest"), "{rejected}");
             assert_eq!(read_over_http(&server, "/photos/k").await, None);
         }
-        let checksum = crc(right);
+        let checksum = crc(valid_crc);
         let headers = [
             ("x-amz-checksum-crc32c", checksum.as_str()),
             ("if-none-match", "*"),
@@ -331,19 +334,19 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         // last one.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
-            let into = client.buffer(end - start).await.unwrap();
+            let buffer = client.buffer(end - start).await.unwrap();
             let read = connection
-                .get_object("photos", "k", into, Some(range.clone()))
+                .get_object("photos", "k", buffer, Some(range.clone()))
                 .await;
             let read = read.map_err(|(_, error)| error).unwrap();
             assert!(read.buffer[..read.bytes] == bytes[start..end], "{range:?}");
-            let into = {
-                let mut rest = read.buffer;
-                rest.truncate(end - start);
-                rest
+            let buffer = {
+                let mut buffer_to_reuse = read.buffer;
+                buffer_to_reuse.truncate(end - start);
+                buffer_to_reuse
             };
             let read = client
-                .get_agreed(("photos", "k"), into, range.start)
+                .get_agreed(("photos", "k"), buffer, range.start)
                 .await
                 .map_err(|(_, error)| error)
                 .unwrap();
@@ -353,53 +356,53 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             );
         }
         let code = |error: TokenCallError| error.to_string();
-        let into = client.buffer(100).await.unwrap();
-        let (into, error) = connection
-            .get_object("photos", "k", into, None)
+        let buffer = client.buffer(100).await.unwrap();
+        let (buffer, error) = connection
+            .get_object("photos", "k", buffer, None)
             .await
             .unwrap_err();
         assert!(
             code(error).contains("InvalidRDMAToken"),
             "an object that does not fit"
         );
-        let (into, error) = connection
-            .get_object("photos", "none", into.unwrap(), None)
+        let (buffer, error) = connection
+            .get_object("photos", "none", buffer.unwrap(), None)
             .await
             .unwrap_err();
         assert!(code(error).contains("NoSuchKey"));
         let (_, error) = client
-            .get_agreed(("photos", "k"), into.unwrap(), 2_999_999)
+            .get_agreed(("photos", "k"), buffer.unwrap(), 2_999_999)
             .await
             .unwrap_err();
         assert!(code(error).contains("InvalidRange"));
-        let into = client.buffer(5).await.unwrap();
+        let buffer = client.buffer(5).await.unwrap();
         let (_, error) = client
-            .get_agreed(("photos", "none"), into, 0)
+            .get_agreed(("photos", "none"), buffer, 0)
             .await
             .unwrap_err();
         assert!(code(error).contains("NoSuchKey"));
         // Upload one part with each protocol.
         let id = create_upload(&server, "/photos/parts").await;
         let parts = [pattern(1, 5 << 20), pattern(2, 5 << 20), pattern(3, 1000)];
-        let memories = [
-            memory(&client, &parts[0]).await,
-            memory(&client, &parts[1]).await,
+        let bodies = [
+            registered_copy(&client, &parts[0]).await,
+            registered_copy(&client, &parts[1]).await,
         ];
         let first = connection
-            .upload_part(("photos", "parts"), (&id, 1), &memories[0])
+            .upload_part(("photos", "parts"), (&id, 1), &bodies[0])
             .await
             .unwrap();
         let second = client
-            .put_agreed(("photos", "parts"), Some((&id, 2)), &memories[1])
+            .put_agreed(("photos", "parts"), Some((&id, 2)), &bodies[1])
             .await
             .unwrap();
-        let third = Call::new(
+        let third = TestRequest::new(
             "PUT",
             &format!("/photos/parts?partNumber=3&uploadId={id}"),
             ALICE,
         );
-        let third = ok(third.body(parts[2].clone()), &server).await;
-        let tags = [
+        let third = send_ok(third.body(parts[2].clone()), &server).await;
+        let etags = [
             first.etag,
             second.etag,
             third.headers["etag"]
@@ -408,7 +411,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 .trim_matches('"')
                 .to_owned(),
         ];
-        let parts_xml: String = tags
+        let parts_xml: String = etags
             .iter()
             .enumerate()
             .map(|(i, tag)| {
@@ -418,8 +421,8 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 )
             })
             .collect();
-        let complete = Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE);
-        ok(
+        let complete = TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE);
+        send_ok(
             complete.body(format!(
                 "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
             )),
@@ -427,9 +430,9 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         )
         .await;
         assert!(read_over_http(&server, "/photos/parts").await.unwrap() == parts.concat());
-        drop((body, memories));
+        drop((body, bodies));
         connection.disconnect().await.unwrap();
-        wait_until_empty(&server).await;
+        wait_for_sessions_to_end(&server).await;
         server.stop().await;
     })
     .await;
@@ -442,10 +445,14 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         let tokens = tokens();
         let counters = tokens.counters.clone();
         let server = start(tokens).await;
-        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+        send_ok(
+            TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
+            &server,
+        )
+        .await;
         let client = client(server.address, ALICE, 16 << 20);
         let bytes = pattern(4, 2 << 20);
-        let body = memory(&client, &bytes).await;
+        let body = registered_copy(&client, &bytes).await;
         let mut failures = 0;
         // A wrong key, a region that is too short, and one with the wrong access right.
         for fault in ["key", "range", "right"] {
@@ -456,7 +463,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                     let exposed = pair
                         .expose_to_write(client.buffer(bytes.len()).await.unwrap())
                         .unwrap();
-                    let response = put_with(
+                    let response = put_with_descriptor(
                         &server,
                         &connection,
                         exposed.place(),
@@ -482,7 +489,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 _ => (|remote| remote, bytes.len() as u64 + 1),
             };
             let exposed = pair.expose_to_read(body.clone()).unwrap();
-            let response = put_with(
+            let response = put_with_descriptor(
                 &server,
                 &connection,
                 remote(exposed.place()),
@@ -497,7 +504,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             );
             failures += 1;
             // The failure has closed the connection.
-            let retry = put_with(
+            let retry = put_with_descriptor(
                 &server,
                 &connection,
                 exposed.place(),
@@ -513,11 +520,14 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         let token = connection
             .token(exposed.place(), bytes.len() as u64)
             .to_string();
-        let fetched = Call::new("GET", "/photos/old", ALICE)
-            .header(TOKEN, &token)
+        let get_response = TestRequest::new("GET", "/photos/old", ALICE)
+            .header(TOKEN_HEADER, &token)
             .send(server.address)
             .await;
-        assert_eq!(outcome(&fetched), (500, "RDMATransferFailed".into(), None));
+        assert_eq!(
+            outcome(&get_response),
+            (500, "RDMATransferFailed".into(), None)
+        );
         assert!(exposed.end().unwrap()[..] == bytes, "untouched");
         failures += 1;
         assert_eq!(counters.failed.load(Ordering::SeqCst), failures);
@@ -534,7 +544,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             .unwrap();
         assert!(read_over_http(&server, "/photos/old").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
-        wait_until_empty(&server).await;
+        wait_for_sessions_to_end(&server).await;
         server.stop().await;
     })
     .await;
@@ -549,44 +559,49 @@ async fn vanished_client_fails_only_its_own_transfer() {
             (Duration::from_millis(500), Duration::from_millis(500));
         tokens.idle_timeout = Duration::from_secs(2);
         let server = start(tokens).await;
-        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+        send_ok(
+            TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
+            &server,
+        )
+        .await;
         let client = client(server.address, ALICE, 24 << 20);
         let bytes = pattern(5, 8 << 20);
-        let body = memory(&client, &bytes).await;
+        let body = registered_copy(&client, &bytes).await;
         // The client's queue pair closes while the gateway is reading.
         let connection = client.connect().await.unwrap();
         let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
         let pair = connection.pair().clone();
-        let vanishing = async {
+        let close_pair = async {
             tokio::time::sleep(Duration::from_millis(20)).await;
             pair.close();
         };
-        let call = put_with(
+        let call = put_with_descriptor(
             &server,
             &connection,
             exposed.place(),
             bytes.len() as u64,
             "/photos/old",
         );
-        let (response, ()) = tokio::join!(call, vanishing);
+        let (response, ()) = tokio::join!(call, close_pair);
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
         drop(exposed);
         // A client connects, and then stays idle.
-        let idle = client.connect().await.unwrap();
+        let idle_connection = client.connect().await.unwrap();
         // A client prepares but never sends ready. Its grant is revoked, and the memory released.
-        let gone = client.connect().await.unwrap();
-        gone.pair().close();
-        let prepared = Prepared::prepare(&server, &client, "/photos/new", 1 << 20).await;
+        let closed_connection = client.connect().await.unwrap();
+        closed_connection.pair().close();
+        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
         assert!(server.tokens.used_bytes() >= 1 << 20);
-        wait_until_empty(&server).await;
+        wait_for_sessions_to_end(&server).await;
         prepared.assert_cannot_write().await;
         // A client sends ready, but never writes.
-        let silent = Prepared::prepare(&server, &client, "/photos/new", 1 << 20).await;
-        let response = silent.ready(&server).await;
+        let silent_transfer =
+            PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
+        let response = silent_transfer.ready(&server).await;
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
-        silent.assert_cannot_write().await;
-        drop((idle, gone));
-        wait_until_empty(&server).await;
+        silent_transfer.assert_cannot_write().await;
+        drop((idle_connection, closed_connection));
+        wait_for_sessions_to_end(&server).await;
         assert_eq!(
             read_over_http(&server, "/photos/old").await.unwrap(),
             b"old"
@@ -603,7 +618,7 @@ async fn half_connected(server: &ModelServer, domain: &ForeignDomain) -> (Foreig
     let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
     let local = pair.local();
     let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
-    let call = Call::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
+    let call = TestRequest::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
     let headers = Connect {
         queue_pair: token,
         psn: Psn::new(local.psn),
@@ -612,7 +627,7 @@ async fn half_connected(server: &ModelServer, domain: &ForeignDomain) -> (Foreig
     let call = headers
         .iter()
         .fold(call, |call, (name, value)| call.header(name, value));
-    let response = ok(call, server).await;
+    let response = send_ok(call, server).await;
     let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
@@ -625,22 +640,25 @@ async fn no_data_moves_after_an_error_response() {
     with_deadline(async {
         let server = start(tokens()).await;
         let bytes = pattern(11, 1_200_000);
-        let (broken, timing_out) = (
+        let (failing_read_path, timing_out_path) = (
             format!("/photos/k{READ_FAILS_SUFFIX}"),
             format!("/photos/k{WRITE_TIMES_OUT_SUFFIX}"),
         );
-        ok(
-            Call::new("PUT", &broken, ALICE).body(bytes.clone()),
+        send_ok(
+            TestRequest::new("PUT", &failing_read_path, ALICE).body(bytes.clone()),
             &server,
         )
         .await;
         let domain = raw_domain();
-        for (method, path) in [("GET", &broken), ("PUT", &timing_out)] {
+        for (method, path) in [("GET", &failing_read_path), ("PUT", &timing_out_path)] {
             let (pair, gateway_end) = half_connected(&server, &domain).await;
-            let memory = domain.pool().try_lease(bytes.len()).unwrap();
+            let registered_copy = domain.pool().try_lease(bytes.len()).unwrap();
             let (written, read) = match method {
-                "GET" => (Some(pair.expose_to_write(memory).unwrap()), None),
-                _ => (None, Some(pair.expose_to_read(memory.freeze()).unwrap())),
+                "GET" => (Some(pair.expose_to_write(registered_copy).unwrap()), None),
+                _ => (
+                    None,
+                    Some(pair.expose_to_read(registered_copy.freeze()).unwrap()),
+                ),
             };
             let remote = written
                 .as_ref()
@@ -655,11 +673,11 @@ async fn no_data_moves_after_an_error_response() {
                 key: remote.key,
             };
             let call = |path: &str| {
-                let call = Call::new(method, path, ALICE).header("content-length", "0");
-                call.header(TOKEN, &token.to_string())
+                let call = TestRequest::new(method, path, ALICE).header("content-length", "0");
+                call.header(TOKEN_HEADER, &token.to_string())
             };
-            let (failing, address) = (call(path), server.address);
-            let request_task = tokio::spawn(async move { failing.send(address).await });
+            let (failing_call, address) = (call(path), server.address);
+            let request_task = tokio::spawn(async move { failing_call.send(address).await });
             tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
             assert!(
                 !request_task.is_finished(),
@@ -692,7 +710,7 @@ async fn no_data_moves_after_an_error_response() {
                     );
                 }
                 // The connection is still usable.
-                None => drop(ok(call("/photos/k"), &server).await),
+                None => drop(send_ok(call("/photos/k"), &server).await),
             }
             drop(read);
         }
@@ -713,7 +731,7 @@ fn raw_domain() -> ForeignDomain {
 }
 
 /// A manually driven transfer, so that tests can violate the protocol.
-struct Prepared {
+struct PreparedTransfer {
     domain: ForeignDomain,
     pair: ForeignPair,
     session: String,
@@ -721,7 +739,7 @@ struct Prepared {
     bytes: usize,
 }
 
-impl Prepared {
+impl PreparedTransfer {
     async fn prepare(
         model_server: &ModelServer,
         _: &TokenClient,
@@ -732,16 +750,16 @@ impl Prepared {
         let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
         let local = pair.local();
         let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
-        let call = Call::new("POST", "/.hipobj-rc/prepare", ALICE)
+        let call = TestRequest::new("POST", "/.hipobj-rc/prepare", ALICE)
             .header("content-length", "0")
             .header("x-amz-rdma-protocol", "hipobj-rc-v2")
-            .header(TOKEN, &token.to_string())
+            .header(TOKEN_HEADER, &token.to_string())
             .header("x-amz-rdma-psn", &format!("{:06x}", local.psn))
             .header("x-amz-rdma-cookie", "0000c00c")
             .header("x-amz-rdma-op", "PUT")
             .header("x-amz-rdma-target", target)
             .header("x-amz-rdma-size", &bytes.to_string());
-        let response = ok(call, model_server).await;
+        let response = send_ok(call, model_server).await;
         let text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
         let number = |name: &str| u64::from_str_radix(&text(name), 16).unwrap();
         let server: QueuePairToken = text("x-amz-rdma-reply")
@@ -758,7 +776,7 @@ impl Prepared {
             lid: server.lid,
         };
         pair.connect(peer).await.unwrap();
-        let to = RemoteAddress {
+        let destination = RemoteAddress {
             address: number("x-amz-rdma-mr-addr"),
             key: number("x-amz-rdma-mr-rkey") as u32,
         };
@@ -766,7 +784,7 @@ impl Prepared {
             domain,
             pair,
             session: text("x-amz-rdma-session"),
-            remote: to,
+            remote: destination,
             bytes,
         }
     }
@@ -775,8 +793,8 @@ impl Prepared {
         self.ready_call("0000c00c").send(server.address).await
     }
 
-    fn ready_call(&self, cookie: &str) -> Call {
-        Call::new("POST", "/.hipobj-rc/ready", ALICE)
+    fn ready_call(&self, cookie: &str) -> TestRequest {
+        TestRequest::new("POST", "/.hipobj-rc/ready", ALICE)
             .header("content-length", "0")
             .header("x-amz-rdma-protocol", "hipobj-rc-v2")
             .header("x-amz-rdma-session", &self.session)
@@ -787,13 +805,13 @@ impl Prepared {
     async fn write(
         &self,
         bytes: usize,
-        to: RemoteAddress,
+        destination: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
         let mut buffer = self.domain.pool().try_lease(bytes).unwrap();
         buffer.fill(7);
         self.pair
-            .post_write(buffer.freeze(), to, immediate)
+            .post_write(buffer.freeze(), destination, immediate)
             .await?
             .done()
             .await
@@ -820,34 +838,38 @@ async fn write_grant_is_private_and_exactly_bounded() {
         let client = client(server.address, ALICE, 4 << 20);
         let size = 8192;
         let assert_fails = async |fault: &str| {
-            let prepared = Prepared::prepare(&server, &client, "/photos/k", size).await;
-            let other = Prepared::prepare(&server, &client, "/photos/other", size).await;
+            let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
+            let other = PreparedTransfer::prepare(&server, &client, "/photos/other", size).await;
             let ready = prepared.ready_call("0000c00c");
             let address = server.address;
             let request_task = tokio::spawn(async move { ready.send(address).await });
             tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-            let to = prepared.remote;
+            let destination = prepared.remote;
             let written = match fault {
                 "beyond the end" => {
                     prepared
                         .write(
                             size,
                             RemoteAddress {
-                                address: to.address + 1,
-                                ..to
+                                address: destination.address + 1,
+                                ..destination
                             },
                             Some(0xc00c),
                         )
                         .await
                 }
                 "another's memory" => prepared.write(size, other.remote, Some(0xc00c)).await,
-                "too short" => prepared.write(size - 1, to, Some(0xc00c)).await,
-                "without the cookie" => prepared.write(size, to, Some(0xbad)).await,
+                "too short" => prepared.write(size - 1, destination, Some(0xc00c)).await,
+                "without the cookie" => prepared.write(size, destination, Some(0xbad)).await,
                 _ => panic!("{fault}"),
             };
-            let is_access = ["beyond the end", "another's memory"].contains(&fault);
-            assert_eq!(written.is_err(), is_access, "{fault}: {written:?}");
-            if is_access {
+            let is_access_violation = ["beyond the end", "another's memory"].contains(&fault);
+            assert_eq!(
+                written.is_err(),
+                is_access_violation,
+                "{fault}: {written:?}"
+            );
+            if is_access_violation {
                 assert_eq!(written, Err(OperationError::RemoteAccess), "{fault}");
             }
             let response = request_task.await.unwrap();
@@ -869,13 +891,13 @@ async fn write_grant_is_private_and_exactly_bounded() {
         }
         // A wrong cookie ends the session before any data is written, and other users cannot see
         // the session.
-        let prepared = Prepared::prepare(&server, &client, "/photos/k", size).await;
-        let stolen = Call {
+        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
+        let other_user_call = TestRequest {
             user: (BOB.0.into(), BOB.1.into()),
             ..prepared.ready_call("0000c00c")
         };
         assert_eq!(
-            outcome(&stolen.send(server.address).await),
+            outcome(&other_user_call.send(server.address).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         assert_eq!(
@@ -888,7 +910,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
         );
         prepared.assert_cannot_write().await;
         // A correct transfer is stored, and its grant is revoked afterwards.
-        let prepared = Prepared::prepare(&server, &client, "/photos/k", size).await;
+        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), server.address);
         let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
@@ -908,7 +930,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
         );
         prepared.assert_cannot_write().await;
         // The other prepared transfers time out.
-        wait_until_empty(&server).await;
+        wait_for_sessions_to_end(&server).await;
         server.stop().await;
     })
     .await;
@@ -918,9 +940,9 @@ async fn write_grant_is_private_and_exactly_bounded() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn prepared_transfer_uses_bucket_encryption() {
     with_deadline(async {
-        let model = Model::with_keys(EncryptionRules {
+        let model = Model::with_keys(EncryptionSettings {
             by_default: true,
-            ..EncryptionRules::default()
+            ..EncryptionSettings::default()
         });
         model.add_user(ALICE.0, ALICE.1, false);
         let config = HttpConfig {
@@ -929,7 +951,7 @@ async fn prepared_transfer_uses_bucket_encryption() {
         };
         let server = with_bucket(ModelServer::with_model(model, config).await).await;
         let client = client(server.address, ALICE, 4 << 20);
-        let prepared = Prepared::prepare(&server, &client, "/photos/k", 8192).await;
+        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", 8192).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), server.address);
         let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
@@ -938,9 +960,12 @@ async fn prepared_transfer_uses_bucket_encryption() {
             .await
             .unwrap();
         assert_eq!(request_task.await.unwrap().status, StatusCode::OK);
-        let fetched = ok(Call::new("GET", "/photos/k", ALICE), &server).await;
-        assert_eq!(fetched.headers["x-amz-server-side-encryption"], "AES256");
-        assert_eq!(fetched.body.unwrap(), vec![7; 8192]);
+        let get_response = send_ok(TestRequest::new("GET", "/photos/k", ALICE), &server).await;
+        assert_eq!(
+            get_response.headers["x-amz-server-side-encryption"],
+            "AES256"
+        );
+        assert_eq!(get_response.body.unwrap(), vec![7; 8192]);
         server.stop().await;
     })
     .await;
@@ -953,60 +978,60 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
         let mut tokens = tokens();
         (tokens.sessions_max, tokens.memory_bytes) = (4, 2 << 20);
         let server = start(tokens).await;
-        ok(Call::new("PUT", "/bobs", BOB), &server).await;
+        send_ok(TestRequest::new("PUT", "/bobs", BOB), &server).await;
         let (alice, bob) = (
             client(server.address, ALICE, 4 << 20),
             client(server.address, BOB, 4 << 20),
         );
         let connection = alice.connect().await.unwrap();
-        let body = memory(&alice, &pattern(6, 4096)).await;
+        let body = registered_copy(&alice, &pattern(6, 4096)).await;
         let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
         let token = connection.token(exposed.place(), 4096).to_string();
-        let stolen = Call {
+        let other_user_call = TestRequest {
             user: (BOB.0.into(), BOB.1.into()),
             ..put("/bobs/k", &token)
         };
         assert_eq!(
-            outcome(&stolen.send(server.address).await),
+            outcome(&other_user_call.send(server.address).await),
             (400, "InvalidRDMAToken".into(), None)
         );
         drop(exposed);
         // Exceed the size limit of a transfer, and then the session limit.
-        let rejected = alice
+        let error = alice
             .put_agreed(
                 ("photos", "k"),
                 None,
-                &memory(&alice, &vec![1; (1 << 20) + 1]).await,
+                &registered_copy(&alice, &vec![1; (1 << 20) + 1]).await,
             )
             .await;
-        assert!(rejected.unwrap_err().to_string().contains("EntityTooLarge"));
-        let more = [
+        assert!(error.unwrap_err().to_string().contains("EntityTooLarge"));
+        let extra_connections = [
             alice.connect().await.unwrap(),
             alice.connect().await.unwrap(),
             alice.connect().await.unwrap(),
         ];
-        let Err(rejected) = bob.connect().await else {
+        let Err(error) = bob.connect().await else {
             panic!("a fifth session was accepted")
         };
         assert!(
-            rejected.to_string().contains("SlowDown") && rejected.is_retryable(),
-            "{rejected}"
+            error.to_string().contains("SlowDown") && error.is_retryable(),
+            "{error}"
         );
-        for connection in more {
+        for connection in extra_connections {
             connection.disconnect().await.unwrap();
         }
         // Objects larger than the whole memory pool are transferred in chunks.
         let bytes = pattern(8, 3 << 20);
-        let body = memory(&alice, &bytes).await;
+        let body = registered_copy(&alice, &bytes).await;
         connection
             .put_object("photos", "large", &body, &[])
             .await
             .unwrap();
         assert!(read_over_http(&server, "/photos/large").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
-        let bobs = bob.connect().await.unwrap();
-        bobs.disconnect().await.unwrap();
-        wait_until_empty(&server).await;
+        let bob_connection = bob.connect().await.unwrap();
+        bob_connection.disconnect().await.unwrap();
+        wait_for_sessions_to_end(&server).await;
         server.stop().await;
     })
     .await;

@@ -40,7 +40,7 @@ impl Allocation {
     }
 
     /// Returns a subrange, which must not outlive the allocation.
-    fn part(&self, range: Range<usize>) -> BorrowedRange {
+    fn subrange(&self, range: Range<usize>) -> BorrowedRange {
         BorrowedRange(self.start + range.start as u64, range.len())
     }
 }
@@ -101,11 +101,11 @@ fn random(bytes: usize) -> Vec<u8> {
 #[ignore = "needs the driver that the test below provides"]
 fn copies_both_ways_and_hashes_on_device() {
     let devices = CudaDevices::default();
-    let longest = (64 << 20) + SUBTREE_BYTES + 5;
-    let region = devices.region(Allocation::new(longest)).unwrap();
-    let bytes = random(longest);
+    let max_len = (64 << 20) + SUBTREE_BYTES + 5;
+    let region = devices.region(Allocation::new(max_len)).unwrap();
+    let bytes = random(max_len);
     region.write(0, &bytes).unwrap();
-    let mut read_back = vec![0; longest];
+    let mut read_back = vec![0; max_len];
     region.read(0, &mut read_back).unwrap();
     assert!(read_back == bytes);
     for length in [
@@ -115,13 +115,13 @@ fn copies_both_ways_and_hashes_on_device() {
         SUBTREE_BYTES,
         SUBTREE_BYTES + 1,
         3 * SUBTREE_BYTES + 17,
-        longest,
+        max_len,
     ] {
-        let begin = (longest - length).min(48);
-        let digest = region.blake3(begin..begin + length).unwrap();
+        let start_offset = (max_len - length).min(48);
+        let digest = region.blake3(start_offset..start_offset + length).unwrap();
         assert_eq!(
             digest,
-            *blake3::hash(&bytes[begin..begin + length]).as_bytes(),
+            *blake3::hash(&bytes[start_offset..start_offset + length]).as_bytes(),
             "{length} bytes"
         );
     }
@@ -146,17 +146,17 @@ fn non_device_memory_is_rejected() {
     assert_eq!(rejected(BorrowedRange(0, 0)), PointerError::Unknown(0));
     let at = pinned.as_ptr().expose_provenance() as u64;
     assert_eq!(rejected(BorrowedRange(at, 100)), PointerError::Host(at));
-    let too_long = |address, bytes, space| PointerError::TooLong {
+    let too_long = |address, bytes, available| PointerError::TooLong {
         address,
         bytes,
-        room: space,
+        room: available,
     };
     assert_eq!(
-        rejected(allocation.part(0..10_001)),
+        rejected(allocation.subrange(0..10_001)),
         too_long(start, 10_001, 10_000)
     );
     assert_eq!(
-        rejected(allocation.part(9_000..10_001)),
+        rejected(allocation.subrange(9_000..10_001)),
         too_long(start + 9_000, 1_001, 1_000)
     );
     assert_eq!(
@@ -164,10 +164,13 @@ fn non_device_memory_is_rejected() {
         PointerError::Unknown(start)
     );
 
-    let region = devices.region(allocation.part(100..200)).unwrap();
-    let inside = too_long(start + 100, 101, 100);
-    assert_eq!(region.read(1, &mut [0; 100]), Err(inside.clone()));
-    assert_eq!(region.blake3(0..101), Err(inside));
+    let region = devices.region(allocation.subrange(100..200)).unwrap();
+    let out_of_range_error = too_long(start + 100, 101, 100);
+    assert_eq!(
+        region.read(1, &mut [0; 100]),
+        Err(out_of_range_error.clone())
+    );
+    assert_eq!(region.blake3(0..101), Err(out_of_range_error));
     assert_eq!(
         region.write(0, b"x"),
         Err(PointerError::ReadOnly(start + 100))
@@ -198,19 +201,21 @@ fn dma_buf_exposes_the_same_bytes() {
     let shared = part.share().unwrap();
     // The mock driver reports the start of the range as the file position.
     let mut file = File::from(shared.file);
-    let begin = file.stream_position().unwrap() + shared.offset;
-    let mut seen = vec![0; 9_000];
-    file.read_exact_at(&mut seen, begin).unwrap();
-    assert!(seen == bytes[8_208..17_208]);
-    file.write_all_at(b"by another device", begin + 3).unwrap();
+    let start_offset = file.stream_position().unwrap() + shared.offset;
+    let mut read_back = vec![0; 9_000];
+    file.read_exact_at(&mut read_back, start_offset).unwrap();
+    assert!(read_back == bytes[8_208..17_208]);
+    file.write_all_at(b"by another device", start_offset + 3)
+        .unwrap();
     part.order_writes().unwrap();
-    part.read(3, &mut seen[..17]).unwrap();
-    assert_eq!(&seen[..17], b"by another device");
-    let odd = devices
+    part.read(3, &mut read_back[..17]).unwrap();
+    assert_eq!(&read_back[..17], b"by another device");
+    let unaligned = devices
         .region(BorrowedRange(whole.address() + 1, 9_000))
         .unwrap();
     assert!(
-        odd.share()
+        unaligned
+            .share()
             .unwrap_err()
             .to_string()
             .contains("aligned to 16")
@@ -233,15 +238,17 @@ fn unshareable_memory_can_still_be_copied() {
 fn contiguous_mappings_form_one_region() {
     let devices = CudaDevices::default();
     let allocation = Allocation::new(10_000);
-    drop(devices.region(allocation.part(100..10_000)).unwrap());
-    let space = 9_900;
-    let rejected = devices.region(allocation.part(100..10_001)).unwrap_err();
+    drop(devices.region(allocation.subrange(100..10_000)).unwrap());
+    let available = 9_900;
+    let rejected = devices
+        .region(allocation.subrange(100..10_001))
+        .unwrap_err();
     assert_eq!(
         rejected,
         PointerError::TooLong {
             address: allocation.start + 100,
             bytes: 9_901,
-            room: space
+            room: available
         }
     );
 }
@@ -289,13 +296,13 @@ fn runs_against_mock_driver() {
             .args(["--ignored", test])
             .env("LD_LIBRARY_PATH", dir.path())
             .env(variable, value);
-        let done = command.output().unwrap();
-        let output = String::from_utf8_lossy(&done.stdout);
-        let is_good = done.status.success() && output.contains("1 passed; 0 failed");
+        let process_output = command.output().unwrap();
+        let output = String::from_utf8_lossy(&process_output.stdout);
+        let passed = process_output.status.success() && output.contains("1 passed; 0 failed");
         assert!(
-            is_good,
+            passed,
             "{test}: {output}{}",
-            String::from_utf8_lossy(&done.stderr)
+            String::from_utf8_lossy(&process_output.stderr)
         );
     }
 }

@@ -33,14 +33,14 @@ impl Backups {
 
     /// Returns the highest number of a complete backup. The newest may have a lower one, since full
     /// backups take long.
-    pub fn highest(&self) -> u64 {
+    pub fn highest_number(&self) -> u64 {
         self.kept.iter().map(|kept| kept.number).max().unwrap_or(0)
     }
 
     /// Whether a backup's stripes may be deleted: it is not retained, and a later one is complete.
     /// Backups that are in progress, or newer than this cluster knows of, are therefore kept.
     pub fn is_obsolete(&self, backup: u64) -> bool {
-        backup < self.highest() && self.kept.iter().all(|kept| kept.number != backup)
+        backup < self.highest_number() && self.kept.iter().all(|kept| kept.number != backup)
     }
 }
 

@@ -106,7 +106,7 @@ mod tests {
         .decode_extensible()
     }
 
-    fn bytes_at<'a, T>(level: Level, value: &'a T) -> Vec<u8>
+    fn encode_at_level<'a, T>(level: Level, value: &'a T) -> Vec<u8>
     where
         AtLevel<'a, T>: Serialize,
     {
@@ -116,14 +116,14 @@ mod tests {
     #[test]
     fn level_one_encoding_is_compatible_both_ways() {
         let (node, epoch) = (NodeId(7), Epoch(300));
-        let short = Heartbeat {
+        let level_1_value = Heartbeat {
             node,
             epoch,
             poisoned: vec![TargetId(3)],
             repair: REPAIR,
             ..Heartbeat::default()
         };
-        assert_eq!(decode_extended(HEARTBEAT), Some(short.clone()));
+        assert_eq!(decode_extended(HEARTBEAT), Some(level_1_value.clone()));
         let collect = GcProgress {
             rounds: 8,
             ..GcProgress::default()
@@ -135,11 +135,11 @@ mod tests {
         let heartbeat = Heartbeat {
             collect,
             scrub,
-            ..short
+            ..level_1_value
         };
-        assert_eq!(bytes_at(Level::FIRST, &heartbeat), HEARTBEAT);
+        assert_eq!(encode_at_level(Level::FIRST, &heartbeat), HEARTBEAT);
         assert_eq!(
-            bytes_at(Level::NEWEST, &heartbeat),
+            encode_at_level(Level::NEWEST, &heartbeat),
             postcard::to_stdvec(&heartbeat).unwrap()
         );
 
@@ -148,11 +148,11 @@ mod tests {
             Some(HeartbeatResponse { epoch, scrub: 0 })
         );
         assert_eq!(
-            bytes_at(Level::FIRST, &HeartbeatResponse { epoch, scrub: 6 }),
+            encode_at_level(Level::FIRST, &HeartbeatResponse { epoch, scrub: 6 }),
             HEARTBEAT_RESPONSE
         );
 
-        let short = ClusterStatus {
+        let level_1_value = ClusterStatus {
             cluster: ClusterId([9; 16]),
             map: Arc::new(ClusterMap {
                 epoch,
@@ -167,16 +167,16 @@ mod tests {
         };
         assert_eq!(
             decode_extended(STATUS),
-            Some(ClusterResponse::Status(short.clone()))
+            Some(ClusterResponse::Status(level_1_value.clone()))
         );
         let status = ClusterStatus {
             collect: BTreeMap::from([(node, collect)]),
             scrub: BTreeMap::from([(node, scrub)]),
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 5)]),
-            ..short
+            ..level_1_value
         };
         assert_eq!(
-            bytes_at(Level::FIRST, &ClusterResponse::Status(status)),
+            encode_at_level(Level::FIRST, &ClusterResponse::Status(status)),
             STATUS
         );
     }

@@ -13,7 +13,7 @@ const WINDOW_BYTES: usize = 32;
 /// The difference between two byte strings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
-    parts: Vec<DeltaOp>,
+    ops: Vec<DeltaOp>,
     /// Digest of the new bytes.
     digest: [u8; DIGEST_BYTES],
 }
@@ -32,7 +32,7 @@ enum DeltaOp {
 impl fmt::Debug for Delta {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delta")
-            .field("parts", &self.parts.len())
+            .field("parts", &self.ops.len())
             .finish_non_exhaustive()
     }
 }
@@ -47,11 +47,11 @@ impl Delta {
         let (mut parts, mut literal) = (Vec::new(), Vec::new());
         // `expected` is the offset in `old` at which the next bytes should be, if they have not
         // moved.
-        let (mut rest, mut expected) = (new, 0);
+        let (mut rest, mut expected_offset) = (new, 0);
         while let Some((first, tail)) = rest.split_first() {
             let offset: Option<usize> =
-                if common_prefix_len(old, expected, rest) >= WINDOW_BYTES.min(rest.len()) {
-                    Some(expected)
+                if common_prefix_len(old, expected_offset, rest) >= WINDOW_BYTES.min(rest.len()) {
+                    Some(expected_offset)
                 } else {
                     rest.get(..WINDOW_BYTES)
                         .and_then(|window| offsets.get(window).copied())
@@ -66,11 +66,12 @@ impl Delta {
                         first: offset as u32,
                         bytes: bytes as u32,
                     });
-                    (rest, expected) = (rest.get(bytes..).unwrap_or_default(), offset + bytes);
+                    (rest, expected_offset) =
+                        (rest.get(bytes..).unwrap_or_default(), offset + bytes);
                 }
                 None => {
                     literal.push(*first);
-                    (rest, expected) = (tail, expected + 1);
+                    (rest, expected_offset) = (tail, expected_offset + 1);
                 }
             }
         }
@@ -78,7 +79,7 @@ impl Delta {
             parts.push(DeltaOp::Insert(literal));
         }
         Self {
-            parts,
+            ops: parts,
             digest: digest(new),
         }
     }
@@ -86,7 +87,7 @@ impl Delta {
     /// Returns the new bytes, or `None` if `old` is not the delta's base.
     pub fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
         let mut new: Vec<u8> = Vec::with_capacity(old.len());
-        for part in &self.parts {
+        for part in &self.ops {
             let bytes: &[u8] = match part {
                 DeltaOp::Copy { first, bytes } => {
                     let first: usize = *first as usize;
@@ -115,7 +116,7 @@ fn common_prefix_len(old: &[u8], offset: usize, new: &[u8]) -> usize {
 
 fn digest(bytes: &[u8]) -> [u8; DIGEST_BYTES] {
     let hash: [u8; blake3::OUT_LEN] = *blake3::hash(bytes).as_bytes();
-    std::array::from_fn(|at| hash[at])
+    std::array::from_fn(|index| hash[index])
 }
 
 #[cfg(test)]
@@ -150,11 +151,11 @@ mod tests {
             first: 0,
             bytes: 80_000,
         };
-        let endless = Delta {
-            parts: vec![part; 1000],
+        let oversized = Delta {
+            ops: vec![part; 1000],
             digest: delta.digest,
         };
-        assert_eq!(endless.apply(&old), None);
+        assert_eq!(oversized.apply(&old), None);
     }
 
     proptest! {

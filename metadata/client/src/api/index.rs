@@ -103,7 +103,7 @@ pub enum IndexCommand {
     /// Removes the overrides of shards that repair has stored at their home. Sent by a node without
     /// a lease, and its reply is not recorded. A shard is skipped if its override has changed or
     /// its slot has moved since.
-    BringHome {
+    ClearOverrides {
         /// Epoch of the map that defines the homes; no later than the epoch that this group is
         /// fenced to.
         epoch: Epoch,
@@ -111,9 +111,9 @@ pub enum IndexCommand {
     },
     /// Adds the next stripe rows to the secondary index for [`StripeSelector`] (internal: repeated
     /// by the group's leader until the index is complete).
-    ListStripes { limit: u32 },
+    IndexStripes { limit: u32 },
     /// Updates the overrides of shards that repair has moved to other targets, because one node
-    /// held too many shards of their stripe. As with `BringHome`, a shard whose override has
+    /// held too many shards of their stripe. As with `ClearOverrides`, a shard whose override has
     /// changed is skipped.
     SpreadShards {
         /// The shards, and their new targets.
@@ -168,7 +168,7 @@ pub enum IndexCommand {
     },
     /// Removes events that were delivered or dropped. Sent by a gateway without a lease; it is
     /// idempotent, so its reply is not recorded.
-    ForgetEvents {
+    RemoveEvents {
         target: String,
         /// Events below this number are removed.
         below: u64,

@@ -23,11 +23,11 @@ impl Memo {
     ) -> Arc<T> {
         let id = TypeId::of::<T>();
         let find = |cached: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
-            let found = cached.iter().find(|(known, _)| *known == id);
-            found.and_then(|(_, value)| Arc::clone(value).downcast::<T>().ok())
+            let hit = cached.iter().find(|(known, _)| *known == id);
+            hit.and_then(|(_, value)| Arc::clone(value).downcast::<T>().ok())
         };
-        if let Some(found) = find(&self.0.read()) {
-            return found;
+        if let Some(hit) = find(&self.0.read()) {
+            return hit;
         }
         let value = init();
         let mut cached = self.0.write();

@@ -81,21 +81,22 @@ impl<'a> Chains<'a> {
         let mut links: Vec<Option<ChainLink>> = Vec::with_capacity(backups.len());
         for backup in &backups {
             let bytes = backup.catalogue.bytes();
-            let mut link = backup.is_full().then_some((bytes, None));
-            for (at, (earlier, before)) in links
+            let mut chain_numbers = backup.is_full().then_some((bytes, None));
+            for (index, (base_link, base)) in links
                 .iter()
                 .zip(&backups)
                 .enumerate()
                 .filter(|_| !backup.is_full())
             {
-                if let Some((earlier, _)) = earlier
-                    && link.is_none_or(|(shortest, _)| earlier.saturating_add(bytes) < shortest)
-                    && can_apply_on(backup, before)
+                if let Some((base_link, _)) = base_link
+                    && chain_numbers
+                        .is_none_or(|(shortest, _)| base_link.saturating_add(bytes) < shortest)
+                    && can_apply_on(backup, base)
                 {
-                    link = Some((earlier.saturating_add(bytes), Some(at)));
+                    chain_numbers = Some((base_link.saturating_add(bytes), Some(index)));
                 }
             }
-            links.push(link);
+            links.push(chain_numbers);
         }
         Self { backups, links }
     }
@@ -103,16 +104,16 @@ impl<'a> Chains<'a> {
     /// Returns the shortest chain to a backup, or else the number of a required backup that is
     /// missing or incomplete.
     pub fn chain_to(&self, number: u64) -> Result<Chain, u64> {
-        let mut at = self.position(number).ok_or(number)?;
-        let newest = self.backups.get(at).copied().ok_or(number)?;
+        let mut index = self.position(number).ok_or(number)?;
+        let newest = self.backups.get(index).copied().ok_or(number)?;
         let mut earlier = Vec::new();
         loop {
-            let Some((_, before)) = self.links.get(at).copied().flatten() else {
+            let Some((_, previous)) = self.links.get(index).copied().flatten() else {
                 return Err(self.missing_ancestor(newest));
             };
-            let Some(before) = before else { break };
-            at = before;
-            earlier.extend(self.backups.get(at).copied().cloned());
+            let Some(previous) = previous else { break };
+            index = previous;
+            earlier.extend(self.backups.get(index).copied().cloned());
         }
         earlier.reverse();
         Ok(Chain {
@@ -124,16 +125,16 @@ impl<'a> Chains<'a> {
     /// Returns the first missing ancestor of `backup`.
     fn missing_ancestor(&self, backup: &Backup) -> u64 {
         let mut last = backup;
-        while let Some(before) = self
+        while let Some(parent) = self
             .position(last.parent)
-            .and_then(|at| self.backups.get(at))
+            .and_then(|index| self.backups.get(index))
         {
             // Parent numbers must decrease; stopping otherwise guarantees termination on damaged
             // input.
-            if before.is_full() || before.parent >= last.parent {
+            if parent.is_full() || parent.parent >= last.parent {
                 break;
             }
-            last = before;
+            last = parent;
         }
         last.parent
     }
@@ -149,12 +150,12 @@ impl<'a> Chains<'a> {
 fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
     let is_compatible = |part: &super::GroupSnapshot| match incremental.since(part.group) {
         Some(since) => {
-            let earlier = base
+            let base_part = base
                 .catalogue
                 .parts
                 .iter()
-                .find(|earlier| earlier.group == part.group);
-            earlier.is_some_and(|earlier| (since..=part.applied).contains(&earlier.applied))
+                .find(|base_part| base_part.group == part.group);
+            base_part.is_some_and(|base_part| (since..=part.applied).contains(&base_part.applied))
         }
         // The backup contains the whole group.
         None => true,
@@ -198,7 +199,7 @@ mod tests {
         }
     }
 
-    fn link(backups: &[Backup], to: u64) -> Result<Vec<u64>, u64> {
+    fn chain_numbers(backups: &[Backup], to: u64) -> Result<Vec<u64>, u64> {
         let chain = Chains::new(backups).chain_to(to)?;
         Ok(chain
             .backups()
@@ -215,41 +216,44 @@ mod tests {
         let four = backup(4, [30, 18], Some((2, [20, 15])));
         let five = backup(5, [40, 30], Some((4, [30, 18])));
         let all = [&first, &two, &full, &four, &five].map(Clone::clone);
-        assert_eq!(link(&all, 2), Ok(vec![1, 2]));
-        assert_eq!(link(&all, 5), Ok(vec![3, 4, 5]));
-        assert_eq!(link(&all[..2], 1), Ok(vec![1]));
+        assert_eq!(chain_numbers(&all, 2), Ok(vec![1, 2]));
+        assert_eq!(chain_numbers(&all, 5), Ok(vec![3, 4, 5]));
+        assert_eq!(chain_numbers(&all[..2], 1), Ok(vec![1]));
         // A missing backup is bypassed if possible, and reported otherwise.
         assert_eq!(
-            link(&[first.clone(), two.clone(), four.clone(), five.clone()], 5),
+            chain_numbers(&[first.clone(), two.clone(), four.clone(), five.clone()], 5),
             Ok(vec![1, 2, 4, 5])
         );
         assert_eq!(
-            link(&[full.clone(), four.clone(), five.clone()], 5),
+            chain_numbers(&[full.clone(), four.clone(), five.clone()], 5),
             Ok(vec![3, 4, 5])
         );
-        assert_eq!(link(&[first.clone(), two.clone(), five.clone()], 5), Err(4));
         assert_eq!(
-            link(&[first.clone(), four.clone(), five.clone()], 5),
+            chain_numbers(&[first.clone(), two.clone(), five.clone()], 5),
+            Err(4)
+        );
+        assert_eq!(
+            chain_numbers(&[first.clone(), four.clone(), five.clone()], 5),
             Err(2)
         );
-        assert_eq!(link(&[two.clone(), four, five.clone()], 5), Err(1));
-        assert_eq!(link(&[first, two], 5), Err(5));
+        assert_eq!(chain_numbers(&[two.clone(), four, five.clone()], 5), Err(1));
+        assert_eq!(chain_numbers(&[first, two], 5), Err(5));
         // A backup from another series cannot serve as a base.
         let other = Backup { series: 6, ..full };
-        assert_eq!(link(&[other, five], 5), Err(4));
+        assert_eq!(chain_numbers(&[other, five], 5), Err(4));
     }
 
     #[test]
     fn incremental_applies_on_full_backup_regardless_of_group_0_index() {
         let incremental = backup(2, [20, 15], Some((1, [10, 10])));
-        for zero in [6, 7, 8] {
+        for group_0_index in [6, 7, 8] {
             let mut full = backup(3, [20, 15], None);
-            full.catalogue.parts[0].applied = zero;
+            full.catalogue.parts[0].applied = group_0_index;
             // The original base is missing.
             assert_eq!(
-                link(&[incremental.clone(), full], 2),
+                chain_numbers(&[incremental.clone(), full], 2),
                 Ok(vec![3, 2]),
-                "group 0 was at {zero}"
+                "group 0 was at {group_0_index}"
             );
         }
     }

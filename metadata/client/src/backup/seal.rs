@@ -192,12 +192,12 @@ mod tests {
                 .seal(stripe(1), &[0; 64])
                 .unwrap()
         };
-        let (one, other) = (sealed(), sealed());
+        let (first, second) = (sealed(), sealed());
         assert!(
-            one[HEADER_BYTES..]
+            first[HEADER_BYTES..]
                 .chunks(8)
-                .zip(other[HEADER_BYTES..].chunks(8))
-                .all(|(one, other)| one != other)
+                .zip(second[HEADER_BYTES..].chunks(8))
+                .all(|(first, second)| first != second)
         );
     }
 

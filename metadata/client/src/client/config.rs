@@ -21,11 +21,11 @@ pub enum ConfigScope {
 impl Metadata {
     /// Reads the current buckets, users and slots linearizably. Only changes are transferred.
     pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
-        let known: Arc<Config> = self.config();
+        let cached: Arc<Config> = self.config();
         if self.level() < CONFIG_ENTRIES {
-            match self.fetch_full_config(&known).await? {
+            match self.fetch_full_config(&cached).await? {
                 ClusterResponse::Config(config) => {
-                    let lineage = Arc::clone(&known.lineage);
+                    let lineage = Arc::clone(&cached.lineage);
                     return Ok(self.publish(Config {
                         lineage,
                         ..Arc::unwrap_or_clone(config)
@@ -38,22 +38,22 @@ impl Metadata {
         }
         if self.shared.scope == ConfigScope::Slots {
             let batch = self
-                .config_batch(ClusterQuery::ConfigSlots)
+                .fetch_config_batch(ClusterQuery::ConfigSlots)
                 .await?
                 .ok_or_else(invalid_response)?;
-            return Ok(self.publish(Config::default().updated(batch)));
+            return Ok(self.publish(Config::default().apply_batch(batch)));
         }
-        if let Some(config) = self.catch_up(Config::clone(&known)).await? {
+        if let Some(config) = self.catch_up(Config::clone(&cached)).await? {
             return Ok(self.publish(config));
         }
         // Only one caller loads all pages. Callers that waited for it need only the changes since
         // then.
-        let _loading = self.shared.loading.lock().await;
-        let known: Arc<Config> = self.config();
-        let config = match self.catch_up(Config::clone(&known)).await? {
+        let _loading = self.shared.config_load_lock.lock().await;
+        let cached: Arc<Config> = self.config();
+        let config = match self.catch_up(Config::clone(&cached)).await? {
             Some(config) => config,
             None => Config {
-                lineage: Arc::clone(&known.lineage),
+                lineage: Arc::clone(&cached.lineage),
                 ..self.load_pages().await?
             },
         };
@@ -79,11 +79,11 @@ impl Metadata {
             let query = ClusterQuery::ConfigUpdates {
                 known: config.version,
             };
-            let Some(batch) = self.config_batch(query).await? else {
+            let Some(batch) = self.fetch_config_batch(query).await? else {
                 return Ok(None);
             };
             let is_last = batch.is_last;
-            config = config.updated(batch);
+            config = config.apply_batch(batch);
             if is_last {
                 return Ok(Some(config));
             }
@@ -97,12 +97,12 @@ impl Metadata {
         let (mut config, mut after, mut first_version) = (Config::default(), None, None);
         loop {
             let page = self
-                .config_batch(ClusterQuery::ConfigPage { after })
+                .fetch_config_batch(ClusterQuery::ConfigPage { after })
                 .await?
                 .ok_or_else(invalid_response)?;
             let (version, is_last) = (*first_version.get_or_insert(page.version), page.is_last);
             after = page.entries.last().map(ConfigEntry::key);
-            config = config.updated(page);
+            config = config.apply_batch(page);
             if is_last && config.version == version {
                 return Ok(config);
             }
@@ -115,7 +115,7 @@ impl Metadata {
         }
     }
 
-    async fn config_batch(
+    async fn fetch_config_batch(
         &self,
         query: ClusterQuery,
     ) -> Result<Option<ConfigBatch>, MetadataError> {
@@ -126,17 +126,17 @@ impl Metadata {
     }
 
     /// Below [`CONFIG_ENTRIES`], the config is one message, and changes are deltas of its encoding.
-    async fn fetch_full_config(&self, known: &Config) -> Result<ClusterResponse, MetadataError> {
-        let version: ConfigVersion = known.version;
+    async fn fetch_full_config(&self, cached: &Config) -> Result<ClusterResponse, MetadataError> {
+        let version: ConfigVersion = cached.version;
         let mut query = ClusterQuery::ConfigChangesSince { known: version };
         if CLUSTER_QUERIES.level_of(&query) > self.level() || version == ConfigVersion::default() {
             query = ClusterQuery::ConfigSince { known: version };
         }
         let response: ClusterResponse = self.cluster_query(query).await?;
-        let ClusterResponse::ConfigChanges(steps) = &response else {
+        let ClusterResponse::ConfigChanges(deltas) = &response else {
             return Ok(response);
         };
-        if let Some(config) = apply_deltas(known, steps) {
+        if let Some(config) = apply_deltas(cached, deltas) {
             return Ok(ClusterResponse::Config(Arc::new(config)));
         }
         tracing::warn!(
@@ -149,9 +149,9 @@ impl Metadata {
 }
 
 /// Returns `None` if the deltas do not apply to this config.
-fn apply_deltas(config: &Config, steps: &[Arc<Delta>]) -> Option<Config> {
+fn apply_deltas(config: &Config, deltas: &[Arc<Delta>]) -> Option<Config> {
     let mut bytes: Vec<u8> = postcard::to_stdvec(config).ok()?;
-    for step in steps {
+    for step in deltas {
         bytes = step.apply(&bytes)?;
     }
     postcard::from_bytes(&bytes).ok()

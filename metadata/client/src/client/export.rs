@@ -35,7 +35,7 @@ pub struct Export {
     /// If set, the export holds only the changes after this log index.
     pub since: Option<u64>,
     fence: u64,
-    export: u64,
+    export_id: u64,
     connection: Arc<Connection>,
 }
 
@@ -90,7 +90,7 @@ impl Metadata {
                     if exports.iter().all(|export| {
                         exports
                             .first()
-                            .is_some_and(|zero| zero.fence == export.fence)
+                            .is_some_and(|cluster_export| cluster_export.fence == export.fence)
                     }) =>
                 {
                     // A group that was split before the snapshot has passed half its keys to one
@@ -124,7 +124,7 @@ impl Metadata {
         join_all(
             self.shared
                 .router
-                .all()
+                .links()
                 .iter()
                 .map(|link| link.dedicated_connection()),
         )
@@ -136,17 +136,17 @@ impl Metadata {
         since: Option<&LogPositions>,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
         let connections = self.dedicated_connections().await;
-        let mut frozen = Vec::new();
+        let mut freezes = Vec::new();
         for group in self.index_groups() {
             let since = since.map(|since| since.get(&group).copied());
             // The group did not exist at the time of the base backup.
             if since == Some(None) {
                 return Ok(None);
             }
-            frozen.push(self.freeze_index(&connections, group, since.flatten()));
+            freezes.push(self.freeze_index(&connections, group, since.flatten()));
         }
         let mut exports = Vec::new();
-        for export in join_all(frozen).await {
+        for export in join_all(freezes).await {
             match export? {
                 Some(export) => exports.push(export),
                 None => return Ok(None),
@@ -207,7 +207,7 @@ impl Metadata {
                             applied,
                             since,
                             fence,
-                            export,
+                            export_id: export,
                             connection,
                         }));
                     }
@@ -241,7 +241,7 @@ async fn freeze(connections: &Connections, group: MetaGroupId) -> Result<Export,
                     applied,
                     since: None,
                     fence,
-                    export,
+                    export_id: export,
                     connection,
                 });
             }
@@ -295,7 +295,7 @@ impl Export {
         let response = send_request(
             &self.connection,
             self.group,
-            ExportRequest::Next(self.export),
+            ExportRequest::Next(self.export_id),
         )
         .await
         .map_err(interrupted)?;
@@ -316,7 +316,7 @@ impl Drop for Export {
         let _ = self.connection.request(
             Kind::Export,
             self.group.0,
-            encode_request(ExportRequest::End(self.export)),
+            encode_request(ExportRequest::End(self.export_id)),
         );
     }
 }

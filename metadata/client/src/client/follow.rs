@@ -33,7 +33,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Runs until the last handle is dropped.
 pub(super) async fn run(shared: Weak<Shared>) {
     // Start at a random replica, to spread the load.
-    let mut next: usize = rand::random_range(0..1024);
+    let mut next_replica: usize = rand::random_range(0..1024);
     let mut backoff = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
     // Jitter keeps processes that started together from reading together.
     let refresh_interval: Duration =
@@ -52,12 +52,12 @@ pub(super) async fn run(shared: Weak<Shared>) {
             metadata.shared.map.load().epoch,
             metadata.shared.config.load().version,
         );
-        let links = metadata.shared.router.all();
-        let link = links.get(next % links.len().max(1)).cloned();
-        next = next.wrapping_add(1);
+        let links = metadata.shared.router.links();
+        let link = links.get(next_replica % links.len().max(1)).cloned();
+        next_replica = next_replica.wrapping_add(1);
         // Hold no strong reference while the poll waits.
         drop((metadata, links));
-        let polled = match &link {
+        let poll_result = match &link {
             Some(link) => poll(link, known).await,
             None => None,
         };
@@ -67,10 +67,10 @@ pub(super) async fn run(shared: Weak<Shared>) {
         let metadata = Metadata { shared: strong };
         // Do this before reading the new state, so that a process with that state also knows the
         // replicas of that time.
-        if let Some(link) = link.as_ref().filter(|_| polled.is_some()) {
+        if let Some(link) = link.as_ref().filter(|_| poll_result.is_some()) {
             metadata.discover_from(link).await;
         }
-        let refreshed = match polled {
+        let refreshed = match poll_result {
             Some((epoch, config)) => refresh(&metadata, known, epoch, config).await,
             None => false,
         };
@@ -97,15 +97,15 @@ impl Metadata {
     /// Reads the newest map linearizably, if it is newer than the cached one.
     pub(super) async fn newer_map(&self) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
         let known: Arc<ClusterMap> = self.map();
-        let since = ClusterQuery::MapSince { known: known.epoch };
-        let is_supported: bool = CLUSTER_QUERIES.level_of(&since) <= self.level();
+        let query = ClusterQuery::MapSince { known: known.epoch };
+        let is_supported: bool = CLUSTER_QUERIES.level_of(&query) <= self.level();
         if !is_supported || known.epoch == Epoch::default() {
             return self.fetch_full_map(known.epoch).await;
         }
-        match self.cluster_query(since).await? {
+        match self.cluster_query(query).await? {
             ClusterResponse::Map(map) => Ok(map),
-            ClusterResponse::MapChanges(steps) => {
-                match MapDelta::apply_all(steps.iter().map(AsRef::as_ref), &known) {
+            ClusterResponse::MapChanges(deltas) => {
+                match MapDelta::apply_all(deltas.iter().map(AsRef::as_ref), &known) {
                     Ok(map) => Ok(Some(Arc::new(map))),
                     Err(error) => {
                         tracing::warn!(

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the key that a query is about, if any.
-fn key_of(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
+fn query_key(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
     match query {
         IndexQuery::Object { bucket, key, .. }
         | IndexQuery::Segments { bucket, key, .. }
@@ -58,7 +58,7 @@ fn depends_on_key_ownership(query: &IndexQuery) -> bool {
 }
 
 /// Returns the key that a command is about, if any.
-fn key_of_command(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
+fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
     match command {
         IndexCommand::PutObject { bucket, key, .. }
         | IndexCommand::DeleteObject { bucket, key, .. }
@@ -76,7 +76,7 @@ fn key_of_command(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
     }
 }
 
-fn group_in(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Option<MetaGroupId> {
+fn group_for_key(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Option<MetaGroupId> {
     config
         .slots
         .get(usize::from(key_slot(bucket, key.as_str())))
@@ -86,7 +86,7 @@ fn group_in(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Option<Me
 impl Metadata {
     /// Returns the index group of a key, according to the cached config.
     pub fn group_of(&self, bucket: BucketId, key: &ObjectKey) -> MetaGroupId {
-        group_in(&self.config(), (bucket, key)).unwrap_or(MetaGroupId(1))
+        group_for_key(&self.config(), (bucket, key)).unwrap_or(MetaGroupId(1))
     }
 
     /// All index groups.
@@ -99,8 +99,8 @@ impl Metadata {
 
     /// Returns the groups that may hold rows of stripes whose ids name this group, starting with
     /// the group itself.
-    pub fn groups_of_stripes(&self, named: MetaGroupId) -> Vec<MetaGroupId> {
-        self.config().grouping.with_descendants(named)
+    pub fn groups_of_stripes(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
+        self.config().grouping.with_descendants(group)
     }
 
     /// Commits a command to an index group. It is retransmitted under the same id to the current
@@ -116,14 +116,14 @@ impl Metadata {
         let router = &self.shared.router;
         if matches!(
             envelope.command,
-            IndexCommand::BringHome { .. } | IndexCommand::SpreadShards { .. }
+            IndexCommand::ClearOverrides { .. } | IndexCommand::SpreadShards { .. }
         ) {
-            let mut first = None;
+            let mut first_reply = None;
             for member in self.groups_of_stripes(group) {
                 let reply: IndexReply = router.command(Kind::Commit, member, &envelope).await?;
-                first.get_or_insert(reply);
+                first_reply.get_or_insert(reply);
             }
-            return first.ok_or_else(invalid_response);
+            return first_reply.ok_or_else(invalid_response);
         }
         let (mut current_group, deadline) = (group, Instant::now() + router.deadline());
         loop {
@@ -135,7 +135,7 @@ impl Metadata {
             }
             // The command was not applied in that group, and never will be.
             let config = self.refresh_config().await?;
-            match key_of_command(&envelope.command).and_then(|key| group_in(&config, key)) {
+            match command_key(&envelope.command).and_then(|key| group_for_key(&config, key)) {
                 Some(group) if group != current_group => current_group = group,
                 _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
                 _ => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -145,8 +145,8 @@ impl Metadata {
 
     /// Returns the current group of the query's key, or else `group`.
     pub(super) fn group_for(&self, query: &IndexQuery, group: MetaGroupId) -> MetaGroupId {
-        key_of(query)
-            .and_then(|key| group_in(&self.config(), key))
+        query_key(query)
+            .and_then(|key| group_for_key(&self.config(), key))
             .unwrap_or(group)
     }
 
@@ -182,24 +182,26 @@ impl Metadata {
         query: &IndexQuery,
     ) -> Result<(MetaGroupId, IndexResponseAt), MetadataError> {
         let (key, deadline) = (
-            key_of(query),
+            query_key(query),
             Instant::now() + self.shared.router.deadline(),
         );
         loop {
             let config = self.config();
-            let current_group = key.and_then(|key| group_in(&config, key)).unwrap_or(group);
+            let current_group = key
+                .and_then(|key| group_for_key(&config, key))
+                .unwrap_or(group);
             let response: IndexResponseAt = self
                 .shared
                 .router
                 .read(Kind::Query, current_group, query)
                 .await?;
-            let known = config.grouping.since;
-            if response.grouping_version == known
+            let known_version = config.grouping.since;
+            if response.grouping_version == known_version
                 || !(key.is_some() || depends_on_key_ownership(query))
             {
                 return Ok((current_group, response));
             }
-            let is_behind = response.grouping_version < known;
+            let is_behind = response.grouping_version < known_version;
             let config = if is_behind {
                 config
             } else {
@@ -207,7 +209,9 @@ impl Metadata {
             };
             match key {
                 // The key belongs to this group under both versions.
-                Some(key) if group_in(&config, key).is_none_or(|group| group == current_group) => {
+                Some(key)
+                    if group_for_key(&config, key).is_none_or(|group| group == current_group) =>
+                {
                     return Ok((current_group, response));
                 }
                 None if !is_behind => return Err(MetadataError::GroupSplit),
@@ -243,37 +247,37 @@ impl Metadata {
         group: MetaGroupId,
         stripes: &[StripeId],
     ) -> Result<IndexResponseAt, MetadataError> {
-        let (family, query) = (
+        let (related_groups, query) = (
             self.groups_of_stripes(group),
             IndexQuery::StripeStates {
                 stripes: stripes.to_vec(),
             },
         );
-        let mut all: Option<(IndexResponseAt, Vec<StripeState>)> = None;
-        for member in &family {
+        let mut merged: Option<(IndexResponseAt, Vec<StripeState>)> = None;
+        for member in &related_groups {
             let (_, mut response) = self.query_index(*member, &query).await?;
             let IndexResponse::StripeStates(reported) =
                 std::mem::replace(&mut response.response, IndexResponse::IsEmpty(true))
             else {
                 return Err(invalid_response());
             };
-            all = Some(match all {
+            merged = Some(match merged {
                 None => (response, reported),
                 Some((first, known)) if known.len() == reported.len() => (
                     first,
                     known
                         .into_iter()
                         .zip(reported)
-                        .map(|(one, other)| merge_states(one, other))
+                        .map(|(left, right)| merge_states(left, right))
                         .collect(),
                 ),
                 Some(_) => return Err(invalid_response()),
             });
         }
-        if self.groups_of_stripes(group) != family {
+        if self.groups_of_stripes(group) != related_groups {
             return Err(MetadataError::GroupSplit);
         }
-        let (first, stripe_states) = all.ok_or_else(invalid_response)?;
+        let (first, stripe_states) = merged.ok_or_else(invalid_response)?;
         Ok(IndexResponseAt {
             response: IndexResponse::StripeStates(stripe_states),
             ..first
@@ -283,8 +287,8 @@ impl Metadata {
 
 /// Merges two related groups' states of a stripe. A shard is needed if either group's row needs it,
 /// or a row may still be committed.
-fn merge_states(one: StripeState, other: StripeState) -> StripeState {
-    match (one, other) {
+fn merge_states(left: StripeState, right: StripeState) -> StripeState {
+    match (left, right) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,
         (StripeState::Unknown, StripeState::Unknown) => StripeState::Unknown,
         (
@@ -296,11 +300,11 @@ fn merge_states(one: StripeState, other: StripeState) -> StripeState {
                 overrides: others, ..
             },
         ) => {
-            let more: Vec<_> = others
+            let additional: Vec<_> = others
                 .into_iter()
                 .filter(|entry| !overrides.contains(entry))
                 .collect();
-            overrides.extend(more);
+            overrides.extend(additional);
             StripeState::Referenced { group, overrides }
         }
         (referenced @ StripeState::Referenced { .. }, StripeState::Garbage)
@@ -331,7 +335,7 @@ mod tests {
             StripeState::Undecided,
             StripeState::Unknown,
         );
-        for (one, other, both) in [
+        for (left, right, expected) in [
             (garbage.clone(), garbage.clone(), garbage.clone()),
             (garbage.clone(), referenced(&[7]), referenced(&[7])),
             (referenced(&[7]), referenced(&[]), referenced(&[7])),
@@ -340,7 +344,7 @@ mod tests {
             (garbage, unknown.clone(), undecided.clone()),
             (unknown.clone(), unknown.clone(), unknown),
         ] {
-            assert_eq!(merge_states(one, other), both);
+            assert_eq!(merge_states(left, right), expected);
         }
     }
 }

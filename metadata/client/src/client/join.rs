@@ -61,17 +61,17 @@ async fn exchange(
     request: &[u8],
 ) -> Result<JoinResponse, JoinError> {
     let unreachable = |reason: String| JoinError::Unreachable(address.clone(), reason);
-    let failed = |error: io::Error| unreachable(error.to_string());
-    let connected = tokio::time::timeout(
+    let io_error = |error: io::Error| unreachable(error.to_string());
+    let connect_future = tokio::time::timeout(
         CONNECT_TIMEOUT.scaled(),
         connect_stream(address, CONNECT_TIMEOUT.scaled()),
     );
-    let mut stream = connected
+    let mut stream = connect_future
         .await
         .map_err(|_| unreachable("timed out connecting".to_owned()))?
-        .map_err(failed)?;
-    prepare_stream(&stream).map_err(failed)?;
-    let local_address = stream.local_addr().map_err(failed)?.ip();
+        .map_err(io_error)?;
+    prepare_stream(&stream).map_err(io_error)?;
+    let local_address = stream.local_addr().map_err(io_error)?.ip();
     let handshake_result =
         handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
     let session = handshake_result.map_err(|error| match error {
@@ -90,7 +90,7 @@ async fn exchange(
     outbox.schedule_flush();
     let response = tokio::select! {
         () = outbox.run() => None,
-        response = frames.next() => response.map_err(failed)?,
+        response = frames.next() => response.map_err(io_error)?,
     };
     let response =
         response.ok_or_else(|| unreachable("connection closed by the replica".to_owned()))?;

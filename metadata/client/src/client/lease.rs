@@ -95,12 +95,12 @@ struct GroupState {
 
 impl GroupState {
     /// Registers a read at this log index.
-    fn hold(&mut self, applied: u64) {
+    fn pin(&mut self, applied: u64) {
         self.highest_seen = self.highest_seen.max(applied);
         *self.reads.entry(applied).or_default() += 1;
     }
 
-    fn release(&mut self, applied: u64) {
+    fn unpin(&mut self, applied: u64) {
         if let Some(count) = self.reads.get_mut(&applied) {
             *count -= 1;
             if *count == 0 {
@@ -198,7 +198,7 @@ impl Lease {
     /// immediately after the response, with no await in between; [`Lease::query`] avoids that gap.
     pub fn read(&self, group: MetaGroupId, applied: u64) -> ReadTicket {
         let mut state = self.shared.state.lock();
-        state.group(group).hold(applied);
+        state.group(group).pin(applied);
         let number = state.reads.allocate();
         ReadTicket {
             number,
@@ -295,10 +295,10 @@ impl Shared {
         if !has_new_decisions && !blocks_release && !include_idle {
             return Ok(());
         }
-        let published = self.publish_all(has_new_decisions).await;
+        let result = self.publish_all(has_new_decisions).await;
         let mut state = self.state.lock();
-        state.has_new_decisions |= has_new_decisions && published.is_err();
-        state.blocks_release = published?;
+        state.has_new_decisions |= has_new_decisions && result.is_err();
+        state.blocks_release = result?;
         Ok(())
     }
 
@@ -307,11 +307,11 @@ impl Shared {
         let mut blocks_release = false;
         for group in self.metadata.index_groups() {
             // The group's applied index lets the floor advance even without reads.
-            let (waiting, applied) = self.pending_releases(group).await?;
-            let can_release = waiting.is_some_and(|waiting| waiting.is_releasable);
+            let (pending, applied) = self.pending_releases(group).await?;
+            let can_release = pending.is_some_and(|pending| pending.is_releasable);
             let is_held = || {
                 let published = self.state.lock().group(group).published;
-                waiting.is_some_and(|waiting| published.reads_below < waiting.since)
+                pending.is_some_and(|pending| published.reads_below < pending.replaced_at_index)
             };
             let reason = match (has_new_decisions, is_held(), can_release) {
                 (.., true) => PublishReason::Release,
@@ -349,11 +349,11 @@ impl Shared {
             }
             response => response?,
         };
-        let waiting = match response.response {
-            IndexResponse::PendingRelease(waiting) => waiting,
+        let pending = match response.response {
+            IndexResponse::PendingRelease(pending) => pending,
             _ => None,
         };
-        Ok((waiting, response.applied))
+        Ok((pending, response.applied))
     }
 
     /// Repeats a watermark while more can be released. It is not advanced, because reads that have
@@ -371,7 +371,7 @@ impl Shared {
                     .pending_releases(group)
                     .await?
                     .0
-                    .is_some_and(|waiting| waiting.is_releasable)
+                    .is_some_and(|pending| pending.is_releasable)
             {
                 break;
             }
@@ -433,13 +433,13 @@ impl Shared {
             },
         };
         let started = Instant::now();
-        let sent = self.metadata.commit(group, envelope).await;
+        let result = self.metadata.commit(group, envelope).await;
         let elapsed = started.elapsed();
         let mut state = self.state.lock();
         // The command is idempotent, so decide it regardless of its outcome; otherwise it would
         // hold the watermark back.
         state.commands.close(sequence);
-        match sent? {
+        match result? {
             Ok(_) => state.group(group).published = watermark,
             Err(IndexRejection::LeaseEnded) => state.ended = true,
             Err(error) => return Err(MetadataError::Rejected(error.to_string())),

@@ -28,13 +28,13 @@ impl Metadata {
                 self.shared
                     .level
                     .fetch_max(status.level.0, Ordering::Relaxed);
-                let ours = Level::process_max();
-                if status.newest < ours {
+                let local_max = Level::process_max();
+                if status.newest < local_max {
                     status.behind.push(format!(
                         "the metadata leader supports only level {}",
                         status.newest
                     ));
-                    status.newest = ours;
+                    status.newest = local_max;
                 }
                 Ok(status)
             }
@@ -78,10 +78,10 @@ impl Metadata {
 
     /// Fails unless the cluster is at this level, or reaches it shortly.
     pub async fn require_level(&self, needed: Level) -> Result<(), MetadataError> {
-        let until = tokio::time::Instant::now() + RAISE_TIMEOUT.scaled();
+        let deadline = tokio::time::Instant::now() + RAISE_TIMEOUT.scaled();
         while needed > self.level() {
             let level = self.refresh_level().await?.level;
-            if needed > level && tokio::time::Instant::now() >= until {
+            if needed > level && tokio::time::Instant::now() >= deadline {
                 return Err(MetadataError::Level { needed, level });
             }
             if needed > level {
@@ -112,10 +112,10 @@ mod tests {
             is_opening: true,
             ..Heartbeat::default()
         };
-        let rejected = metadata.heartbeat(opening).await;
+        let result = metadata.heartbeat(opening).await;
         assert!(
-            matches!(rejected, Err(MetadataError::Level { .. })),
-            "{rejected:?}"
+            matches!(result, Err(MetadataError::Level { .. })),
+            "{result:?}"
         );
     }
 }

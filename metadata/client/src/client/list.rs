@@ -19,14 +19,8 @@ impl Metadata {
         let (version, pages) = self
             .query_pages(&IndexQuery::List(request.clone()), page)
             .await?;
-        let (entries, more) = merge(pages, request.limit as usize);
-        Ok((
-            version,
-            ListPage {
-                entries,
-                has_more: more,
-            },
-        ))
+        let (entries, has_more) = merge(pages, request.limit as usize);
+        Ok((version, ListPage { entries, has_more }))
     }
 
     /// Like `list`, for all versions.
@@ -41,12 +35,12 @@ impl Metadata {
         let (version, pages) = self
             .query_pages(&IndexQuery::Versions(request.clone()), page)
             .await?;
-        let (entries, more) = merge(pages, request.limit as usize);
+        let (entries, has_more) = merge(pages, request.limit as usize);
         Ok((
             version,
             VersionPage {
                 entries,
-                is_truncated: more,
+                is_truncated: has_more,
             },
         ))
     }
@@ -95,14 +89,14 @@ fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // Stop at the earliest end of a truncated page, since that group's later entries are unknown.
     let bound = pages
         .iter()
-        .filter(|(_, more)| *more)
+        .filter(|(_, has_more)| *has_more)
         .map(|(entries, _)| {
             entries
                 .last()
                 .map_or(String::new(), |entry| entry.sort_key().to_owned())
         })
         .min();
-    let mut more = pages.iter().any(|(_, more)| *more);
+    let mut has_more = pages.iter().any(|(_, has_more)| *has_more);
     let mut entries: Vec<E> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
     entries.sort_by(|a, b| a.sort_key().cmp(b.sort_key()));
     entries.dedup_by(|a, b| a.is_prefix() && a == b);
@@ -111,22 +105,22 @@ fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     }
     if entries.len() > limit {
         entries.truncate(limit);
-        more = true;
+        has_more = true;
     }
-    (entries, more)
+    (entries, has_more)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn page(prefixes: &[&str], more: bool) -> (Vec<ListEntry>, bool) {
+    fn page(prefixes: &[&str], has_more: bool) -> (Vec<ListEntry>, bool) {
         (
             prefixes
                 .iter()
                 .map(|text| ListEntry::CommonPrefix((*text).to_owned()))
                 .collect(),
-            more,
+            has_more,
         )
     }
 

@@ -33,10 +33,10 @@ impl Metadata {
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
         if self.locations().await?.is_none() {
-            let spread = self
+            let reply = self
                 .cluster(ClusterCommand::SpreadGroups { is_enabled: true })
                 .await?;
-            spread.map_err(|error| MetadataError::Rejected(error.to_string()))?;
+            reply.map_err(|error| MetadataError::Rejected(error.to_string()))?;
         }
         self.add_learner(id, address.into(), &[MetaGroupId(0)])
             .await
@@ -96,7 +96,7 @@ impl Metadata {
     }
 
     /// Like `change_voters_of`, but only if the membership is still that of log index `since`.
-    pub async fn change_voters_at(
+    pub async fn change_voters_if_unchanged(
         &self,
         group: MetaGroupId,
         since: u64,

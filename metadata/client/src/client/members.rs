@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_types::level::HOST_NAMES;
+use tenfour_types::level::HOST_NAMES_LEVEL;
 use tenfour_types::metrics::ReplicaMetrics;
 use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 
@@ -37,17 +37,19 @@ impl Metadata {
     /// second to reach the position that it reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
-        let known = self.shared.router.all();
-        let fetch_status = async |link: &Link| (link.address().clone(), status_of(link).await);
-        let learn =
+        let known = self.shared.router.links();
+        let fetch_status =
+            async |link: &Link| (link.address().clone(), fetch_replica_status(link).await);
+        let fetch_status_and_discover =
             async |link: &Link| futures::join!(fetch_status(link), self.discover_from(link)).0;
-        let mut responses = join_all(known.iter().map(|link| learn(link))).await;
-        let links = self.shared.router.all();
+        let mut responses =
+            join_all(known.iter().map(|link| fetch_status_and_discover(link))).await;
+        let links = self.shared.router.links();
         // Also query the replicas that were just discovered.
-        let learned = links
+        let discovered = links
             .iter()
             .filter(|link| !known.iter().any(|known| Arc::ptr_eq(known, link)));
-        responses.extend(join_all(learned.map(|link| fetch_status(link))).await);
+        responses.extend(join_all(discovered.map(|link| fetch_status(link))).await);
         let mut status = MetadataStatus {
             replicas: Vec::new(),
             unreachable: Vec::new(),
@@ -69,10 +71,10 @@ impl Metadata {
                 "no replica responded".to_owned(),
             ));
         }
-        let targets = status.progress_targets();
+        let target_indexes = status.progress_targets();
         let catch_ups = status.replicas.iter_mut().filter_map(|(address, replica)| {
             let link = links.iter().find(|link| *link.address() == *address)?;
-            Some(await_catch_up(link, replica, &targets, deadline))
+            Some(await_catch_up(link, replica, &target_indexes, deadline))
         });
         join_all(catch_ups.collect::<Vec<_>>()).await;
         Ok(status)
@@ -82,7 +84,7 @@ impl Metadata {
     /// The value is sampled periodically, and is near zero unless flushing has stalled and the
     /// replica's memory and disk are filling up.
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
-        let links = self.shared.router.all();
+        let links = self.shared.router.links();
         // Any non-empty request body makes the replica append the flush waits to its status.
         let requests = links.iter().map(|link| async move {
             let response: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
@@ -110,7 +112,7 @@ impl Metadata {
 
     /// Returns the latency metrics of the replicas that respond, by id.
     pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
-        let links = self.shared.router.all();
+        let links = self.shared.router.links();
         let requests = links.iter().map(|link| async move {
             let response = call_replica(
                 link,
@@ -130,7 +132,7 @@ impl Metadata {
     /// Returns each responding replica's address, applied index and digest of a group's tables.
     /// Digests at the same index must be equal. Each replica reads all its rows.
     pub async fn digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
-        let links = self.shared.router.all();
+        let links = self.shared.router.links();
         let requests = links.iter().map(|link| async move {
             let (index, digest) =
                 query_replica(link, Kind::Digest, group.0, &(), DIGEST_TIMEOUT.scaled()).await?;
@@ -176,17 +178,17 @@ impl Metadata {
     ) -> Result<(), MetadataError> {
         let request = match address {
             HostPort::Ip(address) => MembersRequest::AddLearner { id, address },
-            address @ HostPort::Name(_) if self.level() >= HOST_NAMES => {
+            address @ HostPort::Name(_) if self.level() >= HOST_NAMES_LEVEL => {
                 MembersRequest::AddLearnerAt { id, address }
             }
             HostPort::Name(name) => {
-                let unknown = |reason: String| MetadataError::Unavailable(reason);
+                let unavailable = |reason: String| MetadataError::Unavailable(reason);
                 let resolved = tenfour_rdma::resolve(&name)
                     .await
-                    .map_err(|error| unknown(error.to_string()))?;
-                let address = *resolved
-                    .first()
-                    .ok_or_else(|| unknown(format!("{name} does not resolve to any address")))?;
+                    .map_err(|error| unavailable(error.to_string()))?;
+                let address = *resolved.first().ok_or_else(|| {
+                    unavailable(format!("{name} does not resolve to any address"))
+                })?;
                 MembersRequest::AddLearner { id, address }
             }
         };
@@ -225,10 +227,10 @@ impl Metadata {
         removed: Option<u64>,
     ) -> Result<BTreeSet<u64>, MetadataError> {
         let status = self.status().await?;
-        let unknown = || {
+        let unavailable = || {
             MetadataError::Unavailable(format!("no replica reported the voters of group {group}"))
         };
-        let voters = &status.group(group).ok_or_else(unknown)?.voters;
+        let voters = &status.group(group).ok_or_else(unavailable)?.voters;
         Ok(voters
             .iter()
             .copied()
@@ -282,34 +284,47 @@ impl Metadata {
 async fn await_catch_up(
     link: &Link,
     replica: &mut ReplicaStatus,
-    targets: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
+    target_indexes: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
     deadline: Instant,
 ) {
-    let (id, mut pause) = (replica.replica, LAG_BACKOFF.scaled());
-    let lags = |view: &GroupStatus| {
-        targets
-            .get(&view.group)
-            .is_some_and(|(index, voters)| voters.contains(&id) && view.applied_index < *index)
+    let (id, mut backoff) = (replica.replica, LAG_BACKOFF.scaled());
+    let is_lagging = |group_status: &GroupStatus| {
+        target_indexes
+            .get(&group_status.group)
+            .is_some_and(|(index, voters)| {
+                voters.contains(&id) && group_status.applied_index < *index
+            })
     };
-    while replica.groups.iter().any(lags) {
-        tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))).await;
-        let Some(newer) = status_of(link).await.filter(|newer| newer.replica == id) else {
+    while replica.groups.iter().any(is_lagging) {
+        tokio::time::sleep(backoff.min(deadline.saturating_duration_since(Instant::now()))).await;
+        let Some(newer) = fetch_replica_status(link)
+            .await
+            .filter(|newer| newer.replica == id)
+        else {
             return;
         };
-        for view in replica.groups.iter_mut().filter(|view| lags(view)) {
-            if let Some(newer) = newer.groups.iter().find(|newer| newer.group == view.group) {
-                (view.last_log_index, view.applied_index) =
+        for group_status in replica
+            .groups
+            .iter_mut()
+            .filter(|group_status| is_lagging(group_status))
+        {
+            if let Some(newer) = newer
+                .groups
+                .iter()
+                .find(|newer| newer.group == group_status.group)
+            {
+                (group_status.last_log_index, group_status.applied_index) =
                     (newer.last_log_index, newer.applied_index);
             }
         }
         if Instant::now() >= deadline {
             return;
         }
-        pause *= 2;
+        backoff *= 2;
     }
 }
 
-async fn status_of(link: &Link) -> Option<ReplicaStatus> {
+async fn fetch_replica_status(link: &Link) -> Option<ReplicaStatus> {
     query_replica(link, Kind::Status, 0, &(), STATUS_TIMEOUT.scaled()).await
 }
 

@@ -138,7 +138,7 @@ struct Shared {
     config: ArcSwap<Config>,
     scope: ConfigScope,
     /// Held while all pages of the config are loaded.
-    loading: Mutex<()>,
+    config_load_lock: Mutex<()>,
     replicas: watch::Sender<Replicas>,
     /// The cached cluster level, which only increases.
     level: AtomicU16,
@@ -179,7 +179,7 @@ impl Metadata {
             epoch: watch::Sender::default(),
             config: ArcSwap::from_pointee(Config::default()),
             scope,
-            loading: Mutex::default(),
+            config_load_lock: Mutex::default(),
             replicas: watch::Sender::default(),
             level: AtomicU16::new(Level::FIRST.0),
         };
@@ -194,7 +194,7 @@ impl Metadata {
     }
 
     /// Waits for a map newer than `epoch`.
-    pub async fn map_after(&self, epoch: Epoch) -> Arc<ClusterMap> {
+    pub async fn wait_for_map_after(&self, epoch: Epoch) -> Arc<ClusterMap> {
         // This cannot fail, because `self` keeps the sender alive.
         let _ = self
             .shared

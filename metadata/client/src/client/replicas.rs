@@ -16,7 +16,7 @@ const MEMBERSHIP_LOG_ID_LEVEL: Level = Level(3);
 pub struct Replicas {
     /// Term and index of the membership entry, needed because a removed replica keeps reporting an
     /// older membership.
-    since: (u64, u64),
+    membership_log_id: (u64, u64),
     /// Addresses by replica id.
     pub addresses: BTreeMap<u64, HostPort>,
 }
@@ -32,7 +32,7 @@ impl Metadata {
         for link in self
             .shared
             .router
-            .all()
+            .links()
             .iter()
             .filter(|link| link.connected().is_some())
         {
@@ -47,23 +47,24 @@ impl Metadata {
             return;
         };
         let time_limit = STATUS_TIMEOUT.scaled();
-        let reported: Option<VersionedMembers> = if connection.max_level < MEMBERSHIP_LOG_ID_LEVEL {
-            let members =
-                query_replica(link, Kind::Members, 0, &MembersRequest::List, time_limit).await;
-            members.map(|members| VersionedMembers {
-                since: (0, 0),
-                members,
-            })
-        } else {
-            query_replica(
-                link,
-                Kind::Members,
-                0,
-                &MembersRequest::ListVersioned,
-                time_limit,
-            )
-            .await
-        };
+        let reported: Option<VersionedMembers> =
+            if connection.max_feature_level < MEMBERSHIP_LOG_ID_LEVEL {
+                let members =
+                    query_replica(link, Kind::Members, 0, &MembersRequest::List, time_limit).await;
+                members.map(|members| VersionedMembers {
+                    since: (0, 0),
+                    members,
+                })
+            } else {
+                query_replica(
+                    link,
+                    Kind::Members,
+                    0,
+                    &MembersRequest::ListVersioned,
+                    time_limit,
+                )
+                .await
+            };
         let Some(VersionedMembers { since, members }) = reported else {
             return;
         };
@@ -71,15 +72,15 @@ impl Metadata {
             .into_iter()
             .filter_map(|(id, address)| Some((id, address.parse().ok()?)));
         let reported = Replicas {
-            since,
+            membership_log_id: since,
             addresses: addresses.collect(),
         };
         self.shared.router.reserve(reported.addresses.len());
         for address in reported.addresses.values() {
-            self.shared.router.learn(address);
+            self.shared.router.add_address(address);
         }
         self.shared.replicas.send_if_modified(|known| {
-            let is_newer = known.since < reported.since;
+            let is_newer = known.membership_log_id < reported.membership_log_id;
             if is_newer {
                 *known = reported;
             }

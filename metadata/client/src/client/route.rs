@@ -39,11 +39,11 @@ pub(super) struct Router {
     identity: Identity,
     deadline: Duration,
     links: RwLock<Vec<Arc<Link>>>,
-    configured: usize,
+    configured_count: usize,
     /// Current limit on learned addresses.
     learned_max: AtomicUsize,
     /// The next learned address to evict unless it is connected; approximately the oldest.
-    oldest: AtomicUsize,
+    eviction_cursor: AtomicUsize,
     /// Position in `links` of each group's likely leader.
     leaders: Vec<AtomicUsize>,
 }
@@ -74,10 +74,10 @@ impl Router {
         Self {
             identity,
             deadline: config.deadline.scaled(),
-            configured: links.len(),
+            configured_count: links.len(),
             links: RwLock::new(links),
             learned_max: AtomicUsize::new(LEARNED_MAX),
-            oldest: AtomicUsize::new(0),
+            eviction_cursor: AtomicUsize::new(0),
             leaders: (0..GROUPS_MAX).map(|_| AtomicUsize::new(0)).collect(),
         }
     }
@@ -130,11 +130,11 @@ impl Router {
             String::new(),
         );
         let is_command = timeout_error == MetadataError::OutcomeUnknown;
-        let (mut at, mut turn) = (self.leader(group), 0);
+        let (mut position, mut attempt_count) = (self.leader(group), 0);
         if is_planted(Bug::FollowerRead) && !is_command {
-            at = rand::random_range(0..self.replicas());
+            position = rand::random_range(0..self.replica_count());
         }
-        let first = at;
+        let first = position;
         // Replicas that have failed in this round; redirects to them are ignored.
         let mut failed_replicas = Vec::new();
         let mut wrong_peers = 0;
@@ -148,11 +148,11 @@ impl Router {
                 });
             }
             match self
-                .attempt(&self.link(at), kind, group, request, remaining)
+                .attempt(&self.link(position), kind, group, request, remaining)
                 .await
             {
                 Ok(Attempt::Response(frame)) => {
-                    self.set_leader(group, at);
+                    self.set_leader(group, position);
                     // A command that got a reply was applied, even if the reply cannot be decoded.
                     return frame.decode_extensible().ok_or(if is_command {
                         timeout_error
@@ -169,27 +169,27 @@ impl Router {
                     });
                 }
                 Ok(Attempt::Redirect(hint, text)) => {
-                    failed_replicas.push(at);
+                    failed_replicas.push(position);
                     reason = text;
                     if let Some(leader) = hint.filter(|leader| !failed_replicas.contains(leader)) {
-                        at = leader;
+                        position = leader;
                         continue;
                     }
                 }
                 Ok(Attempt::OutcomeUnknown) => {
-                    failed_replicas.push(at);
+                    failed_replicas.push(position);
                     may_have_been_sent = true;
                 }
                 Ok(Attempt::WrongPeer(text)) => {
-                    failed_replicas.push(at);
+                    failed_replicas.push(position);
                     wrong_peers += 1;
                     reason = text;
                 }
             }
-            turn += 1;
-            let replicas = self.replicas();
-            at = (first + turn) % replicas;
-            if turn % replicas == 0 {
+            attempt_count += 1;
+            let replicas = self.replica_count();
+            position = (first + attempt_count) % replicas;
+            if attempt_count % replicas == 0 {
                 if wrong_peers >= replicas && !may_have_been_sent {
                     return Err(MetadataError::ClusterMismatch(reason));
                 }
@@ -209,13 +209,13 @@ impl Router {
         request: &impl Serialize,
         remaining: Duration,
     ) -> Result<Attempt, MetadataError> {
-        let wait = remaining.min(match kind {
+        let attempt_timeout = remaining.min(match kind {
             Kind::Cluster => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
             Kind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
             Kind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
             _ => ATTEMPT_TIMEOUT.scaled(),
         });
-        let connection = match tokio::time::timeout(wait, link.connection()).await {
+        let connection = match tokio::time::timeout(attempt_timeout, link.connection()).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(error @ LinkError::WrongPeer(..))) => {
                 return Ok(Attempt::WrongPeer(error.to_string()));
@@ -229,7 +229,7 @@ impl Router {
                 .map_err(|_| std::io::ErrorKind::InvalidInput.into())
         };
         let frame = match connection
-            .request_with_timeout(wait, kind, group.0, encode)
+            .request_with_timeout(attempt_timeout, kind, group.0, encode)
             .await
         {
             Ok(frame) => frame,
@@ -243,8 +243,8 @@ impl Router {
             Kind::Done => Attempt::Response(frame),
             Kind::NotLeader => {
                 let leader: Option<(u64, String)> = frame.decode().flatten();
-                let at = leader.and_then(|(id, address)| self.find(id, &address));
-                Attempt::Redirect(at, "the group has no leader".to_owned())
+                let position = leader.and_then(|(id, address)| self.find_replica(id, &address));
+                Attempt::Redirect(position, "the group has no leader".to_owned())
             }
             Kind::OutcomeUnknown => Attempt::OutcomeUnknown,
             Kind::Busy => Attempt::Redirect(None, "too many requests are queued".to_owned()),
@@ -253,7 +253,7 @@ impl Router {
     }
 
     /// Returns a replica's position, by its id if it is connected, or else by learning its address.
-    fn find(&self, id: u64, address: &str) -> Option<usize> {
+    fn find_replica(&self, id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
         let by_id = links.iter().position(|link| {
             link.connected()
@@ -263,7 +263,7 @@ impl Router {
             return by_id;
         }
         drop(links);
-        Some(self.learn(&address.parse().ok()?))
+        Some(self.add_address(&address.parse().ok()?))
     }
 
     /// Raises the limit on learned addresses to fit this many replicas.
@@ -273,35 +273,36 @@ impl Router {
 
     /// Remembers an address, and returns its position. At the limit, evicts the oldest one that is
     /// not connected.
-    pub(super) fn learn(&self, address: &HostPort) -> usize {
+    pub(super) fn add_address(&self, address: &HostPort) -> usize {
         let position_in =
             |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);
-        let at = position_in(&self.links.read());
-        if let Some(at) = at {
-            return at;
+        let position = position_in(&self.links.read());
+        if let Some(position) = position {
+            return position;
         }
         let mut links = self.links.write();
-        if let Some(at) = position_in(&links) {
-            return at;
+        if let Some(position) = position_in(&links) {
+            return position;
         }
         let new = Arc::new(self.link_to(address));
-        let learned = links.get_mut(self.configured..).unwrap_or_default();
+        let learned = links.get_mut(self.configured_count..).unwrap_or_default();
         let (count, is_idle) = (learned.len(), |link: &Arc<Link>| link.connected().is_none());
         let has_space = count < self.learned_max.load(Ordering::Relaxed);
         if has_space || (count < CONNECTED_MAX && !learned.iter().any(is_idle)) {
             links.push(new);
             return links.len() - 1;
         }
-        let oldest = self.oldest.load(Ordering::Relaxed) % count;
-        let mut by_age = (oldest..oldest + count).map(|at| at % count);
-        let at = by_age
-            .find(|at| learned.get(*at).is_some_and(is_idle))
+        let oldest = self.eviction_cursor.load(Ordering::Relaxed) % count;
+        let mut by_age = (oldest..oldest + count).map(|position| position % count);
+        let position = by_age
+            .find(|position| learned.get(*position).is_some_and(is_idle))
             .unwrap_or(oldest);
-        if let Some(link) = learned.get_mut(at) {
+        if let Some(link) = learned.get_mut(position) {
             *link = new;
         }
-        self.oldest.store((at + 1) % count, Ordering::Relaxed);
-        self.configured + at
+        self.eviction_cursor
+            .store((position + 1) % count, Ordering::Relaxed);
+        self.configured_count + position
     }
 
     /// Creates a separate link to whichever replica is at `address`.
@@ -313,7 +314,7 @@ impl Router {
         )
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Link>> {
+    pub(super) fn links(&self) -> Vec<Arc<Link>> {
         self.links.read().clone()
     }
 
@@ -321,13 +322,13 @@ impl Router {
         self.deadline
     }
 
-    fn replicas(&self) -> usize {
+    fn replica_count(&self) -> usize {
         self.links.read().len().max(1)
     }
 
-    fn link(&self, at: usize) -> Arc<Link> {
+    fn link(&self, position: usize) -> Arc<Link> {
         let links = self.links.read();
-        match links.get(at % links.len().max(1)) {
+        match links.get(position % links.len().max(1)) {
             Some(link) => Arc::clone(link),
             // No addresses are known, so use one that refuses connections.
             None => Arc::new(Link::new(
@@ -344,12 +345,12 @@ impl Router {
             .map_or(0, |leader| leader.load(Ordering::Relaxed))
     }
 
-    fn set_leader(&self, group: MetaGroupId, at: usize) {
-        let at = at % self.replicas();
+    fn set_leader(&self, group: MetaGroupId, position: usize) {
+        let position = position % self.replica_count();
         if let Some(leader) = self.leaders.get(usize::from(group.0))
-            && leader.load(Ordering::Relaxed) != at
+            && leader.load(Ordering::Relaxed) != position
         {
-            leader.store(at, Ordering::Relaxed);
+            leader.store(position, Ordering::Relaxed);
         }
     }
 }
@@ -394,7 +395,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
-            let mut held = Vec::new();
+            let mut open_streams = Vec::new();
             while let Ok((mut stream, _)) = listener.accept().await {
                 let hello = Hello::new(
                     CLUSTER,
@@ -407,7 +408,7 @@ mod tests {
                 handshake::accept(&mut stream, &key, &hello.to_bytes())
                     .await
                     .unwrap();
-                held.push(stream);
+                open_streams.push(stream);
             }
         });
         address
@@ -486,23 +487,26 @@ mod tests {
         let router = Router::new(&config);
         let retained = HostPort::from(replica(2, Some(Kind::Done)).await);
         let connection = router
-            .link(router.learn(&retained))
+            .link(router.add_address(&retained))
             .connection()
             .await
             .unwrap();
         for port in 1..=3 * LEARNED_MAX as u16 {
             let address = HostPort::from(([127, 0, 0, 1], port));
-            assert_eq!(*router.link(router.learn(&address)).address(), address);
+            assert_eq!(
+                *router.link(router.add_address(&address)).address(),
+                address
+            );
             assert_eq!(
                 router
-                    .link(router.learn(&retained))
+                    .link(router.add_address(&retained))
                     .connected()
                     .unwrap()
                     .replica,
                 connection.replica
             );
         }
-        let all = router.all();
+        let all = router.links();
         assert_eq!(
             (all.len(), all[0].address()),
             (1 + LEARNED_MAX, &connected.into())

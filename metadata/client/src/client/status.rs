@@ -45,24 +45,27 @@ pub struct MetadataStatus {
 impl MetadataStatus {
     /// Returns the leader's view of the group, or else that of the most advanced replica.
     pub fn group(&self, group: MetaGroupId) -> Option<&GroupStatus> {
-        self.best_view(group).map(|(_, view)| view)
+        self.most_authoritative_status(group)
+            .map(|(_, group_status)| group_status)
     }
 
     /// Returns the group's leader, if it responded. A deposed leader that has not noticed does not
     /// count.
     pub fn leader(&self, group: MetaGroupId) -> Option<u64> {
-        self.best_view(group)
-            .filter(|(replica, view)| view.leader == Some(*replica))
+        self.most_authoritative_status(group)
+            .filter(|(replica, group_status)| group_status.leader == Some(*replica))
             .map(|(replica, _)| replica)
     }
 
     /// Returns the view of each group, as chosen by [`MetadataStatus::group`].
     pub fn groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        let views = self
+        let group_statuses = self
             .replicas
             .iter()
             .flat_map(|(_, replica)| &replica.groups);
-        let groups: BTreeSet<MetaGroupId> = views.map(|view| view.group).collect();
+        let groups: BTreeSet<MetaGroupId> = group_statuses
+            .map(|group_status| group_status.group)
+            .collect();
         groups.into_iter().filter_map(|group| self.group(group))
     }
 
@@ -70,22 +73,31 @@ impl MetadataStatus {
     pub(super) fn progress_targets(&self) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
         let with_leader = self
             .groups()
-            .filter(|view| self.leader(view.group).is_some());
+            .filter(|group_status| self.leader(group_status.group).is_some());
         with_leader
-            .map(|view| (view.group, (view.applied_index, view.voters.clone())))
+            .map(|group_status| {
+                (
+                    group_status.group,
+                    (group_status.applied_index, group_status.voters.clone()),
+                )
+            })
             .collect()
     }
 
-    fn best_view(&self, group: MetaGroupId) -> Option<(u64, &GroupStatus)> {
-        let views = self.replicas.iter().flat_map(|(_, replica)| {
+    fn most_authoritative_status(&self, group: MetaGroupId) -> Option<(u64, &GroupStatus)> {
+        let group_statuses = self.replicas.iter().flat_map(|(_, replica)| {
             replica
                 .groups
                 .iter()
-                .filter(move |view| view.group == group)
-                .map(|view| (replica.replica, view))
+                .filter(move |group_status| group_status.group == group)
+                .map(|group_status| (replica.replica, group_status))
         });
-        views.max_by_key(|(replica, view)| {
-            (view.leader == Some(*replica), view.term, view.applied_index)
+        group_statuses.max_by_key(|(replica, group_status)| {
+            (
+                group_status.leader == Some(*replica),
+                group_status.term,
+                group_status.applied_index,
+            )
         })
     }
 
@@ -93,7 +105,11 @@ impl MetadataStatus {
     /// one already has.
     pub fn tolerated_failures(&self) -> Option<usize> {
         self.groups()
-            .map(|view| self.voters(view).0.checked_sub(view.voters.len() / 2 + 1))
+            .map(|group_status| {
+                self.voters(group_status)
+                    .0
+                    .checked_sub(group_status.voters.len() / 2 + 1)
+            })
             .min()?
     }
 
@@ -104,7 +120,7 @@ impl MetadataStatus {
     pub fn voters(&self, leader: &GroupStatus) -> (usize, usize) {
         // Without a leader, replicas do not learn the commit index, so small differences are
         // meaningless.
-        let required = if self.leader(leader.group).is_some() {
+        let required_index = if self.leader(leader.group).is_some() {
             leader.applied_index
         } else {
             0
@@ -115,17 +131,17 @@ impl MetadataStatus {
                 .replicas
                 .iter()
                 .find(|(_, replica)| replica.replica == *voter)?;
-            let view = replica
+            let group_status = replica
                 .groups
                 .iter()
-                .find(|view| view.group == leader.group)?;
+                .find(|group_status| group_status.group == leader.group)?;
             // A replica that knows no voters has lost its store.
-            (!view.voters.is_empty()).then_some(view.applied_index)
+            (!group_status.voters.is_empty()).then_some(group_status.applied_index)
         };
         // A replica behind the leader's purged index needs a full snapshot.
         let is_caught_up = |applied: &u64| {
             applied + LAG_ENTRIES_MAX >= leader.last_log_index
-                && *applied >= leader.purged_index.max(required)
+                && *applied >= leader.purged_index.max(required_index)
         };
         let (caught_up, lagging): (Vec<u64>, Vec<u64>) = leader
             .voters
@@ -142,7 +158,7 @@ mod tests {
 
     #[test]
     fn lagging_voter_does_not_count_towards_quorum() {
-        let view = |applied_index| GroupStatus {
+        let group_status = |applied_index| GroupStatus {
             group: MetaGroupId(1),
             leader: Some(1),
             term: 1,
@@ -158,7 +174,7 @@ mod tests {
                     ([127, 0, 0, 1], 1).into(),
                     ReplicaStatus {
                         replica,
-                        groups: vec![view(applied)],
+                        groups: vec![group_status(applied)],
                     },
                 )
             };
@@ -174,36 +190,42 @@ mod tests {
         let caught_up = replicas([90_000, 90_002, 90_000]);
         assert_eq!(
             (
-                caught_up.voters(&view(90_000)),
+                caught_up.voters(&group_status(90_000)),
                 caught_up.tolerated_failures()
             ),
             ((3, 0), Some(1))
         );
         let lagging = replicas([90_000, 90_000, 89_999]);
         assert_eq!(
-            (lagging.voters(&view(90_000)), lagging.tolerated_failures()),
+            (
+                lagging.voters(&group_status(90_000)),
+                lagging.tolerated_failures()
+            ),
             ((2, 1), Some(0))
         );
         let purged = GroupStatus {
             purged_index: 89_500,
-            ..view(90_000)
+            ..group_status(90_000)
         };
         let mut leaderless = replicas([90_000, 89_000, 89_999]);
         leaderless
             .replicas
             .iter_mut()
             .for_each(|(_, replica)| replica.groups[0].leader = None);
-        assert_eq!(leaderless.voters(&view(90_000)), (3, 0));
+        assert_eq!(leaderless.voters(&group_status(90_000)), (3, 0));
         assert_eq!(leaderless.voters(&purged), (2, 1), "one needs a snapshot");
-        let mut lost = replicas([9, 9, 9]);
-        let (_, third) = lost.replicas.last_mut().unwrap();
+        let mut with_lost_store = replicas([9, 9, 9]);
+        let (_, third) = with_lost_store.replicas.last_mut().unwrap();
         third.groups = vec![GroupStatus {
             term: 0,
             voters: Vec::new(),
-            ..view(0)
+            ..group_status(0)
         }];
         assert_eq!(
-            (lost.voters(&view(9)), lost.tolerated_failures()),
+            (
+                with_lost_store.voters(&group_status(9)),
+                with_lost_store.tolerated_failures()
+            ),
             ((2, 0), Some(0)),
             "a replica with a new store does not count"
         );

@@ -36,12 +36,12 @@ pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
     };
     let intact = intact_bytes(BufReader::new(File::open(&path)?))?;
     let file = OpenOptions::new().write(true).open(&path)?;
-    let torn = file.metadata()?.len().saturating_sub(intact);
-    if torn > 0 {
+    let torn_bytes = file.metadata()?.len().saturating_sub(intact);
+    if torn_bytes > 0 {
         file.set_len(intact)?;
         file.sync_all()?;
     }
-    Ok(torn)
+    Ok(torn_bytes)
 }
 
 fn newest_journal(database: &Path) -> io::Result<Option<PathBuf>> {
@@ -62,7 +62,7 @@ pub fn first_missing_sequence(database: &Path) -> io::Result<Option<u64>> {
     let Some(path) = newest_journal(database)? else {
         return Ok(None);
     };
-    let (mut reader, mut from) = (
+    let (mut reader, mut next_sequence) = (
         CountingReader {
             input: BufReader::new(File::open(&path)?),
             offset: 0,
@@ -72,8 +72,8 @@ pub fn first_missing_sequence(database: &Path) -> io::Result<Option<u64>> {
     loop {
         let mut batch_sequence = None;
         match read_batch(&mut reader, &mut batch_sequence)? {
-            Some(()) => from = batch_sequence.map(|number| number.saturating_add(1)),
-            None => return Ok(from.or(batch_sequence)),
+            Some(()) => next_sequence = batch_sequence.map(|number| number.saturating_add(1)),
+            None => return Ok(next_sequence.or(batch_sequence)),
         }
     }
 }
@@ -92,7 +92,7 @@ pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
 /// that could be read.
 fn read_batch(
     reader: &mut CountingReader<impl Read>,
-    number: &mut Option<u64>,
+    sequence: &mut Option<u64>,
 ) -> io::Result<Option<()>> {
     let Some([START]) = reader.take()? else {
         return Ok(None);
@@ -100,7 +100,7 @@ fn read_batch(
     let Some(count) = reader.take::<4>()?.map(u32::from_le_bytes) else {
         return Ok(None);
     };
-    *number = reader.take::<8>()?.map(u64::from_le_bytes);
+    *sequence = reader.take::<8>()?.map(u64::from_le_bytes);
     let mut hasher = Xxh3::new();
     for _ in 0..count {
         if read_item(reader, &mut hasher)?.is_none() {
@@ -129,19 +129,21 @@ fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::R
         hasher.update(&keyspace);
         return Ok(Some(()));
     }
-    let head = if tag == ITEM {
+    let header = if tag == ITEM {
         reader.take::<20>()?
     } else {
         None
     };
-    let Some(head) = head else { return Ok(None) };
-    hasher.update(&head);
-    let [.., k0, k1, _, _, _, _, s0, s1, s2, s3] = head;
-    let stored = u32::from_le_bytes([s0, s1, s2, s3]);
-    if stored > VALUE_BYTES_MAX {
+    let Some(header) = header else {
+        return Ok(None);
+    };
+    hasher.update(&header);
+    let [.., k0, k1, _, _, _, _, s0, s1, s2, s3] = header;
+    let stored_bytes = u32::from_le_bytes([s0, s1, s2, s3]);
+    if stored_bytes > VALUE_BYTES_MAX {
         return Ok(None);
     }
-    let mut body = vec![0; usize::from(u16::from_le_bytes([k0, k1])) + stored as usize];
+    let mut body = vec![0; usize::from(u16::from_le_bytes([k0, k1])) + stored_bytes as usize];
     if !reader.fill(&mut body)? {
         return Ok(None);
     }

@@ -64,10 +64,10 @@ fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
         current => current?,
     };
     let Some((number, checksum)) = current.split_first_chunk() else {
-        return Err(damaged(keyspace));
+        return Err(corruption_error(keyspace));
     };
     let Some((checksum, [0])) = checksum.split_first_chunk() else {
-        return Err(damaged(keyspace));
+        return Err(corruption_error(keyspace));
     };
     let list = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     let bytes = fs::read(&list)?;
@@ -75,44 +75,44 @@ fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
     is_intact
         .then(|| parse_table_ids(&bytes))
         .flatten()
-        .ok_or_else(|| damaged(&list))
+        .ok_or_else(|| corruption_error(&list))
 }
 
 /// Returns the table ids in a list.
 fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
     let trailer = list.get(list.len().checked_sub(TRAILER_BYTES as usize)?..)?;
-    let begin = trailer
+    let start = trailer
         .strip_prefix(TRAILER_MAGIC)?
         .get(16..)?
         .first_chunk()?;
     let mut sections = list
-        .get(u64::from_le_bytes(*begin) as usize..)?
+        .get(u64::from_le_bytes(*start) as usize..)?
         .strip_prefix(b"TOC!")?;
     let mut tables: &[u8] = &[];
     for _ in 0..u32::from_le_bytes(take(&mut sections)?) {
-        let (begin, length) = (
+        let (start, length) = (
             u64::from_le_bytes(take(&mut sections)?),
             u64::from_le_bytes(take(&mut sections)?),
         );
         let name_bytes = u16::from_le_bytes(take(&mut sections)?);
         let (name, rest) = sections.split_at_checked(name_bytes.into())?;
         if name == b"tables" {
-            tables = list.get(begin as usize..)?.get(..length as usize)?;
+            tables = list.get(start as usize..)?.get(..length as usize)?;
         }
         sections = rest;
     }
-    let mut numbers = BTreeSet::new();
+    let mut table_ids = BTreeSet::new();
     let [levels] = take(&mut tables)?;
     for _ in 0..levels {
         let [runs] = take(&mut tables)?;
         for _ in 0..runs {
             for _ in 0..u32::from_le_bytes(take(&mut tables)?) {
-                numbers.insert(u64::from_le_bytes(take(&mut tables)?));
+                table_ids.insert(u64::from_le_bytes(take(&mut tables)?));
                 take::<25>(&mut tables)?;
             }
         }
     }
-    Some(numbers)
+    Some(table_ids)
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
@@ -136,22 +136,22 @@ fn check_contents(table: &Path) -> io::Result<()> {
     let Some((checksum, fields)) = fields.split_first_chunk() else {
         return Ok(());
     };
-    let Some((begin, _)) = fields.split_first_chunk() else {
+    let Some((start, _)) = fields.split_first_chunk() else {
         return Ok(());
     };
-    let begin = u64::from_le_bytes(*begin);
+    let start = u64::from_le_bytes(*start);
     let length = end
-        .checked_sub(begin)
+        .checked_sub(start)
         .filter(|length| *length <= CONTENTS_BYTES_MAX);
-    let mut contents = vec![0; length.ok_or_else(|| damaged(table))? as usize];
-    file.read_exact_at(&mut contents, begin)?;
+    let mut contents = vec![0; length.ok_or_else(|| corruption_error(table))? as usize];
+    file.read_exact_at(&mut contents, start)?;
     match xxh3_128(&contents) == u128::from_le_bytes(*checksum) {
         true => Ok(()),
-        false => Err(damaged(table)),
+        false => Err(corruption_error(table)),
     }
 }
 
-fn damaged(path: &Path) -> io::Error {
+fn corruption_error(path: &Path) -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
         format!("{} is damaged", path.display()),
@@ -185,18 +185,22 @@ mod tests {
         let current = fs::read(keyspace.join("current")).unwrap();
         let list = keyspace.join(format!("v{}", current[0]));
         let table = entries(&keyspace.join("tables")).unwrap().remove(0);
-        for (path, from) in [(&list, 0), (&table, 60)] {
+        for (path, tail_bytes) in [(&list, 0), (&table, 60)] {
             let intact = fs::read(path).unwrap();
-            let first = if from == 0 { 0 } else { intact.len() - from };
-            for at in
-                (first..intact.len()).filter(|at| from == 0 || !trailer_only(intact.len() - at))
-            {
+            let first = if tail_bytes == 0 {
+                0
+            } else {
+                intact.len() - tail_bytes
+            };
+            for offset in (first..intact.len()).filter(|offset| {
+                tail_bytes == 0 || !is_unchecked_trailer_byte(intact.len() - offset)
+            }) {
                 let mut flipped = intact.clone();
-                flipped[at] ^= 1;
+                flipped[offset] ^= 1;
                 fs::write(path, flipped).unwrap();
                 assert!(
                     check_tables(dir.path()).is_err(),
-                    "{} at {at}",
+                    "{} at {offset}",
                     path.display()
                 );
             }
@@ -211,7 +215,7 @@ mod tests {
 
     /// Whether this offset from the end is in a trailer field that fjall checks itself or nothing
     /// uses: the magic number, versions and contents length.
-    fn trailer_only(from_end: usize) -> bool {
+    fn is_unchecked_trailer_byte(from_end: usize) -> bool {
         from_end <= 8 || (33..=38).contains(&from_end)
     }
 }

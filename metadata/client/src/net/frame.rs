@@ -173,17 +173,17 @@ impl Frame {
         out.extend_from_slice(&id.to_le_bytes());
         out.push(kind as u8);
         out.extend_from_slice(&group.to_le_bytes());
-        let filled = fill(out).and_then(|()| {
+        let result = fill(out).and_then(|()| {
             let bytes = out.len() - start - LENGTH_BYTES;
             u32::try_from(bytes)
                 .ok()
                 .filter(|_| bytes <= max_bytes)
-                .ok_or_else(too_long)
+                .ok_or_else(frame_too_large)
         });
-        match filled {
+        match result {
             Ok(bytes) => {
-                if let Some(head) = out.get_mut(start..start + LENGTH_BYTES) {
-                    head.copy_from_slice(&bytes.to_le_bytes());
+                if let Some(length_field) = out.get_mut(start..start + LENGTH_BYTES) {
+                    length_field.copy_from_slice(&bytes.to_le_bytes());
                 }
                 Ok(())
             }
@@ -205,13 +205,13 @@ impl Frame {
     /// Like `decode`, for a type that has more or fewer trailing fields in the sender's version.
     /// Missing fields decode as zero, empty or `None`, and unknown ones are ignored.
     pub fn decode_extensible<T: DeserializeOwned>(&self) -> Option<T> {
-        let whole = postcard::take_from_bytes(&self.body)
+        let decoded = postcard::take_from_bytes(&self.body)
             .ok()
             .map(|(value, _)| value);
-        whole.or_else(|| {
-            let mut longer = self.body.to_vec();
-            longer.resize(longer.len() + EXTENSION_BYTES_MAX, 0);
-            postcard::take_from_bytes(&longer)
+        decoded.or_else(|| {
+            let mut padded = self.body.to_vec();
+            padded.resize(padded.len() + EXTENSION_BYTES_MAX, 0);
+            postcard::take_from_bytes(&padded)
                 .ok()
                 .map(|(value, _)| value)
         })
@@ -226,7 +226,7 @@ fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io:
     }
 }
 
-fn too_long() -> io::Error {
+fn frame_too_large() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         "message exceeds the maximum frame size",
@@ -312,7 +312,7 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
     };
     let bytes = u32::from_le_bytes(*length) as usize;
     if !(HEADER_BYTES..=max_bytes).contains(&bytes) {
-        return Err(too_long());
+        return Err(frame_too_large());
     }
     if buffer.len() < LENGTH_BYTES + bytes {
         buffer.reserve(LENGTH_BYTES + bytes - buffer.len());

@@ -16,7 +16,7 @@ pub struct Hello {
     /// The newest level that the sender supports. Appended after the other fields, where older
     /// versions ignore it.
     #[serde(skip)]
-    pub max_level: Level,
+    pub max_feature_level: Level,
     /// The sender's encryption offer for this connection. Appended after the level, for the same
     /// reason.
     #[serde(skip)]
@@ -62,7 +62,7 @@ impl Hello {
             protocol: PROTOCOL,
             cluster,
             role,
-            max_level,
+            max_feature_level: max_level,
             encryption,
         }
     }
@@ -75,7 +75,7 @@ impl Hello {
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_stdvec(&(self, self.max_level)).unwrap_or_default();
+        let mut bytes = postcard::to_stdvec(&(self, self.max_feature_level)).unwrap_or_default();
         // Omit a plaintext offer, as versions without encryption do.
         if self.encryption != EncryptionOffer::PlainText {
             bytes.push(self.encryption.code());
@@ -92,7 +92,7 @@ impl Hello {
             .first()
             .copied()
             .map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
-        (theirs.max_level, theirs.encryption) = (max_level, encryption);
+        (theirs.max_feature_level, theirs.encryption) = (max_level, encryption);
         if theirs.protocol != self.protocol {
             return Err(HelloError::Protocol {
                 theirs: theirs.protocol,
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     /// Decodes a hello as release d270f17 does.
-    fn as_released(hello: &[u8]) -> Option<(Hello, Level)> {
+    fn decode_as_old_release(hello: &[u8]) -> Option<(Hello, Level)> {
         let (theirs, rest) = postcard::take_from_bytes(hello).ok()?;
         Some((theirs, postcard::from_bytes(rest).unwrap_or_default()))
     }
@@ -129,16 +129,17 @@ mod tests {
         ] {
             let sent = ours.with_encryption(offer);
             assert_eq!(ours.check(&sent.to_bytes()), Ok(sent.clone()));
-            let (released, level) = as_released(&sent.to_bytes()).expect("a Hello message");
+            let (old_hello, level) =
+                decode_as_old_release(&sent.to_bytes()).expect("a Hello message");
             assert_eq!(
-                (released.cluster, released.role, level),
-                (ours.cluster, ours.role, ours.max_level)
+                (old_hello.cluster, old_hello.role, level),
+                (ours.cluster, ours.role, ours.max_feature_level)
             );
         }
-        let released = postcard::to_stdvec(&(&ours, Level(2))).expect("a Hello message");
-        let received = ours.check(&released).expect("a Hello message");
+        let old_hello = postcard::to_stdvec(&(&ours, Level(2))).expect("a Hello message");
+        let received = ours.check(&old_hello).expect("a Hello message");
         assert_eq!(
-            (received.max_level, received.encryption),
+            (received.max_feature_level, received.encryption),
             (Level(2), EncryptionOffer::PlainText)
         );
     }

@@ -70,53 +70,54 @@ mod tests {
 
     /// Connects two ends as links and listeners do. Also returns whether the connection is
     /// encrypted.
-    async fn connected(initiator: WireEncryption, acceptor: WireEncryption) -> (End, End, bool) {
+    async fn connect_pair(initiator: WireEncryption, acceptor: WireEncryption) -> (End, End, bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let near = TcpStream::connect(listener.local_addr().unwrap())
+        let client = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let far = listener.accept().await.unwrap().0;
+        let server = listener.accept().await.unwrap().0;
         let (key, hello) = (
             ClusterKey::generate(),
             Hello::new(ClusterId([1; 16]), Role::Client),
         );
-        let hellos = [(&near, initiator), (&far, acceptor)].map(|(stream, encryption)| {
+        let hellos = [(&client, initiator), (&server, acceptor)].map(|(stream, encryption)| {
             hello.with_encryption(EncryptionOffer::for_stream(stream, encryption).unwrap())
         });
         let encoded = hellos.each_ref().map(Hello::to_bytes);
-        let (mut near, mut far) = (near, far);
+        let (mut client, mut server) = (client, server);
         let (initiated, accepted) = tokio::join!(
-            handshake::initiate_session(&mut near, &key, &encoded[0]),
-            handshake::accept_session(&mut far, &key, &encoded[1]),
+            handshake::initiate_session(&mut client, &key, &encoded[0]),
+            handshake::accept_session(&mut server, &key, &encoded[1]),
         );
         let negotiate = async |session: Session, stream: &mut TcpStream, ours: &Hello| {
             let theirs = ours.check(session.peer_hello()).unwrap();
             Keys::negotiate(session, stream, ours, &theirs).await
         };
-        let (near_keys, far_keys) = tokio::join!(
-            negotiate(initiated.unwrap(), &mut near, &hellos[0]),
-            negotiate(accepted.unwrap(), &mut far, &hellos[1]),
+        let (client_keys, server_keys) = tokio::join!(
+            negotiate(initiated.unwrap(), &mut client, &hellos[0]),
+            negotiate(accepted.unwrap(), &mut server, &hellos[1]),
         );
-        let is_encrypted = near_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
+        let is_encrypted = client_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
         (
-            near_keys.map(|keys| keys.split(near)),
-            far_keys.map(|keys| keys.split(far)),
+            client_keys.map(|keys| keys.split(client)),
+            server_keys.map(|keys| keys.split(server)),
             is_encrypted,
         )
     }
 
     #[tokio::test]
     async fn frames_arrive_with_any_negotiated_encryption() {
-        for (initiator, acceptor, encrypts) in [
+        for (initiator, acceptor, expects_encryption) in [
             (Always, Auto, true),
             (Auto, Always, true),
             (Auto, Auto, false),
             (Never, Auto, false),
         ] {
-            let (near, far, is_encrypted) = connected(initiator, acceptor).await;
-            assert_eq!(is_encrypted, encrypts, "{initiator}, {acceptor}");
-            let ((to_far, mut from_far), (to_near, mut from_near)) = (near.unwrap(), far.unwrap());
-            let outboxes = [to_far, to_near].map(Arc::new);
+            let (client, server, is_encrypted) = connect_pair(initiator, acceptor).await;
+            assert_eq!(is_encrypted, expects_encryption, "{initiator}, {acceptor}");
+            let ((client_outbox, mut client_reader), (server_outbox, mut server_reader)) =
+                (client.unwrap(), server.unwrap());
+            let outboxes = [client_outbox, server_outbox].map(Arc::new);
             for outbox in &outboxes {
                 let writer = Arc::clone(outbox);
                 tokio::spawn(async move { writer.run().await });
@@ -131,7 +132,7 @@ mod tests {
                     }
                 }
             }
-            for frames in [&mut from_near, &mut from_far] {
+            for frames in [&mut server_reader, &mut client_reader] {
                 for id in 0..20u64 {
                     let frame = frames.next().await.unwrap().expect("a frame");
                     let body: Vec<u8> = frame.decode().expect("a body");
@@ -145,8 +146,8 @@ mod tests {
     #[tokio::test]
     async fn both_ends_report_encryption_mismatch() {
         for (initiator, acceptor) in [(Always, Never), (Never, Always)] {
-            let (near, far, _) = connected(initiator, acceptor).await;
-            for error in [near.err(), far.err()] {
+            let (client, server, _) = connect_pair(initiator, acceptor).await;
+            for error in [client.err(), server.err()] {
                 assert!(
                     error.is_some_and(|error| error
                         .to_string()

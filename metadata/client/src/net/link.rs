@@ -28,8 +28,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The connection is closed after this many consecutive abandoned requests, if nothing was received
 /// for [`SILENCE_TIMEOUT`].
-const UNANSWERED_MAX: u64 = 4;
-/// See [`UNANSWERED_MAX`].
+const ABANDONED_REQUESTS_MAX: u64 = 4;
+/// See [`ABANDONED_REQUESTS_MAX`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum number of requests in flight per connection. Further ones fail with `NotSent`.
 const PENDING_MAX: usize = 16 << 10;
@@ -101,7 +101,7 @@ pub struct Link {
     expected_peer: ExpectedPeer,
     current: Mutex<Option<Arc<Connection>>>,
     /// Held while connecting.
-    connecting: tokio::sync::Mutex<ConnectFailures>,
+    connect_lock: tokio::sync::Mutex<ConnectFailures>,
 }
 
 /// Failed connection attempts since the last success.
@@ -109,31 +109,31 @@ pub struct Link {
 struct ConnectFailures {
     last: Option<(Instant, LinkError)>,
     /// Number of consecutive attempts that reached the wrong peer.
-    wrong_peers: u32,
+    wrong_peer_count: u32,
 }
 
 impl ConnectFailures {
     /// Returns the last error if its backoff has not elapsed.
-    fn recent(&self, now: Instant) -> Option<LinkError> {
+    fn error_in_backoff(&self, now: Instant) -> Option<LinkError> {
         let (failed_at, error) = self.last.as_ref()?;
         (now.saturating_duration_since(*failed_at) < self.backoff()).then(|| error.clone())
     }
 
     fn backoff(&self) -> Duration {
         let doubled =
-            RECONNECT_DELAY.saturating_mul(1 << self.wrong_peers.saturating_sub(1).min(16));
+            RECONNECT_DELAY.saturating_mul(1 << self.wrong_peer_count.saturating_sub(1).min(16));
         doubled.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
     /// Records a failure. A wrong peer is logged from the second time on: the first error goes to
     /// the caller, which may not retry.
     fn add(&mut self, error: LinkError, now: Instant) {
-        self.wrong_peers = if matches!(error, LinkError::WrongPeer(..)) {
-            self.wrong_peers + 1
+        self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
+            self.wrong_peer_count + 1
         } else {
             0
         };
-        if self.wrong_peers > 1 {
+        if self.wrong_peer_count > 1 {
             error.log(now);
         }
         self.last = Some((now, error));
@@ -151,7 +151,7 @@ impl Link {
             identity,
             expected_peer,
             current: Mutex::new(None),
-            connecting: tokio::sync::Mutex::default(),
+            connect_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -174,11 +174,11 @@ impl Link {
         if let Some(connection) = self.connected() {
             return Ok(connection);
         }
-        let mut failures = self.connecting.lock().await;
+        let mut failures = self.connect_lock.lock().await;
         if let Some(connection) = self.connected() {
             return Ok(connection);
         }
-        if let Some(error) = failures.recent(Instant::now()) {
+        if let Some(error) = failures.error_in_backoff(Instant::now()) {
             return Err(error);
         }
         match self.dedicated_connection().await {
@@ -257,7 +257,7 @@ impl Link {
                 stream,
                 keys,
                 (id, incarnation),
-                theirs.max_level,
+                theirs.max_feature_level,
             )),
         }
     }
@@ -277,7 +277,7 @@ pub struct Connection {
     pub replica: u64,
     pub incarnation: u128,
     /// The newest level that the replica supports.
-    pub max_level: Level,
+    pub max_feature_level: Level,
     outbox: Arc<Outbox>,
     shared: Arc<Shared>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -291,7 +291,7 @@ struct Shared {
     /// Time of the last received frame, in milliseconds since `started`.
     last_received_ms: AtomicU64,
     /// Number of requests abandoned since the last received frame.
-    unanswered: AtomicU64,
+    abandoned_requests: AtomicU64,
 }
 
 impl Connection {
@@ -309,7 +309,7 @@ impl Connection {
             next_id: AtomicU64::new(1),
             started: Instant::now(),
             last_received_ms: AtomicU64::new(0),
-            unanswered: AtomicU64::new(0),
+            abandoned_requests: AtomicU64::new(0),
         });
         let writer = tokio::spawn({
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
@@ -329,7 +329,7 @@ impl Connection {
         Arc::new(Self {
             replica,
             incarnation,
-            max_level,
+            max_feature_level: max_level,
             outbox,
             shared,
             tasks: Mutex::new(vec![writer, reader]),
@@ -428,7 +428,9 @@ impl Drop for PendingRequest {
         if let Some(pending) = self.shared.pending.lock().as_mut()
             && pending.remove(&self.id).is_some()
         {
-            self.shared.unanswered.fetch_add(1, Ordering::Relaxed);
+            self.shared
+                .abandoned_requests
+                .fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -438,12 +440,12 @@ impl Shared {
         while let Ok(Some(frame)) = frames.next().await {
             self.last_received_ms
                 .store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
-            self.unanswered.store(0, Ordering::Relaxed);
-            let waiting = match self.pending.lock().as_mut() {
+            self.abandoned_requests.store(0, Ordering::Relaxed);
+            let waiter = match self.pending.lock().as_mut() {
                 Some(pending) => pending.remove(&frame.id),
                 None => return,
             };
-            if let Some(sender) = waiting {
+            if let Some(sender) = waiter {
                 let _ = sender.send(frame);
             }
         }
@@ -451,7 +453,7 @@ impl Shared {
 
     fn is_silent(&self) -> bool {
         let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
-        self.unanswered.load(Ordering::Relaxed) >= UNANSWERED_MAX
+        self.abandoned_requests.load(Ordering::Relaxed) >= ABANDONED_REQUESTS_MAX
             && self.started.elapsed() > last_received + SILENCE_TIMEOUT.scaled()
     }
 
@@ -492,8 +494,8 @@ mod tests {
         let hello = Hello::new(ClusterId([3; 16]), Role::Client);
         let identity = Identity::new(ClusterKey::from_bytes([8; 32]), hello);
         let link = Link::new(address, identity, ExpectedPeer::AnyReplica);
-        let until = Instant::now() + Duration::from_secs(2);
-        while Instant::now() < until {
+        let deadline = Instant::now() + Duration::from_secs(2);
+        while Instant::now() < deadline {
             assert!(matches!(
                 link.connection().await,
                 Err(LinkError::WrongPeer(..))
@@ -511,7 +513,7 @@ mod tests {
     fn backoff_is_short_for_unreachable_peer_and_bounded_for_wrong_peer() {
         let (mut failures, now) = (ConnectFailures::default(), Instant::now());
         let address = HostPort::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
-        let mut pauses = |error: fn(HostPort) -> LinkError| {
+        let mut backoffs = |error: fn(HostPort) -> LinkError| {
             std::array::from_fn::<_, 9, _>(|_| {
                 failures.add(error(address.clone()), now);
                 failures.backoff().as_millis()
@@ -519,11 +521,11 @@ mod tests {
         };
         let wrong_peer = |at| LinkError::WrongPeer(at, String::new());
         assert_eq!(
-            pauses(wrong_peer),
+            backoffs(wrong_peer),
             [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]
         );
         assert_eq!(
-            pauses(|at| LinkError::Unreachable(at, String::new())),
+            backoffs(|at| LinkError::Unreachable(at, String::new())),
             [100; 9]
         );
     }

@@ -22,7 +22,7 @@ pub struct Outbox {
     sealer: Option<Mutex<Sealer>>,
     state: Mutex<State>,
     /// Notified when there is data to write, or the connection is closed.
-    work: Notify,
+    writer_wakeup: Notify,
     /// Notified after each write.
     drained: Notify,
 }
@@ -44,7 +44,7 @@ impl Outbox {
             write_half,
             sealer,
             state,
-            work: Notify::new(),
+            writer_wakeup: Notify::new(),
             drained: Notify::new(),
         }
     }
@@ -62,7 +62,7 @@ impl Outbox {
 
     /// Wakes the connection's task to send everything that is queued by then.
     pub fn schedule_flush(&self) {
-        self.work.notify_one();
+        self.writer_wakeup.notify_one();
     }
 
     /// Sends as much as the socket accepts without blocking. The connection's task sends the rest.
@@ -79,10 +79,10 @@ impl Outbox {
                 Err(_) => break,
             }
         }
-        let all = sent == bytes.len();
+        let is_fully_sent = sent == bytes.len();
         self.finish_write(bytes, sent);
-        if !all {
-            self.work.notify_one();
+        if !is_fully_sent {
+            self.writer_wakeup.notify_one();
         }
     }
 
@@ -106,14 +106,14 @@ impl Outbox {
         state.closed = true;
         (state.queued, state.sealed) = (Vec::new(), Vec::new());
         drop(state);
-        self.work.notify_one();
+        self.writer_wakeup.notify_one();
         self.drained.notify_waiters();
     }
 
     /// The connection's writer task. Runs until the outbox is closed or the socket fails.
     pub async fn run(&self) {
         loop {
-            self.work.notified().await;
+            self.writer_wakeup.notified().await;
             // Yield so that other producers can add to this batch.
             tokio::task::yield_now().await;
             while let Some(bytes) = self.begin_write() {
@@ -175,7 +175,7 @@ impl Outbox {
                     state.queued = bytes;
                 }
             } else if !state.queued.is_empty() {
-                self.work.notify_one();
+                self.writer_wakeup.notify_one();
             } else if bytes.capacity() <= QUEUED_BYTES_HIGH / 8 {
                 bytes.clear();
                 state.queued = bytes;

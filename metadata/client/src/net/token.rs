@@ -115,8 +115,8 @@ mod tests {
             token.key().expose()
         );
         assert!(!format!("{token:?}").contains(&text[16..]));
-        for wrong in ["", &text[1..], &text.replace('a', "g"), &format!("{text}0")] {
-            assert_eq!(wrong.parse::<JoinToken>(), Err(TokenError), "{wrong}");
+        for invalid in ["", &text[1..], &text.replace('a', "g"), &format!("{text}0")] {
+            assert_eq!(invalid.parse::<JoinToken>(), Err(TokenError), "{invalid}");
         }
     }
 

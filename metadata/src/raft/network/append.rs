@@ -63,11 +63,11 @@ impl SizeLimit {
     /// it has truncated a request, and at most doubles.
     fn adapt(&self, bytes: usize, was_truncated: bool, elapsed: Duration, target: Duration) {
         let limit = self.0.load(Ordering::Relaxed);
-        let fitting = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;
+        let target_bytes = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;
         let adapted = if elapsed > target {
-            fitting.min(limit)
+            target_bytes.min(limit)
         } else if was_truncated {
-            fitting.clamp(limit, 2 * limit)
+            target_bytes.clamp(limit, 2 * limit)
         } else {
             return;
         };
@@ -95,22 +95,22 @@ impl InFlight {
         mut rpc: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Self {
-        let offered = rpc.entries.len();
-        let bytes = peer.limit.truncate(&mut rpc.entries);
-        let was_truncated = rpc.entries.len() < offered;
+        let requested_count = rpc.entries.len();
+        let bytes = peer.size_limit.truncate(&mut rpc.entries);
+        let was_truncated = rpc.entries.len() < requested_count;
         let (vote, prev, last) = (rpc.vote, rpc.prev_log_id, last_log_id(&rpc));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started = Instant::now();
             let outcome = send(&peer, group, &rpc, bytes, timeout).await;
             match &outcome {
-                Ok(_) => peer.limit.adapt(
+                Ok(_) => peer.size_limit.adapt(
                     bytes,
                     was_truncated,
                     started.elapsed(),
                     timeout.mul_f64(0.75),
                 ),
-                Err(_) => peer.limit.reset(),
+                Err(_) => peer.size_limit.reset(),
             }
             outcome
         });
@@ -142,7 +142,7 @@ async fn send(
 ) -> Result<Frame, LinkError> {
     let (control, is_bulk) = (peer.link.connection().await?, bytes > BULK_BYTES);
     let connection = if is_bulk {
-        peer.bulk.connection().await?
+        peer.bulk_link.connection().await?
     } else {
         Arc::clone(&control)
     };
@@ -168,8 +168,9 @@ async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Dura
     };
     tokio::time::sleep(interval).await;
     while control.is_open() {
-        let sent = control.request_with_timeout(interval, Kind::Append, group, encode(&heartbeat));
-        let _ = futures::future::join(sent, tokio::time::sleep(interval)).await;
+        let request =
+            control.request_with_timeout(interval, Kind::Append, group, encode(&heartbeat));
+        let _ = futures::future::join(request, tokio::time::sleep(interval)).await;
     }
 }
 
@@ -192,10 +193,10 @@ impl Client {
         let in_flight = self
             .in_flight
             .get_or_insert_with(|| InFlight::start(peer, group, rpc, timeout));
-        let (last, joined) = (in_flight.last, in_flight.task.join_next().await);
+        let (last, join_result) = (in_flight.last, in_flight.task.join_next().await);
         self.in_flight = None;
         drop(timeout_logger);
-        let frame = joined
+        let frame = join_result
             .and_then(Result::ok)
             .unwrap_or(Err(LinkError::ConnectionLost))?;
         Ok(match response(&frame)? {
@@ -214,7 +215,7 @@ mod tests {
     const TARGET: Duration = Duration::from_millis(200);
 
     /// The limit after twenty full requests over a link of this speed.
-    fn settle(limit: &SizeLimit, bytes_per_second: f64) -> usize {
+    fn converged_limit(limit: &SizeLimit, bytes_per_second: f64) -> usize {
         for _ in 0..20 {
             let bytes = limit.0.load(Ordering::Relaxed);
             limit.adapt(
@@ -230,9 +231,9 @@ mod tests {
     #[test]
     fn size_limit_follows_the_speed_of_the_link() {
         let limit = SizeLimit::default();
-        assert_eq!(settle(&limit, 1e9), LIMIT_MAX);
-        assert!(settle(&limit, 1e6).abs_diff(200_000) < 100);
-        assert_eq!(settle(&limit, 1e4), LIMIT_MIN);
+        assert_eq!(converged_limit(&limit, 1e9), LIMIT_MAX);
+        assert!(converged_limit(&limit, 1e6).abs_diff(200_000) < 100);
+        assert_eq!(converged_limit(&limit, 1e4), LIMIT_MIN);
         limit.adapt(100, false, Duration::from_micros(1), TARGET);
         assert_eq!(
             limit.0.load(Ordering::Relaxed),

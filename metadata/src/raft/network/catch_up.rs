@@ -158,7 +158,7 @@ impl Client {
     ) -> Result<bool, TransferError> {
         // Start from the applied index: applied entries are committed and so match ours, but later
         // ones may not.
-        let (Some(last), Some(applied)) = (last, self.applied(connection).await?) else {
+        let (Some(last), Some(applied)) = (last, self.peer_applied_index(connection).await?) else {
             return Ok(false);
         };
         if applied < last.index {
@@ -173,28 +173,28 @@ impl Client {
             };
             let mut messages = 0;
             while prev.index < last.index {
-                let step = Instant::now();
+                let step_started = Instant::now();
                 let entries = source.read(prev.index + 1, last.index + 1).await?;
-                let Some(end) = entries.last().map(|entry| entry.log_id) else {
+                let Some(batch_last) = entries.last().map(|entry| entry.log_id) else {
                     return Ok(false);
                 };
                 if !self.append(connection, vote, Some(prev), entries).await? {
                     return Ok(false);
                 }
-                prev = end;
+                prev = batch_last;
                 messages += 1;
                 if messages % UNAPPLIED_MESSAGES_MAX == 0 {
                     self.wait_until_applied(connection, vote, prev.index)
                         .await?;
                 }
-                pause(step).await;
+                throttle(step_started).await;
             }
-            let (entries, took) = (last.index - applied, started.elapsed());
+            let (entries, elapsed) = (last.index - applied, started.elapsed());
             tracing::info!(
                 group = self.shared.group,
                 peer = self.peer,
                 entries,
-                ?took,
+                took = ?elapsed,
                 "a lagging replica caught up from the log"
             );
         }
@@ -202,7 +202,7 @@ impl Client {
     }
 
     /// Returns the peer's applied index, or `None` if its tables are empty.
-    async fn applied(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
+    async fn peer_applied_index(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
         let status =
             self.call_on::<ReplicaStatus>(connection, STEP_TIMEOUT.scaled(), Kind::Status, |_| {
                 Ok(())
@@ -223,7 +223,7 @@ impl Client {
     ) -> Result<(), TransferError> {
         let mut last_progress = (0, Instant::now());
         loop {
-            let applied = self.applied(connection).await?.unwrap_or(0);
+            let applied = self.peer_applied_index(connection).await?.unwrap_or(0);
             if applied >= index {
                 return Ok(());
             }
@@ -306,7 +306,7 @@ impl Client {
         connection: &Connection,
         copy: &mut TableCopy,
     ) -> Result<bool, TransferError> {
-        if connection.max_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS {
+        if connection.max_feature_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS {
             return Ok(false);
         }
         let response = self.call_on(
@@ -353,7 +353,7 @@ impl Client {
                 out.extend_from_slice(&chunk);
                 Ok(())
             };
-            let step = Instant::now();
+            let step_started = Instant::now();
             let () = self
                 .call_on(
                     connection,
@@ -364,7 +364,7 @@ impl Client {
                 .await?;
             copy.acknowledged += chunk.len() as u64;
             copy.pending = None;
-            pause(step).await;
+            throttle(step_started).await;
         }
         copy.is_fully_sent = true;
         let installed = self.call_on(
@@ -383,8 +383,8 @@ impl Client {
 }
 
 /// Throttles the transfer by sleeping as long as the step took.
-async fn pause(step: Instant) {
-    sleep(step.elapsed().min(PAUSE_MAX)).await;
+async fn throttle(step_started: Instant) {
+    sleep(step_started.elapsed().min(PAUSE_MAX)).await;
 }
 
 /// Reads entries from the archive, falling back to the log.
@@ -405,10 +405,10 @@ impl LogSource {
     /// unavailable.
     async fn read(&mut self, from: u64, to: u64) -> Result<Vec<Entry>, TransferError> {
         if let Some(mut archive) = self.archive.take() {
-            let reading = tokio::task::spawn_blocking(move || {
+            let read_task = tokio::task::spawn_blocking(move || {
                 (archive.read(from, to, MESSAGE_BYTES), archive)
             });
-            let (entries, archive) = reading.await.map_err(io::Error::other)?;
+            let (entries, archive) = read_task.await.map_err(io::Error::other)?;
             self.archive = Some(archive);
             if !entries.is_empty() {
                 return Ok(entries);

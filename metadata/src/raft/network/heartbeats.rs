@@ -90,7 +90,7 @@ pub(crate) struct GroupLiveness {
     /// The index of the last entry that was applied.
     applied: watch::Receiver<u64>,
     /// The heartbeat interval.
-    heartbeat: Duration,
+    heartbeat_interval: Duration,
     /// How long the leader's lease lasts after each heartbeat.
     lease: Duration,
     /// Delay after the lease expires, randomized per replica so that they do not all campaign at
@@ -106,7 +106,7 @@ pub(crate) struct GroupLiveness {
 struct Leadership {
     vote: Vote,
     /// Shortly after the election. Used for peers that have not acknowledged yet.
-    since: Instant,
+    started_at: Instant,
     /// Send time of the last heartbeat that each peer acknowledged.
     acknowledged_at: BTreeMap<u64, Instant>,
 }
@@ -125,7 +125,7 @@ impl GroupLiveness {
             raft,
             network,
             applied,
-            heartbeat,
+            heartbeat_interval: heartbeat,
             lease,
             election_delay,
             last_heard,
@@ -176,7 +176,7 @@ impl GroupLiveness {
 
     /// Whether a majority has acknowledged this leader within `within`. Returns `None` if
     /// openraft's own heartbeats are in use.
-    pub(crate) fn has_quorum(&self, within: Duration) -> Option<bool> {
+    pub(crate) fn has_quorum(&self, max_age: Duration) -> Option<bool> {
         let metrics = self.raft.server_metrics().borrow().clone();
         let leadership = self.leadership.lock();
         let leadership = leadership.as_ref()?;
@@ -185,9 +185,9 @@ impl GroupLiveness {
                 || leadership
                     .acknowledged_at
                     .get(id)
-                    .unwrap_or(&leadership.since)
+                    .unwrap_or(&leadership.started_at)
                     .elapsed()
-                    <= within
+                    <= max_age
         };
         Some(has_majority(
             metrics.membership_config.membership(),
@@ -217,12 +217,12 @@ impl GroupLiveness {
     /// Why the group cannot continue in this process: its core has stopped, or one of its tasks has
     /// failed.
     pub(crate) fn failure(&self) -> Option<String> {
-        let failed = self
+        let task_failure = self
             .network
             .supervisor
             .failure()
             .filter(|_| !is_planted(Bug::DeadCoreIgnored));
-        let stopped = || {
+        let core_error = || {
             self.raft
                 .metrics()
                 .borrow()
@@ -231,13 +231,13 @@ impl GroupLiveness {
                 .err()
                 .map(ToString::to_string)
         };
-        failed.map(str::to_owned).or_else(stopped)
+        task_failure.map(str::to_owned).or_else(core_error)
     }
 
     /// Whether openraft is making no progress, because its log write is stuck or it has failed. It
     /// still reports itself as leader then.
     fn is_stalled(&self) -> bool {
-        self.network.log.stall_duration() > self.heartbeat || self.failure().is_some()
+        self.network.log.stall_duration() > self.heartbeat_interval || self.failure().is_some()
     }
 
     /// Returns the heartbeat and its recipients, if this replica leads and all connected members
@@ -270,7 +270,7 @@ impl GroupLiveness {
         {
             *leadership = Some(Leadership {
                 vote: metrics.vote,
-                since: Instant::now(),
+                started_at: Instant::now(),
                 acknowledged_at: BTreeMap::new(),
             });
         }
@@ -305,21 +305,21 @@ impl GroupLiveness {
         let links = others
             .filter_map(|(id, replica)| Some((*id, self.network.links.link(*id, replica).ok()?)));
         let links: Peers = links.collect();
-        let is_older = |link: &Link| {
+        let lacks_group_heartbeats = |link: &Link| {
             link.connected()
-                .is_some_and(|connection| connection.max_level < GROUP_HEARTBEATS)
+                .is_some_and(|connection| connection.max_feature_level < GROUP_HEARTBEATS)
         };
-        (!links.iter().any(|(_, link)| is_older(link))).then_some(links)
+        (!links.iter().any(|(_, link)| lacks_group_heartbeats(link))).then_some(links)
     }
 
-    fn record_ack(&self, peer: u64, vote: Vote, sent: Instant) {
+    fn record_ack(&self, peer: u64, vote: Vote, sent_at: Instant) {
         if let Some(leadership) = self
             .leadership
             .lock()
             .as_mut()
             .filter(|leadership| leadership.vote == vote)
         {
-            leadership.acknowledged_at.insert(peer, sent);
+            leadership.acknowledged_at.insert(peer, sent_at);
         }
     }
 }
@@ -385,11 +385,11 @@ impl PeerLinks {
 
     async fn send(&self, peer: u64, link: &Link, heartbeats: &[GroupHeartbeat], timeout: Duration) {
         let connection = match link.connection().await {
-            Ok(connection) if connection.max_level >= GROUP_HEARTBEATS => connection,
+            Ok(connection) if connection.max_feature_level >= GROUP_HEARTBEATS => connection,
             Ok(_) => return,
             Err(error) => return error.log(Instant::now()),
         };
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let timeout_logger = TimeoutLogger::new(link.address(), timeout);
         let response = connection
             .request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats))
@@ -404,7 +404,7 @@ impl PeerLinks {
             };
             let fallback = fallbacks.get(&heartbeat.group);
             if fallback.is_none_or(|follows| *follows) {
-                liveness.record_ack(peer, heartbeat.vote, sent);
+                liveness.record_ack(peer, heartbeat.vote, sent_at);
             }
             if fallback.is_some() {
                 let _ = liveness.raft.trigger().heartbeat().await;
@@ -432,7 +432,7 @@ pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        in_flight.retain(|_, sending| !sending.is_finished());
+        in_flight.retain(|_, task| !task.is_finished());
         for (destination, (link, heartbeats)) in links.heartbeats() {
             let (peer, links) = (destination.0, Arc::clone(&links));
             in_flight.entry(destination).or_insert_with(|| {
@@ -468,15 +468,18 @@ mod tests {
                 && !has_quorum(&[&[1, 2]], &[1])
         );
         assert!(has_quorum(&[&[1]], &[1]));
-        let changing: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
-        assert!(has_quorum(changing, &[1, 2, 4]) && !has_quorum(changing, &[1, 2, 3]));
+        let joint_config: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
+        assert!(has_quorum(joint_config, &[1, 2, 4]) && !has_quorum(joint_config, &[1, 2, 3]));
     }
 
     #[test]
     fn membership_is_unstable_during_change() {
-        let settled = |sets: &[&[u64]], leader| is_stable(&membership(sets), leader);
-        assert!(settled(&[&[1, 2, 3]], 1));
-        assert!(!settled(&[&[2, 3]], 1), "a removed leader must step down");
-        assert!(!settled(&[&[1, 2, 3], &[1, 2, 4]], 1));
+        let is_membership_stable = |sets: &[&[u64]], leader| is_stable(&membership(sets), leader);
+        assert!(is_membership_stable(&[&[1, 2, 3]], 1));
+        assert!(
+            !is_membership_stable(&[&[2, 3]], 1),
+            "a removed leader must step down"
+        );
+        assert!(!is_membership_stable(&[&[1, 2, 3], &[1, 2, 4]], 1));
     }
 }

@@ -76,8 +76,8 @@ impl Transfers {
         if suspended.len() > INTERRUPTED_MAX
             && let Some(oldest) = suspended
                 .iter()
-                .min_by_key(|(_, (since, _))| *since)
-                .map(|(name, _)| *name)
+                .min_by_key(|(_, (suspended_at, _))| *suspended_at)
+                .map(|(key, _)| *key)
         {
             suspended.remove(&oldest);
         }
@@ -103,8 +103,8 @@ impl Transfers {
 
     fn expire(&self, now: Instant) {
         if let Some(suspended) = &mut *self.interrupted.lock() {
-            suspended.retain(|_, (since, _)| {
-                now.saturating_duration_since(*since) < RESUME_TIMEOUT.scaled()
+            suspended.retain(|_, (suspended_at, _)| {
+                now.saturating_duration_since(*suspended_at) < RESUME_TIMEOUT.scaled()
             });
         }
     }

@@ -73,8 +73,8 @@ pub(in crate::raft) async fn survey(
     timing: RaftTiming,
 ) {
     let (guard, interval) = (&network.vote_guard, timing.heartbeat.scaled());
-    let end = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();
-    while Instant::now() < end
+    let deadline = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();
+    while Instant::now() < deadline
         && guard.0.lock().committed.is_none()
         && network.log.committed().is_none()
     {
@@ -82,17 +82,17 @@ pub(in crate::raft) async fn survey(
             .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
             .await;
         let Ok(members) = members else { break };
-        let others = members.voter_ids().filter(|voter| *voter != id);
-        let others: Vec<(u64, Replica)> = others
+        let other_voters = members.voter_ids().filter(|voter| *voter != id);
+        let other_voters: Vec<(u64, Replica)> = other_voters
             .filter_map(|voter| Some((voter, members.get_node(&voter)?.clone())))
             .collect();
-        let probes = others
+        let probes = other_voters
             .iter()
-            .map(|(voter, replica)| last_log_of(&network, *voter, replica, interval));
-        let newest = join_all(probes).await.into_iter().max().flatten();
+            .map(|(voter, replica)| fetch_last_log_id(&network, *voter, replica, interval));
+        let newest_log_id = join_all(probes).await.into_iter().max().flatten();
         {
             let mut logs = guard.0.lock();
-            (logs.surveyed, logs.has_surveyed) = (logs.surveyed.max(newest), true);
+            (logs.surveyed, logs.has_surveyed) = (logs.surveyed.max(newest_log_id), true);
         }
         tokio::time::sleep(interval).await;
     }
@@ -105,7 +105,7 @@ pub(in crate::raft) async fn survey(
 
 /// Returns the end of a peer's log. A request for the lowest possible vote changes nothing, and
 /// replicas of every level reject it with the end of their log.
-async fn last_log_of(
+async fn fetch_last_log_id(
     network: &GroupNetwork,
     id: u64,
     replica: &Replica,

@@ -33,7 +33,7 @@ const BACKFILLS: [(&str, Backfill); 2] = [
         "stripe listing backfill",
         Backfill {
             is_done: is_stripe_index_complete,
-            command: |most| IndexCommand::ListStripes { limit: most },
+            command: |most| IndexCommand::IndexStripes { limit: most },
         },
     ),
     (
@@ -47,15 +47,15 @@ const BACKFILLS: [(&str, Backfill); 2] = [
 
 pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
     for group in core.index_groups() {
-        for (name, work) in BACKFILLS {
-            let task = work.run(Arc::clone(core), group.0);
+        for (name, backfill) in BACKFILLS {
+            let task = backfill.run(Arc::clone(core), group.0);
             tasks.spawn(Arc::clone(core).supervise(name, task));
         }
     }
 }
 
 impl Backfill {
-    async fn run(self, core: Arc<Core>, number: u16) {
+    async fn run(self, core: Arc<Core>, group_id: u16) {
         let level = INDEX_COMMANDS.level_of(&(self.command)(0));
         loop {
             // Older replicas cannot decode the command.
@@ -66,8 +66,8 @@ impl Backfill {
             };
             // The group may have moved to other replicas, and may move back.
             let Some(group) = core
-                .group(number)
-                .filter(|_| core.is_leader(number) && is_supported())
+                .group(group_id)
+                .filter(|_| core.is_leader(group_id) && is_supported())
             else {
                 tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                 continue;
@@ -76,7 +76,7 @@ impl Backfill {
                 Some(true) => return,
                 Some(false) => {
                     let started = Instant::now();
-                    if !self.step(&group).await {
+                    if !self.commit_batch(&group).await {
                         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                     }
                     // Leave two thirds of the time to clients.
@@ -94,7 +94,7 @@ impl Backfill {
         tokio::task::spawn_blocking(read).await.ok()?.ok()
     }
 
-    async fn step(self, group: &Group) -> bool {
+    async fn commit_batch(self, group: &Group) -> bool {
         let envelope = Envelope {
             id: CommandId {
                 lease: LeaseId(0),

@@ -23,13 +23,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SLOTS_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
-    let mut balanced_for = None;
+    let mut balanced_inputs = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if !core.is_leader(0) {
-            (balanced_for, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
+            (balanced_inputs, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
             continue;
         }
         {
@@ -48,16 +48,16 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         let inputs = Some((view.map.epoch, view.rebalance_rate));
         // An older replica would not support the command, and its map would diverge.
         let is_too_old = view.overview.level == Level::FIRST;
-        if balanced_for == inputs || is_too_old || !view.overview.fences_pending.is_empty() {
+        if balanced_inputs == inputs || is_too_old || !view.overview.fences_pending.is_empty() {
             continue;
         }
-        let (map, pace) = (Arc::clone(&view.map), view.rebalance_rate);
+        let (map, rate) = (Arc::clone(&view.map), view.rebalance_rate);
         // Planning a large table takes a while.
-        let Ok(command) = tokio::task::spawn_blocking(move || step(&map, pace)).await else {
+        let Ok(command) = tokio::task::spawn_blocking(move || step(&map, rate)).await else {
             continue;
         };
         let Some(command) = command else {
-            balanced_for = inputs;
+            balanced_inputs = inputs;
             continue;
         };
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -72,8 +72,8 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 
 /// Plans the next moves, if any. While most earlier moves are incomplete, only a few extra ones are
 /// allowed.
-fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
-    let concurrency = pace.slots.map_or_else(
+fn step(map: &ClusterMap, rate: RebalanceRate) -> Option<ClusterCommand> {
+    let concurrency = rate.slots.map_or_else(
         || map.max_concurrent_moves(),
         |slots| (slots as usize).min(SLOTS_PER_STEP_MAX),
     );
@@ -119,7 +119,7 @@ mod tests {
     use tenfour_types::{Epoch, NodeId, TargetId};
 
     #[test]
-    fn step_fits_log_entry_at_any_pace() {
+    fn step_fits_log_entry_at_any_rate() {
         let node = |state| Node {
             endpoints: Vec::new(),
             rack: "r".to_owned(),
@@ -135,11 +135,11 @@ mod tests {
                 },
             )
         };
-        let old = (1..=14).map(|at| target(u32::MAX - at, TargetState::Draining));
-        let new = (1..=14).map(|at| target(u32::MAX / 2 - at, TargetState::Up));
+        let old = (1..=14).map(|index| target(u32::MAX - index, TargetState::Draining));
+        let new = (1..=14).map(|index| target(u32::MAX / 2 - index, TargetState::Up));
         let targets: std::collections::BTreeMap<_, _> = old.chain(new).collect();
-        let slot = |at: usize| Slot {
-            target: TargetId(u32::MAX - 1 - at as u32),
+        let slot = |index: usize| Slot {
+            target: TargetId(u32::MAX - 1 - index as u32),
             sources: Vec::new(),
         };
         let map = ClusterMap {

@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// status: one of its disks may hang.
 const OPENING_FACTOR: u32 = 6;
 /// Multiplies the down timeout for a node that has not yet sent a heartbeat to this leader.
-const UNHEARD_FACTOR: u32 = 2;
+const NO_HEARTBEAT_FACTOR: u32 = 2;
 
 /// Heartbeat timeouts. The suspect timeout is not here, since it only affects status reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,37 +126,41 @@ fn node_commands(
 ) -> Vec<ClusterCommand> {
     let mut commands = Vec::new();
     // Scans every placement group, so it is evaluated at most once for all overdue nodes.
-    let leaves_enough = LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
+    let has_enough_shards = LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
     // Both maps are sorted by node id.
     let mut heartbeats = observations.heartbeats.iter().peekable();
     for (&node, info) in &map.nodes {
         while heartbeats.next_if(|(other, _)| **other < node).is_some() {}
-        let last = heartbeats
+        let last_heartbeat = heartbeats
             .next_if(|(other, _)| **other == node)
-            .map(|(_, last)| last);
-        let last_serving = last.and_then(|heartbeats| heartbeats.last_serving);
-        let (silence, absence) = (
-            observations.since(last.map(|heartbeats| heartbeats.at)),
+            .map(|(_, last_heartbeat)| last_heartbeat);
+        let last_serving = last_heartbeat.and_then(|heartbeats| heartbeats.last_serving);
+        let (silence, time_not_serving) = (
+            observations.since(last_heartbeat.map(|heartbeats| heartbeats.received_at)),
             observations.since(last_serving),
         );
-        let reports_disks = last.is_some_and(|heartbeats| !heartbeats.offline_disks.is_empty());
-        let hangs = |out: Duration| !reports_disks && absence > out * OPENING_FACTOR;
-        let is_overdue = limits.out.is_some_and(|out| silence > out || hangs(out));
-        let down = if last.is_some() {
+        let reports_disks =
+            last_heartbeat.is_some_and(|heartbeats| !heartbeats.offline_disks.is_empty());
+        let is_stuck_opening =
+            |out: Duration| !reports_disks && time_not_serving > out * OPENING_FACTOR;
+        let is_overdue = limits
+            .out
+            .is_some_and(|out| silence > out || is_stuck_opening(out));
+        let down_timeout = if last_heartbeat.is_some() {
             limits.down
         } else {
-            limits.down * UNHEARD_FACTOR
+            limits.down * NO_HEARTBEAT_FACTOR
         };
         let state = match info.state {
-            NodeState::Up if absence > down => Some(NodeState::Down),
-            NodeState::Down if absence <= limits.down && last_serving.is_some() => {
+            NodeState::Up if time_not_serving > down_timeout => Some(NodeState::Down),
+            NodeState::Down if time_not_serving <= limits.down && last_serving.is_some() => {
                 Some(NodeState::Up)
             }
-            NodeState::Down if is_overdue && *leaves_enough => Some(NodeState::Out),
+            NodeState::Down if is_overdue && *has_enough_shards => Some(NodeState::Out),
             _ => None,
         };
         commands.extend(state.map(|state| ClusterCommand::SetNodeState { node, state }));
-        let poisoned = last
+        let poisoned = last_heartbeat
             .into_iter()
             .flat_map(|heartbeats| &heartbeats.poisoned)
             .filter(|target| {
@@ -190,14 +194,14 @@ pub(in crate::server) fn detect(
 /// Returns commands that end the leases of silent gateways. The timeout of a newly seen lease
 /// starts now.
 fn expire_leases(
-    holders: &mut BTreeMap<LeaseId, Instant>,
+    last_heartbeats: &mut BTreeMap<LeaseId, Instant>,
     leases: &[(LeaseId, String)],
     now: Instant,
     timeout: Option<Duration>,
 ) -> Vec<ClusterCommand> {
-    holders.retain(|lease, _| leases.iter().any(|(id, _)| id == lease));
+    last_heartbeats.retain(|lease, _| leases.iter().any(|(id, _)| id == lease));
     let is_expired = |lease: &LeaseId| {
-        let last_seen = *holders.entry(*lease).or_insert(now);
+        let last_seen = *last_heartbeats.entry(*lease).or_insert(now);
         timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen) > timeout)
     };
     let leases = leases.iter().map(|(lease, _)| *lease);
@@ -210,16 +214,20 @@ fn expire_leases(
 /// Returns whether every placement group has ten shards in service, not counting down nodes or
 /// disks that are reported unhealthy.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
-    let served = serving_targets(map, heartbeats);
+    let serving_disks = serving_targets(map, heartbeats);
     // Shards written since a slot moved are only on its new target; older ones may be on any of its
     // sources.
     let is_available = |slot: &&Slot| {
         iter::once(&slot.target)
             .chain(&slot.sources)
-            .all(|target| served.contains(target))
+            .all(|target| serving_disks.contains(target))
     };
-    let available = |row: &PlacementGroup| row.slots.iter().filter(is_available).count();
-    map.groups.iter().all(|row| available(row) >= DATA_SHARDS)
+    let available = |placement_group: &PlacementGroup| {
+        placement_group.slots.iter().filter(is_available).count()
+    };
+    map.groups
+        .iter()
+        .all(|placement_group| available(placement_group) >= DATA_SHARDS)
 }
 
 /// Returns the reachable targets. Computed once, since there are a hundred times as many slots as
@@ -312,7 +320,7 @@ mod tests {
                 (self.now, Some(self.now), Vec::new(), Vec::new());
             let clock = None;
             let heartbeat = LastHeartbeat {
-                at,
+                received_at: at,
                 last_serving,
                 poisoned,
                 repair,
@@ -331,7 +339,8 @@ mod tests {
             for _ in 0..seconds {
                 self.advance(1, &[node]);
                 let heartbeat = self.heartbeats.get_mut(&NodeId(node)).unwrap();
-                (heartbeat.at, heartbeat.offline_disks) = (self.now, offline_disks.to_vec());
+                (heartbeat.received_at, heartbeat.offline_disks) =
+                    (self.now, offline_disks.to_vec());
             }
         }
 
@@ -357,9 +366,9 @@ mod tests {
             for command in node_commands(&self.map, &observations, LIMITS) {
                 match command {
                     ClusterCommand::SetNodeState { node, state } => {
-                        let known = self.map.nodes.get_mut(&node).unwrap();
+                        let entry = self.map.nodes.get_mut(&node).unwrap();
                         let moves = state == NodeState::Out;
-                        known.state = state;
+                        entry.state = state;
                         if moves {
                             self.map.groups = rebalance(&self.map.groups, &self.map);
                         }
@@ -386,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_node_goes_down_then_out_and_heartbeat_revives_only_down_node() {
+    fn silent_node_is_marked_down_then_out() {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[]);
         assert_eq!(leader.count(NodeState::Up), 14);
@@ -474,7 +483,7 @@ mod tests {
             .map
             .groups
             .iter_mut()
-            .flat_map(|row| &mut row.slots)
+            .flat_map(|placement_group| &mut placement_group.slots)
             .for_each(|slot| slot.sources.clear());
         leader.advance(1, &[1, 2, 3, 4, 6]);
         assert_eq!(leader.state(6), NodeState::Out);
@@ -497,7 +506,7 @@ mod tests {
             leader.now += Duration::from_secs(61);
             (5..=14).for_each(|node| leader.heartbeat(node, &[]));
             leader.heartbeats.get_mut(&NodeId(14)).unwrap().targets = targets;
-            assert!(leader.heartbeats[&NodeId(13)].at > silent);
+            assert!(leader.heartbeats[&NodeId(13)].received_at > silent);
             leader.detect();
             assert!((1..=4).all(|node| leader.state(node) == state), "{state:?}");
         }
@@ -520,18 +529,18 @@ mod tests {
 
     #[test]
     fn three_node_cluster_marks_no_node_out() {
-        let mut three = MockLeader::new(3);
-        three.advance(120, &[3]);
-        assert_eq!(three.state(3), NodeState::Down, "nine shards are left");
+        let mut leader = MockLeader::new(3);
+        leader.advance(120, &[3]);
+        assert_eq!(leader.state(3), NodeState::Down, "nine shards are left");
     }
 
     #[test]
     fn sole_holder_of_writes_to_moved_slots_is_not_marked_out() {
         let mut leader = MockLeader::new(14);
-        let row = &mut leader.map.groups[0];
-        let source = row.slots[13].target;
-        let new = row.slots[0].target;
-        for slot in &mut row.slots[..5] {
+        let placement_group = &mut leader.map.groups[0];
+        let source = placement_group.slots[13].target;
+        let new = placement_group.slots[0].target;
+        for slot in &mut placement_group.slots[..5] {
             (slot.target, slot.sources) = (new, vec![source]);
         }
         leader.advance(120, &[new.0]);
@@ -581,14 +590,26 @@ mod tests {
         let (started, timeout) = (Instant::now(), Some(Duration::from_secs(60)));
         let at = |seconds| started + Duration::from_secs(seconds);
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
-        let mut holders = BTreeMap::from([(LeaseId(9), started)]);
-        assert_eq!(expire_leases(&mut holders, &leases, at(0), timeout), []);
-        assert_eq!(holders.len(), 2, "ended leases are forgotten");
-        holders.insert(LeaseId(2), at(50));
-        assert_eq!(expire_leases(&mut holders, &leases, at(60), timeout), []);
-        assert_eq!(expire_leases(&mut holders, &leases, at(61), None), []);
+        let mut last_heartbeats = BTreeMap::from([(LeaseId(9), started)]);
+        assert_eq!(
+            expire_leases(&mut last_heartbeats, &leases, at(0), timeout),
+            []
+        );
+        assert_eq!(last_heartbeats.len(), 2, "ended leases are forgotten");
+        last_heartbeats.insert(LeaseId(2), at(50));
+        assert_eq!(
+            expire_leases(&mut last_heartbeats, &leases, at(60), timeout),
+            []
+        );
+        assert_eq!(
+            expire_leases(&mut last_heartbeats, &leases, at(61), None),
+            []
+        );
         let ended = [ClusterCommand::EndLease { lease: LeaseId(1) }];
-        assert_eq!(expire_leases(&mut holders, &leases, at(61), timeout), ended);
+        assert_eq!(
+            expire_leases(&mut last_heartbeats, &leases, at(61), timeout),
+            ended
+        );
     }
 
     #[test]

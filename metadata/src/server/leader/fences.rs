@@ -24,7 +24,7 @@ const FENCE_DEADLINE: Duration = Duration::from_secs(5);
 pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
     let metadata = metadata_client(core);
     for group in core.index_groups() {
-        let task = drive(Arc::clone(core), metadata.clone(), group);
+        let task = run_driver(Arc::clone(core), metadata.clone(), group);
         tasks.spawn(Arc::clone(core).supervise("fence driver", task));
     }
 }
@@ -32,7 +32,7 @@ pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
 /// Runs the fence driver for a group that was created after startup.
 pub(in crate::server) async fn drive_new_group(core: Arc<Core>, group: MetaGroupId) {
     let metadata = metadata_client(&core);
-    drive(core, metadata, group).await;
+    run_driver(core, metadata, group).await;
 }
 
 fn metadata_client(core: &Core) -> Metadata {
@@ -44,7 +44,7 @@ fn metadata_client(core: &Core) -> Metadata {
     })
 }
 
-async fn drive(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
+async fn run_driver(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
     let mut applied = core.cluster_group().machine.applied();
     loop {
         applied.mark_unchanged();
@@ -68,7 +68,7 @@ async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool
     let Ok(Ok(pending)) = pending else {
         return false;
     };
-    let mut last = None;
+    let mut last_committed = None;
     for (number, fence) in pending {
         let envelope = Envelope {
             id: CommandId {
@@ -79,7 +79,7 @@ async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool
             command: IndexCommand::Fence { number, fence },
         };
         match metadata.commit(group, envelope).await {
-            Ok(Ok(_)) => last = Some(number),
+            Ok(Ok(_)) => last_committed = Some(number),
             Ok(Err(rejection)) => {
                 tracing::error!(%group, number, refusal = %rejection, "fence was rejected");
                 break;
@@ -90,16 +90,18 @@ async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool
             }
         }
     }
-    let Some(number) = last else { return false };
-    let done = ClusterEnvelope {
+    let Some(number) = last_committed else {
+        return false;
+    };
+    let done_envelope = ClusterEnvelope {
         id: None,
         command: ClusterCommand::FenceDone { group, number },
     };
-    let Ok(done) = postcard::to_stdvec(&done) else {
+    let Ok(done_envelope) = postcard::to_stdvec(&done_envelope) else {
         return false;
     };
     core.cluster_group()
-        .commit_local(Bytes::from(done))
+        .commit_local(Bytes::from(done_envelope))
         .await
         .is_ok()
 }

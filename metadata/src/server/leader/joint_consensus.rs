@@ -30,13 +30,13 @@ impl JointConsensus {
                 self.0.remove(&group.id.0);
                 continue;
             };
-            let seen = self.0.entry(group.id.0).or_insert((log_id, now));
-            if seen.0 != log_id {
-                *seen = (log_id, now);
+            let first_seen = self.0.entry(group.id.0).or_insert((log_id, now));
+            if first_seen.0 != log_id {
+                *first_seen = (log_id, now);
             }
-            if now.duration_since(seen.1) > SECOND_STEP_TIMEOUT.scaled() {
-                *seen = (log_id, now);
-                tokio::spawn(complete(Arc::clone(core), group.id));
+            if now.duration_since(first_seen.1) > SECOND_STEP_TIMEOUT.scaled() {
+                *first_seen = (log_id, now);
+                tokio::spawn(complete_membership_change(Arc::clone(core), group.id));
             }
         }
     }
@@ -44,7 +44,7 @@ impl JointConsensus {
 
 /// Takes the second step and returns whether it succeeded. Does nothing during another membership
 /// change, which starts from the current configuration anyway.
-async fn complete(core: Arc<Core>, group: MetaGroupId) -> bool {
+async fn complete_membership_change(core: Arc<Core>, group: MetaGroupId) -> bool {
     let guard = core
         .membership_locks
         .get(usize::from(group.0))
@@ -142,10 +142,10 @@ mod tests {
 
         // The change is not completed while an operator holds the membership lock.
         let guard = removed.core.membership_locks[0].lock().await;
-        assert!(!complete(Arc::clone(&removed.core), MetaGroupId(0)).await);
+        assert!(!complete_membership_change(Arc::clone(&removed.core), MetaGroupId(0)).await);
         drop(guard);
 
-        let completed = async {
+        let wait_for_completion = async {
             let mut monitors = [JointConsensus::default(), JointConsensus::default()];
             let voters = || {
                 let metrics = remaining.core.cluster_group().raft.metrics();
@@ -168,7 +168,7 @@ mod tests {
             }
         };
         // Every command gets a response, including those in flight while the leader steps down.
-        let reported = async {
+        let redirect = async {
             let command = ClusterCommand::RemoveUser {
                 access_key: "nobody".to_owned(),
             };
@@ -184,10 +184,12 @@ mod tests {
                 }
             }
         };
-        let reported = timeout(TIMEOUT, async { futures::join!(completed, reported).1 })
-            .await
-            .unwrap();
-        assert_ne!(reported, Some(removed.core.id));
+        let redirect = timeout(TIMEOUT, async {
+            futures::join!(wait_for_completion, redirect).1
+        })
+        .await
+        .unwrap();
+        assert_ne!(redirect, Some(removed.core.id));
         let stepped_down = async {
             while removed.core.is_leader(0) {
                 sleep(POLL_INTERVAL).await;

@@ -70,20 +70,24 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         };
         let now = Instant::now();
         tracker.observe(view.overview.time_ms, now);
-        if !core.is_leader(0) || !(is_requested || tracker.is_due(now)) || !is_needed(&view.config)
+        if !core.is_leader(0)
+            || !(is_requested || tracker.is_due(now))
+            || !is_time_needed(&view.config)
         {
             continue;
         }
-        let reached = majority_time(
+        let majority_ms = majority_time(
             &view.map,
             &core.cluster.heartbeats.lock(),
             now,
             core.silence_limits.down,
         );
-        let Some(now_ms) = reached.and_then(|reached| tracker.next(reached, now)) else {
+        let Some(now_ms) =
+            majority_ms.and_then(|majority_ms| tracker.next_commit_time(majority_ms, now))
+        else {
             continue;
         };
-        let ahead = Duration::from_millis(reached.unwrap_or(now_ms).saturating_sub(now_ms));
+        let ahead = Duration::from_millis(majority_ms.unwrap_or(now_ms).saturating_sub(now_ms));
         if ahead > SKEW_WARNING_THRESHOLD && log_limiter.admit("clocks are ahead", now).is_some() {
             tracing::warn!(
                 ahead_s = ahead.as_secs(),
@@ -106,14 +110,14 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             .await
             .is_ok()
         {
-            tracker.set(now_ms, now);
+            tracker.record_commit(now_ms, now);
         }
     }
 }
 
 /// Returns whether any bucket or scheduled key deletion depends on cluster time.
-fn is_needed(config: &Config) -> bool {
-    let is_used = |setting: &str| !config.buckets_with(setting).is_empty();
+fn is_time_needed(config: &Config) -> bool {
+    let is_used = |setting: &str| !config.buckets_with_document(setting).is_empty();
     let mut keys = config
         .identities
         .documents
@@ -154,7 +158,7 @@ fn majority_time(
 #[derive(Default)]
 struct TimeTracker {
     /// The latest cluster time, and when this replica learned of it.
-    known: Option<(u64, Instant)>,
+    latest: Option<(u64, Instant)>,
     /// Whether the time was seen advancing live, rather than replayed from a log or snapshot.
     is_fresh: bool,
 }
@@ -162,42 +166,43 @@ struct TimeTracker {
 impl TimeTracker {
     /// Records the committed cluster time.
     fn observe(&mut self, time_ms: u64, now: Instant) {
-        match self.known {
+        match self.latest {
             Some((known_ms, _)) if time_ms <= known_ms => {}
-            Some((known_ms, since)) => {
+            Some((known_ms, observed_at)) => {
                 // During log replay, the time advances much faster than the limit.
-                let elapsed = now.saturating_duration_since(since) + 2 * POLL_INTERVAL.scaled();
+                let elapsed =
+                    now.saturating_duration_since(observed_at) + 2 * POLL_INTERVAL.scaled();
                 // The flag stays set: a commit observed late followed by one observed on time must
                 // not lift the rate limit.
                 self.is_fresh |= time_ms - known_ms <= max_advance_ms(elapsed);
-                self.known = Some((time_ms, now));
+                self.latest = Some((time_ms, now));
             }
-            None => self.known = Some((time_ms, now)),
+            None => self.latest = Some((time_ms, now)),
         }
     }
 
     /// Records a time that this replica has committed.
-    fn set(&mut self, time_ms: u64, now: Instant) {
-        (self.known, self.is_fresh) = (Some((time_ms, now)), true);
+    fn record_commit(&mut self, time_ms: u64, now: Instant) {
+        (self.latest, self.is_fresh) = (Some((time_ms, now)), true);
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        let is_old = |(time_ms, since): (u64, Instant)| {
-            time_ms == 0 || now.saturating_duration_since(since) >= COMMIT_INTERVAL.scaled()
+        let is_old = |(time_ms, observed_at): (u64, Instant)| {
+            time_ms == 0 || now.saturating_duration_since(observed_at) >= COMMIT_INTERVAL.scaled()
         };
-        self.known.is_none_or(is_old)
+        self.latest.is_none_or(is_old)
     }
 
     /// Returns the next time to commit, given the nodes' majority time, or `None` if it would not
     /// advance.
-    fn next(&self, reached_ms: u64, now: Instant) -> Option<u64> {
-        let (known_ms, since) = self.known?;
+    fn next_commit_time(&self, majority_ms: u64, now: Instant) -> Option<u64> {
+        let (known_ms, observed_at) = self.latest?;
         let max_ms = if self.is_fresh {
-            known_ms.saturating_add(max_advance_ms(now.saturating_duration_since(since)))
+            known_ms.saturating_add(max_advance_ms(now.saturating_duration_since(observed_at)))
         } else {
             u64::MAX
         };
-        Some(reached_ms.min(max_ms)).filter(|next| *next > known_ms)
+        Some(majority_ms.min(max_ms)).filter(|next| *next > known_ms)
     }
 }
 
@@ -241,7 +246,7 @@ mod tests {
                 now - secs(4)
             };
             let last = LastHeartbeat {
-                at,
+                received_at: at,
                 last_serving: Some(at),
                 poisoned: Vec::new(),
                 repair: RepairProgress::default(),
@@ -310,23 +315,26 @@ mod tests {
         tracker.observe(0, started);
         assert!(tracker.is_due(started));
         assert_eq!(
-            tracker.next(NOON_MS, started),
+            tracker.next_commit_time(NOON_MS, started),
             Some(NOON_MS),
             "the first time is taken from the nodes"
         );
-        tracker.set(NOON_MS, started);
+        tracker.record_commit(NOON_MS, started);
         assert!(!tracker.is_due(at(29)) && tracker.is_due(at(30)));
         let ahead = NOON_MS + 3650 * DAY_MS;
         let mut time = NOON_MS;
         for round in 1..=120 {
-            time = tracker.next(ahead, at(30 * round)).unwrap();
-            tracker.set(time, at(30 * round));
+            time = tracker.next_commit_time(ahead, at(30 * round)).unwrap();
+            tracker.record_commit(time, at(30 * round));
         }
         assert_eq!(time, NOON_MS + 2 * 3_600_000, "one hour later");
         // The clocks are corrected: cluster time stops until they catch up.
-        assert_eq!(tracker.next(NOON_MS + 3_630_000, at(3630)), None);
         assert_eq!(
-            tracker.next(NOON_MS + 7_230_000, at(7230)),
+            tracker.next_commit_time(NOON_MS + 3_630_000, at(3630)),
+            None
+        );
+        assert_eq!(
+            tracker.next_commit_time(NOON_MS + 7_230_000, at(7230)),
             Some(NOON_MS + 7_230_000)
         );
     }
@@ -342,7 +350,7 @@ mod tests {
         }
         let ahead = NOON_MS + DAY_MS;
         assert_eq!(
-            follower.next(ahead, at(90)),
+            follower.next_commit_time(ahead, at(90)),
             Some(NOON_MS + 60_000 + 60_000)
         );
         // Replay a log whose last entry is a month old.
@@ -350,8 +358,12 @@ mod tests {
             restarted.observe(NOON_MS + 30_000 * round, at(round));
         }
         let month = NOON_MS + 30 * DAY_MS;
-        assert_eq!(restarted.next(month, at(40)), Some(month));
-        assert_eq!(restarted.next(NOON_MS - DAY_MS, at(40)), None, "never back");
+        assert_eq!(restarted.next_commit_time(month, at(40)), Some(month));
+        assert_eq!(
+            restarted.next_commit_time(NOON_MS - DAY_MS, at(40)),
+            None,
+            "never back"
+        );
     }
 
     #[test]
@@ -359,7 +371,7 @@ mod tests {
         let mut config = Config::default();
         let mut needs_time = |settings: BucketSettings| {
             config.settings.insert(BucketId(1), Arc::new(settings));
-            is_needed(&config.clone())
+            is_time_needed(&config.clone())
         };
         let versioned = BucketSettings {
             versioning: Versioning::Enabled,
@@ -390,7 +402,7 @@ mod tests {
                 ..Identities::default()
             });
             assert_eq!(
-                is_needed(&Config {
+                is_time_needed(&Config {
                     identities,
                     ..Config::default()
                 }),
@@ -406,7 +418,7 @@ mod tests {
         for (step, observed_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
             tracker.observe(NOON_MS + step * 60_000, started + secs(observed_s));
         }
-        let next = tracker.next(NOON_MS + 40 * DAY_MS, started + secs(120));
+        let next = tracker.next_commit_time(NOON_MS + 40 * DAY_MS, started + secs(120));
         assert!(
             next.is_some_and(|next| next <= NOON_MS + 4 * 60_000),
             "{next:?}"

@@ -110,9 +110,14 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
         };
         for group in core.groups.iter().filter(is_elsewhere) {
             // If the leader does not respond, keep the group and retry later.
-            if let Ok(Some(since)) = leave(core, &metadata, &group).await {
+            if let Ok(Some(membership_index)) = leave_if_not_member(core, &metadata, &group).await {
                 let (id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
-                removals.spawn(remove_group(core, factory, id, Some((group, since))));
+                removals.spawn(remove_group(
+                    core,
+                    factory,
+                    id,
+                    Some((group, membership_index)),
+                ));
             }
         }
     }
@@ -132,15 +137,15 @@ async fn start_group(
     let Some(_guard) = core.groups.lock_for_start(group.0).await else {
         return Ok(());
     };
-    let started = factory.start_empty(group).await?;
+    let started_group = factory.start_empty(group).await?;
     tracing::info!(%group, "started receiving a metadata group on this replica");
-    core.groups.add(started);
+    core.groups.add(started_group);
     Ok(())
 }
 
 /// Unregisters the group if its leader confirms that this replica is not a member. Returns the log
 /// index of that membership.
-async fn leave(
+async fn leave_if_not_member(
     core: &Core,
     metadata: &Metadata,
     group: &Group,
@@ -149,12 +154,12 @@ async fn leave(
         return Ok(None);
     }
     group.set_paused(true);
-    let since = removed_at_index(core, metadata, group.id).await;
-    match since {
+    let membership_index = removed_at_index(core, metadata, group.id).await;
+    match membership_index {
         Ok(Some(_)) => core.groups.remove(group.id.0),
         _ => group.set_paused(false),
     }
-    since
+    membership_index
 }
 
 async fn removed_at_index(
@@ -175,8 +180,8 @@ async fn remove_group(
     id: MetaGroupId,
     departed: Option<(Arc<Group>, u64)>,
 ) {
-    let since = match departed {
-        Some((group, since)) => {
+    let membership_index = match departed {
+        Some((group, membership_index)) => {
             group.stop().await;
             let tables = group.machine.tables();
             drop(group);
@@ -184,12 +189,12 @@ async fn remove_group(
                 tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || drop(tables)).await;
-            Ok(since)
+            Ok(membership_index)
         }
-        None => factory.left_at(id),
+        None => factory.departure_index(id),
     };
-    let removal = match since {
-        Ok(since) => factory.remove_group(id, since).await,
+    let removal = match membership_index {
+        Ok(membership_index) => factory.remove_group(id, membership_index).await,
         Err(reason) => Err(reason),
     };
     match removal {

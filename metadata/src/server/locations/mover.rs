@@ -5,7 +5,7 @@
 //! duplicate requests have no effect. The mover only tracks stalled moves ([`StalledMoves`]), which
 //! it aborts as an operator would.
 
-use super::plan::{self, Step};
+use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
 use crate::server::Core;
 use crate::server::cluster::ClusterView;
@@ -81,7 +81,7 @@ async fn advance_move(
 ) -> Result<(), MetadataError> {
     let result = take_step(core, metadata, current, stalled).await;
     if stalled.should_abort(current, &result, now)
-        && is_current(core, current)
+        && is_move_active(core, current)
         && let Err(reason) = &result
     {
         let GroupMove {
@@ -110,7 +110,7 @@ async fn take_step(
         return Ok(());
     };
     match plan::step(&members, current) {
-        Step::Join => {
+        MoveStep::Join => {
             let address = address_of(core, to)?;
             if !stalled.is_rejected() {
                 tracing::info!(%group, from, to, "moving a metadata group");
@@ -118,7 +118,7 @@ async fn take_step(
             // The learner may take long to catch up with a large group.
             tokio::select! {
                 added = metadata.add_learner_to_group(group, to, address) => added?,
-                () = wait_for_change(core, current) => return Ok(()),
+                () = wait_until_move_ends(core, current) => return Ok(()),
             }
             // The membership may have changed meanwhile, so make the change conditional on the one
             // read here.
@@ -126,32 +126,33 @@ async fn take_step(
                 .members_of(group)
                 .await?
                 .filter(|latest| latest.learners.contains(&to));
-            if let Some(latest) = latest.filter(|latest| plan::step(latest, current) == Step::Join)
-                && is_current(core, current)
+            if let Some(latest) =
+                latest.filter(|latest| plan::step(latest, current) == MoveStep::Join)
+                && is_move_active(core, current)
             {
                 metadata
-                    .change_voters_at(group, latest.since, Some(to), from)
+                    .change_voters_if_unchanged(group, latest.since, Some(to), from)
                     .await?;
             }
         }
-        Step::RollBack => {
+        MoveStep::RollBack => {
             metadata
-                .change_voters_at(group, members.since, None, to)
+                .change_voters_if_unchanged(group, members.since, None, to)
                 .await?;
         }
-        Step::Finish => {
+        MoveStep::Finish => {
             tracing::info!(
                 %group,
                 voters = ?members.voters,
                 "finished the move of a metadata group"
             );
-            let (replicas, since) = (members.voters, members.since);
+            let (replicas, membership_index) = (members.voters, members.since);
             commit_command(
                 core,
                 ClusterCommand::GroupLocated {
                     group,
                     replicas,
-                    since,
+                    since: membership_index,
                 },
             )
             .await;
@@ -161,23 +162,26 @@ async fn take_step(
 }
 
 fn address_of(core: &Core, replica: u64) -> Result<HostPort, MetadataError> {
-    let unknown =
+    let unknown_replica_error =
         || MetadataError::Rejected(format!("replica {replica} is not in group 0: add it first"));
     core.member(replica)
-        .and_then(|known| known.address.parse().ok())
-        .ok_or_else(unknown)
+        .and_then(|member| member.address.parse().ok())
+        .ok_or_else(unknown_replica_error)
 }
 
 /// Returns whether the move is still in progress and this replica still leads group 0.
-fn is_current(core: &Core, current: &GroupMove) -> bool {
+fn is_move_active(core: &Core, current: &GroupMove) -> bool {
     let is_same_move = |view: Arc<ClusterView>| {
-        view.locations.as_ref().and_then(|all| all.current.as_ref()) == Some(current)
+        view.locations
+            .as_ref()
+            .and_then(|locations| locations.current.as_ref())
+            == Some(current)
     };
     core.is_leader(0) && core.cluster.local_view().is_ok_and(is_same_move)
 }
 
-async fn wait_for_change(core: &Core, current: &GroupMove) {
-    while is_current(core, current) {
+async fn wait_until_move_ends(core: &Core, current: &GroupMove) {
+    while is_move_active(core, current) {
         tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
     }
 }
@@ -203,15 +207,15 @@ async fn sync_locations(
         if locations
             .groups
             .get(&group)
-            .is_none_or(|known| known.replicas != members.voters)
+            .is_none_or(|location| location.replicas != members.voters)
         {
-            let (replicas, since) = (members.voters, members.since);
+            let (replicas, membership_index) = (members.voters, members.since);
             commit_command(
                 core,
                 ClusterCommand::GroupLocated {
                     group,
                     replicas,
-                    since,
+                    since: membership_index,
                 },
             )
             .await;
@@ -290,9 +294,9 @@ mod tests {
     async fn move_to_unresponsive_replica_is_aborted_after_ten_minutes() {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let one = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
-        let two = start(2, &peers, dir.path()).await;
-        let (core, group) = (&one.core, MetaGroupId(1));
+        let server_1 = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
+        let server_2 = start(2, &peers, dir.path()).await;
+        let (core, group) = (&server_1.core, MetaGroupId(1));
         let key = core.identity.key.clone();
         let metadata = Metadata::unconnected(&MetadataConfig::new(
             core.hello.cluster,
@@ -307,7 +311,7 @@ mod tests {
             {
                 sleep(POLL_INTERVAL).await;
             }
-            two.shutdown().await;
+            server_2.shutdown().await;
             let current = loop {
                 commit_command(
                     core,
@@ -339,6 +343,6 @@ mod tests {
         let minutes = timeout(TIMEOUT, aborted).await.unwrap();
         assert!(minutes > 10, "after {minutes} minutes");
         assert_eq!(locations(core).groups[&group].replicas, BTreeSet::from([1]));
-        one.shutdown().await;
+        server_1.shutdown().await;
     }
 }

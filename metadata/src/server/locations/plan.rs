@@ -7,7 +7,7 @@ use tenfour_types::MetaGroupId;
 
 /// The next step of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum MoveStep {
     /// Add the new replica as a learner, then make it a voter in place of the old one.
     Join,
     /// Remove the new replica, which is still a learner.
@@ -17,7 +17,7 @@ pub(super) enum Step {
 }
 
 /// Derives the next step from the current membership alone.
-pub(super) fn step(members: &Members, current: &GroupMove) -> Step {
+pub(super) fn step(members: &Members, current: &GroupMove) -> MoveStep {
     let GroupMove {
         from,
         to,
@@ -26,10 +26,10 @@ pub(super) fn step(members: &Members, current: &GroupMove) -> Step {
     } = current;
     let can_continue = members.voters.contains(from) && !members.voters.contains(to);
     match (can_continue, members.learners.contains(to)) {
-        (true, _) if !is_cancelled => Step::Join,
+        (true, _) if !is_cancelled => MoveStep::Join,
         // The old replica may have left for another reason.
-        (_, true) => Step::RollBack,
-        _ => Step::Finish,
+        (_, true) => MoveStep::RollBack,
+        _ => MoveStep::Finish,
     }
 }
 
@@ -87,8 +87,8 @@ mod tests {
     /// replaced.
     enum DelayedRequest {
         AddLearner(GroupMove),
-        Change {
-            since: u64,
+        ChangeVoters {
+            membership_index: u64,
             added: Option<u64>,
             removed: u64,
         },
@@ -102,20 +102,20 @@ mod tests {
 
     impl Simulation {
         fn new() -> Self {
-            let mut this = Self {
+            let mut simulation = Self {
                 group_0: MemoryTable::default(),
                 members: members(&[1, 2, 3], &[]),
             };
-            this.run(&ClusterCommand::Bootstrap {
+            simulation.run(&ClusterCommand::Bootstrap {
                 cluster: ClusterId([1; 16]),
                 index_groups: 1,
                 root: None,
             });
-            this
+            simulation
         }
 
         fn run(&mut self, command: &ClusterCommand) {
-            let _rejected_or_not = apply_cluster(&mut self.group_0, None, command)
+            let _reply = apply_cluster(&mut self.group_0, None, command)
                 .unwrap()
                 .reply;
         }
@@ -129,20 +129,20 @@ mod tests {
             let (current, members) = (self.current()?, self.members.clone());
             let GroupMove { from, to, .. } = current;
             Some(match step(&members, &current) {
-                Step::Join if !members.learners.contains(&to) => {
+                MoveStep::Join if !members.learners.contains(&to) => {
                     DelayedRequest::AddLearner(current)
                 }
-                Step::Join => DelayedRequest::Change {
-                    since: members.since,
+                MoveStep::Join => DelayedRequest::ChangeVoters {
+                    membership_index: members.since,
                     added: Some(to),
                     removed: from,
                 },
-                Step::RollBack => DelayedRequest::Change {
-                    since: members.since,
+                MoveStep::RollBack => DelayedRequest::ChangeVoters {
+                    membership_index: members.since,
                     added: None,
                     removed: to,
                 },
-                Step::Finish => DelayedRequest::Finish(members),
+                MoveStep::Finish => DelayedRequest::Finish(members),
             })
         }
 
@@ -152,11 +152,11 @@ mod tests {
                     self.members.learners.insert(to);
                     self.members.since += 1;
                 }
-                DelayedRequest::Change {
-                    since,
+                DelayedRequest::ChangeVoters {
+                    membership_index,
                     added,
                     removed,
-                } if since == self.members.since => {
+                } if membership_index == self.members.since => {
                     self.members.voters.remove(&removed);
                     self.members.voters.extend(added);
                     self.members
@@ -165,14 +165,14 @@ mod tests {
                     self.members.since += 1;
                 }
                 DelayedRequest::Finish(Members {
-                    since,
+                    since: membership_index,
                     voters: replicas,
                     ..
                 }) => {
                     self.run(&ClusterCommand::GroupLocated {
                         group: MetaGroupId(1),
                         replicas,
-                        since,
+                        since: membership_index,
                     });
                 }
                 _ => {}
@@ -184,42 +184,42 @@ mod tests {
     #[test]
     fn voter_count_is_preserved_across_leader_changes_during_move() {
         for seed in 0..500 {
-            let mut random = StdRng::seed_from_u64(seed);
-            let (mut simulated, mut delayed) = (Simulation::new(), Vec::new());
+            let mut rng = StdRng::seed_from_u64(seed);
+            let (mut simulation, mut delayed) = (Simulation::new(), Vec::new());
             for _ in 0..200 {
-                match random.random_range(0..10) {
+                match rng.random_range(0..10) {
                     0 => {
-                        let [from, to] = [(); 2].map(|()| random.random_range(1..=5));
-                        simulated.run(&ClusterCommand::MoveGroup {
+                        let [from, to] = [(); 2].map(|()| rng.random_range(1..=5));
+                        simulation.run(&ClusterCommand::MoveGroup {
                             group: MetaGroupId(1),
                             from,
                             to,
                         });
                     }
-                    1 if random.random_ratio(1, 4) => simulated.run(&ClusterCommand::CancelMove),
-                    1..=5 => delayed.extend(simulated.next_request()),
+                    1 if rng.random_ratio(1, 4) => simulation.run(&ClusterCommand::CancelMove),
+                    1..=5 => delayed.extend(simulation.next_request()),
                     _ if delayed.is_empty() => {}
                     _ => {
-                        let request = delayed.swap_remove(random.random_range(0..delayed.len()));
-                        simulated.apply(request);
+                        let request = delayed.swap_remove(rng.random_range(0..delayed.len()));
+                        simulation.apply(request);
                     }
                 }
             }
             // Without further faults, the last leader completes the move.
             for _ in 0..10 {
-                simulated
+                simulation
                     .next_request()
                     .into_iter()
-                    .for_each(|request| simulated.apply(request));
+                    .for_each(|request| simulation.apply(request));
             }
-            assert_eq!(simulated.current(), None, "seed {seed}");
-            let recorded = locations(&simulated.group_0).unwrap().unwrap_or_default();
-            let known = recorded
+            assert_eq!(simulation.current(), None, "seed {seed}");
+            let recorded = locations(&simulation.group_0).unwrap().unwrap_or_default();
+            let recorded_replicas = recorded
                 .groups
                 .get(&MetaGroupId(1))
                 .map(|location| &location.replicas);
             assert!(
-                known.is_none_or(|known| *known == simulated.members.voters),
+                recorded_replicas.is_none_or(|recorded_replicas| *recorded_replicas == simulation.members.voters),
                 "seed {seed}"
             );
         }
@@ -247,13 +247,25 @@ mod tests {
             ..active.clone()
         };
         for (membership, forward_step, rollback_step) in [
-            (members(&[1, 2, 3], &[]), Step::Join, Step::Finish),
-            (members(&[1, 2, 3], &[4]), Step::Join, Step::RollBack),
-            (members(&[2, 3, 4], &[]), Step::Finish, Step::Finish),
+            (members(&[1, 2, 3], &[]), MoveStep::Join, MoveStep::Finish),
+            (
+                members(&[1, 2, 3], &[4]),
+                MoveStep::Join,
+                MoveStep::RollBack,
+            ),
+            (members(&[2, 3, 4], &[]), MoveStep::Finish, MoveStep::Finish),
             // An operator has meanwhile replaced the old replica with another one.
-            (members(&[2, 3, 5], &[4]), Step::RollBack, Step::RollBack),
-            (members(&[2, 3, 5], &[]), Step::Finish, Step::Finish),
-            (members(&[1, 2, 3, 4], &[]), Step::Finish, Step::Finish),
+            (
+                members(&[2, 3, 5], &[4]),
+                MoveStep::RollBack,
+                MoveStep::RollBack,
+            ),
+            (members(&[2, 3, 5], &[]), MoveStep::Finish, MoveStep::Finish),
+            (
+                members(&[1, 2, 3, 4], &[]),
+                MoveStep::Finish,
+                MoveStep::Finish,
+            ),
         ] {
             assert_eq!(
                 (step(&membership, &active), step(&membership, &aborted)),

@@ -31,19 +31,19 @@ impl StalledMoves {
     pub(super) fn should_abort(
         &mut self,
         current: &GroupMove,
-        step: &Result<(), MetadataError>,
+        step_result: &Result<(), MetadataError>,
         now: Instant,
     ) -> bool {
-        let known = self
+        let previous = self
             .rejected
             .take()
             .filter(|(rejected, _)| rejected == current);
-        if current.is_cancelled || !matches!(step, Err(MetadataError::Rejected(_))) {
+        if current.is_cancelled || !matches!(step_result, Err(MetadataError::Rejected(_))) {
             return false;
         }
-        let since = known.map_or(now, |(_, since)| since);
-        self.rejected = Some((current.clone(), since));
-        let should_abort = now.saturating_duration_since(since) >= ABORT_AFTER.scaled();
+        let first_rejected_at = previous.map_or(now, |(_, first_rejected_at)| first_rejected_at);
+        self.rejected = Some((current.clone(), first_rejected_at));
+        let should_abort = now.saturating_duration_since(first_rejected_at) >= ABORT_AFTER.scaled();
         if should_abort {
             self.aborted.insert(current.to, now);
         }
@@ -57,8 +57,10 @@ impl StalledMoves {
 
     /// Returns whether automatic moves should avoid `replica`.
     pub(super) fn avoids(&self, replica: u64, now: Instant) -> bool {
-        let since = self.aborted.get(&replica);
-        since.is_some_and(|since| now.saturating_duration_since(*since) < AVOID_PERIOD.scaled())
+        let aborted_at = self.aborted.get(&replica);
+        aborted_at.is_some_and(|aborted_at| {
+            now.saturating_duration_since(*aborted_at) < AVOID_PERIOD.scaled()
+        })
     }
 }
 
@@ -83,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_move_aborts_after_ten_minutes_and_target_is_avoided_for_an_hour() {
+    fn stalled_move_aborts_and_destination_is_avoided() {
         let (mut stalled, start) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..10 {
             assert!(
@@ -92,10 +94,10 @@ mod tests {
             );
         }
         assert!(!stalled.avoids(4, start + 9 * MINUTE));
-        let end = start + 10 * MINUTE;
-        assert!(stalled.should_abort(&move_to(4), &rejected(), end));
+        let abort_time = start + 10 * MINUTE;
+        assert!(stalled.should_abort(&move_to(4), &rejected(), abort_time));
         assert!(
-            stalled.should_abort(&move_to(4), &rejected(), end),
+            stalled.should_abort(&move_to(4), &rejected(), abort_time),
             "group 0 may not have committed the abort"
         );
         let aborted = GroupMove {
@@ -103,13 +105,13 @@ mod tests {
             ..move_to(4)
         };
         assert!(
-            !stalled.should_abort(&aborted, &rejected(), end),
+            !stalled.should_abort(&aborted, &rejected(), abort_time),
             "a rollback is never aborted"
         );
         // An operator requests the same move again.
-        assert!(!stalled.should_abort(&move_to(4), &rejected(), end + MINUTE));
-        assert!(stalled.avoids(4, end + 59 * MINUTE) && !stalled.avoids(5, end));
-        assert!(!stalled.avoids(4, end + 60 * MINUTE));
+        assert!(!stalled.should_abort(&move_to(4), &rejected(), abort_time + MINUTE));
+        assert!(stalled.avoids(4, abort_time + 59 * MINUTE) && !stalled.avoids(5, abort_time));
+        assert!(!stalled.avoids(4, abort_time + 60 * MINUTE));
     }
 
     #[test]

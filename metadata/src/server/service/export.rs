@@ -35,7 +35,7 @@ pub(crate) struct Exports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
 
 pub(in crate::server) async fn serve(request: Request) {
     match request.frame.decode::<ExportRequest>() {
-        Some(ExportRequest::Begin) => begin(request).await,
+        Some(ExportRequest::Begin) => begin_export(request).await,
         Some(ExportRequest::Next(export)) => {
             let task = request.core.exports.0.lock().get(&export).cloned();
             match task {
@@ -52,8 +52,8 @@ pub(in crate::server) async fn serve(request: Request) {
             request.core.exports.0.lock().remove(&export);
             request.respond(&());
         }
-        Some(ExportRequest::BeginAt(options)) => begin_at(request, options).await,
-        Some(ExportRequest::TrimChangeLog(upto)) => {
+        Some(ExportRequest::BeginAt(options)) => begin_export_at(request, options).await,
+        Some(ExportRequest::TrimChangeLog(last_index)) => {
             let tables = request
                 .core
                 .group(request.frame.group)
@@ -61,7 +61,7 @@ pub(in crate::server) async fn serve(request: Request) {
             // Best effort: the next trim request removes whatever is left.
             tokio::task::spawn_blocking(move || {
                 if let Some(Tables::Index(store)) = tables.as_deref() {
-                    let _ = store.trim_change_log(upto);
+                    let _ = store.trim_change_log(last_index);
                 }
             });
             request.respond(&());
@@ -71,7 +71,7 @@ pub(in crate::server) async fn serve(request: Request) {
 }
 
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
-async fn begin(request: Request) {
+async fn begin_export(request: Request) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group) else {
         return;
@@ -101,8 +101,8 @@ async fn begin(request: Request) {
     }
 }
 
-/// Like `begin`, but on any replica of an index group, once it has applied `options.min_applied`.
-async fn begin_at(request: Request, options: ExportOptions) {
+/// Like `begin_export`, but on any replica of an index group, once it has applied `options.min_applied`.
+async fn begin_export_at(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group).filter(|_| group != 0) else {
         return request.reject("this replica does not host that metadata group");
@@ -152,21 +152,23 @@ async fn begin_at(request: Request, options: ExportOptions) {
 async fn stream_export(request: Request, (mut stream, applied, fence): (SnapshotStream, u64, u64)) {
     let core = Arc::clone(&request.core);
     let (sender, mut requests) = mpsc::channel(1);
-    let export = rand::random_range(1..=u64::MAX);
-    let Some(_registration) = Registration::register(&core, export, sender) else {
+    let export_id = rand::random_range(1..=u64::MAX);
+    let Some(_registration) = Registration::register(&core, export_id, sender) else {
         return request.fail(&RequestError::Busy);
     };
     request.respond(&ExportStarted {
-        export,
+        export: export_id,
         applied,
         fence,
     });
     drop(request);
-    while let Ok(Some(next)) = tokio::time::timeout(IDLE_TIMEOUT.scaled(), requests.recv()).await {
+    while let Ok(Some(chunk_request)) =
+        tokio::time::timeout(IDLE_TIMEOUT.scaled(), requests.recv()).await
+    {
         match stream.next_chunk().await {
-            Ok(Some(chunk)) => next.respond(&&chunk[..]),
-            Ok(None) => return next.respond(&&[0u8; 0][..]),
-            Err(error) => return next.reject(error.to_string()),
+            Ok(Some(chunk)) => chunk_request.respond(&&chunk[..]),
+            Ok(None) => return chunk_request.respond(&&[0u8; 0][..]),
+            Err(error) => return chunk_request.reject(error.to_string()),
         }
     }
 }
@@ -174,26 +176,26 @@ async fn stream_export(request: Request, (mut stream, applied, fence): (Snapshot
 /// An entry in `Exports`, removed on drop however the task ends.
 struct Registration {
     core: Arc<Core>,
-    export: u64,
+    export_id: u64,
 }
 
 impl Registration {
-    fn register(core: &Arc<Core>, export: u64, task: mpsc::Sender<Request>) -> Option<Self> {
+    fn register(core: &Arc<Core>, export_id: u64, task: mpsc::Sender<Request>) -> Option<Self> {
         let mut exports = core.exports.0.lock();
         if exports.len() >= EXPORTS_MAX {
             return None;
         }
-        exports.insert(export, task);
+        exports.insert(export_id, task);
         Some(Self {
             core: Arc::clone(core),
-            export,
+            export_id,
         })
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.core.exports.0.lock().remove(&self.export);
+        self.core.exports.0.lock().remove(&self.export_id);
     }
 }
 
@@ -233,7 +235,7 @@ mod tests {
         let connection = link.dedicated_connection().await.unwrap();
         let started = Instant::now();
         // Start two exports: one unread, and one partly read.
-        for reads in [false, true] {
+        for should_read in [false, true] {
             let export: ExportStarted = loop {
                 let response = send_request(&connection, ExportRequest::Begin).await;
                 if response.kind == Kind::Done {
@@ -242,7 +244,7 @@ mod tests {
                 assert!(started.elapsed() < TIMEOUT, "the group has no leader");
                 tokio::time::sleep(POLL_INTERVAL).await;
             };
-            if reads {
+            if should_read {
                 assert_eq!(
                     send_request(&connection, ExportRequest::Next(export.export))
                         .await

@@ -45,12 +45,12 @@ pub(super) async fn serve(
     let (outbox, mut frames) = Keys::always_encrypted(session, &mut stream)
         .await?
         .split(stream);
-    let served = async {
+    let exchange = async {
         let request = frames.next().await?;
         let request = request
             .filter(|frame| frame.kind == Kind::Join)
             .ok_or(ConnectionError::NotAJoinRequest)?;
-        match join_payload(core, token, request.body.to_vec()).await {
+        match build_join_payload(core, token, request.body.to_vec()).await {
             Ok(payload) => {
                 tracing::info!(
                     token = format!("{token:016x}"),
@@ -76,7 +76,7 @@ pub(super) async fn serve(
         }
         Ok::<(), ConnectionError>(())
     };
-    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), served)
+    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), exchange)
         .await
         .map_err(|_| ConnectionError::JoinTimeout)?
 }
@@ -94,7 +94,7 @@ enum JoinPayloadError {
     Denied(JoinDenied),
 }
 
-async fn join_payload(
+async fn build_join_payload(
     core: &Core,
     token: u64,
     request: Vec<u8>,
@@ -110,11 +110,11 @@ async fn join_payload(
     );
     // The local view may not show yet that the token was revoked.
     let config = metadata.refresh_config().await?;
-    let joiner = JoinRequest {
+    let join_request = JoinRequest {
         token,
         request,
         config,
     };
-    let payload = tokio::task::spawn_blocking(move || handler(&joiner));
+    let payload = tokio::task::spawn_blocking(move || handler(&join_request));
     payload.await?.map_err(JoinPayloadError::Denied)
 }

@@ -74,8 +74,12 @@ fn voters_after_change(
         && removed
             .iter()
             .any(|id| new.contains(id) && !old.contains(id));
-    let before = if is_rollback { old } else { new };
-    before.difference(removed).copied().chain(added).collect()
+    let base_voters = if is_rollback { old } else { new };
+    base_voters
+        .difference(removed)
+        .copied()
+        .chain(added)
+        .collect()
 }
 
 /// Returns whether this replica leads the group and is still a member.
@@ -83,7 +87,7 @@ fn is_leader(group: &Group) -> bool {
     group.raft.metrics().borrow().state == ServerState::Leader
 }
 
-pub(in crate::server) async fn change(incoming: &Request) {
+pub(in crate::server) async fn handle_change(incoming: &Request) {
     let Some(request) = incoming.frame.decode::<MembersRequest>() else {
         return incoming.reject("failed to decode the membership change request");
     };
@@ -118,7 +122,7 @@ pub(in crate::server) async fn change(incoming: &Request) {
 }
 
 /// Responds with the current membership, read linearizably.
-pub(in crate::server) async fn confirm(incoming: &Request) {
+pub(in crate::server) async fn handle_confirm(incoming: &Request) {
     let Some(group) = incoming.core.group(incoming.frame.group) else {
         return;
     };
@@ -137,21 +141,21 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         group.raft.ensure_linearizable().await.map_err(drop)?;
         // Ask the Raft core directly. Its metrics may lag behind what it has sent, and a replica
         // that is reported as a non-member deletes its data.
-        let state_membership = group.raft.with_raft_state(|state| {
-            let state_membership = &state.membership_state;
-            let is_committed =
-                state_membership.committed().log_id() == state_membership.effective().log_id();
-            is_committed.then(|| Arc::clone(state_membership.effective()))
+        let effective_membership = group.raft.with_raft_state(|state| {
+            let effective_membership = &state.membership_state;
+            let is_committed = effective_membership.committed().log_id()
+                == effective_membership.effective().log_id();
+            is_committed.then(|| Arc::clone(effective_membership.effective()))
         });
-        state_membership.await.map_err(drop)
+        effective_membership.await.map_err(drop)
     };
-    let Some(state_membership) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation)
+    let Some(effective_membership) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation)
         .await
         .map_err(drop)??
     else {
         return Ok(None);
     };
-    let membership = state_membership.membership();
+    let membership = effective_membership.membership();
     let [voters] = &membership.get_joint_config()[..] else {
         return Ok(None);
     };
@@ -161,7 +165,7 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         voters: voters.clone(),
         learners,
     };
-    Ok((*state_membership.log_id()).map(members))
+    Ok((*effective_membership.log_id()).map(members))
 }
 
 async fn apply_change(
@@ -224,7 +228,7 @@ async fn new_member(
     let learner = greet(core, id, address).await?;
     if group
         .member(id)
-        .is_some_and(|known| known.incarnation != learner.incarnation)
+        .is_some_and(|member| member.incarnation != learner.incarnation)
     {
         return Err(MemberError::IdInUse(id).into());
     }
@@ -235,11 +239,11 @@ async fn new_member(
 /// operator's, or one that a new leader found in its log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
-    change: impl Fn() -> F,
+    handle_change: impl Fn() -> F,
 ) -> Result<(), ChangeError> {
     let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT.scaled();
     loop {
-        match change().await {
+        match handle_change().await {
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
             ))) if is_leader(group) && Instant::now() < deadline => {
@@ -252,11 +256,11 @@ async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>
 
 async fn change_members(
     group: &Group,
-    change: impl Into<ChangeMembers<u64, Replica>>,
+    handle_change: impl Into<ChangeMembers<u64, Replica>>,
 ) -> Result<(), ChangeError> {
-    let change = change.into();
+    let handle_change = handle_change.into();
     retry_while_change_pending(group, || {
-        group.raft.change_membership(change.clone(), false)
+        group.raft.change_membership(handle_change.clone(), false)
     })
     .await
 }
@@ -365,7 +369,7 @@ fn has_locations(core: &Core) -> bool {
 /// would become a voter that does not run the group or cannot vote yet, and one more failure would
 /// cost the group its majority. So the learner must also have the entry that added it.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
-    let lag = group.raft.config().replication_lag_threshold;
+    let max_lag = group.raft.config().replication_lag_threshold;
     loop {
         if !is_leader(group) || group.member(id).as_ref() != Some(&learner) {
             // On a follower, this fails with a redirect to the leader.
@@ -375,7 +379,7 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             .await?;
         }
         // Ask the Raft core, because its metrics may not show the change yet.
-        let added = group
+        let added_log_id = group
             .raft
             .with_raft_state(|state| *state.membership_state.effective().log_id())
             .await?;
@@ -385,17 +389,18 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             };
             let Some(matching) = members.get(&id) else {
                 // The learner may have been removed again.
-                return *metrics.membership_config.log_id() >= added;
+                return *metrics.membership_config.log_id() >= added_log_id;
             };
             let last = metrics.last_log_index.unwrap_or(0);
-            *matching >= added && matching.is_some_and(|matching| matching.index + lag >= last)
+            *matching >= added_log_id
+                && matching.is_some_and(|matching| matching.index + max_lag >= last)
         };
-        let waited = group
+        let wait_result = group
             .raft
             .wait(None)
             .metrics(is_done, "the learner has caught up")
             .await;
-        if waited
+        if wait_result
             .map_err(|_| ChangeError::Fatal(Fatal::Stopped))?
             .replication
             .is_some()
@@ -451,20 +456,26 @@ async fn find_replacement(
 ) -> Result<Option<Replacement>, MemberError> {
     let responses = greet_members(core, group, id).await;
     let is_index_group = group.id != MetaGroupId(0);
-    let known = core.member(id).map(|known| known.incarnation);
-    if is_index_group && known.is_none() {
+    let known_incarnation = core
+        .member(id)
+        .map(|known_incarnation| known_incarnation.incarnation);
+    if is_index_group && known_incarnation.is_none() {
         return Err(MemberError::NotInClusterGroup {
             id,
             seen_by: core.id,
         });
     }
-    let is_known = |response: &GreetedPeer| known.is_none_or(|known| known == response.incarnation);
-    let elsewhere = || responses.iter().filter(|(member, ..)| *member != id);
-    let Some((_, lost, new_member)) = elsewhere().find(|(.., response)| is_known(response)) else {
+    let is_known = |response: &GreetedPeer| {
+        known_incarnation.is_none_or(|known_incarnation| known_incarnation == response.incarnation)
+    };
+    let at_other_addresses = || responses.iter().filter(|(member, ..)| *member != id);
+    let Some((_, lost, new_member)) =
+        at_other_addresses().find(|(.., response)| is_known(response))
+    else {
         let own_entry = responses
             .iter()
             .find(|(member, _, response)| *member == id && is_known(response));
-        return if elsewhere().next().is_some() {
+        return if at_other_addresses().next().is_some() {
             Err(MemberError::IdInUse(id))
         } else if (is_index_group && has_locations(core))
             || voters_of(group).iter().any(|voters| voters.contains(&id))
@@ -485,15 +496,15 @@ async fn find_replacement(
         .members
         .iter()
         .any(|(member, _)| *member == id);
-    if known.is_none() && was_member {
+    if known_incarnation.is_none() && was_member {
         return Err(MemberError::Removed(id));
     }
     let replica = Replica {
         address: lost.address.clone(),
         incarnation: new_member.incarnation,
     };
-    let matching =
-        elsewhere().filter(|(.., response)| response.incarnation == new_member.incarnation);
+    let matching = at_other_addresses()
+        .filter(|(.., response)| response.incarnation == new_member.incarnation);
     let lost = matching.map(|(member, ..)| *member).collect();
     Ok(Some(Replacement { replica, lost }))
 }
@@ -510,15 +521,15 @@ async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica
         .clone();
     let members = membership
         .nodes()
-        .map(|(member, known)| (*member, known.clone()));
+        .map(|(member, replica)| (*member, replica.clone()));
     let mut members: BTreeMap<u64, Replica> = members.collect();
     members.extend(core.member(id).map(|itself| (id, itself)));
     members.remove(&core.id);
-    let greetings = members.into_iter().map(|(member, known)| async move {
-        let response = greeting::greet(&core.identity, &known.address.parse().ok()?)
+    let greetings = members.into_iter().map(|(member, replica)| async move {
+        let response = greeting::greet(&core.identity, &replica.address.parse().ok()?)
             .await
             .ok()?;
-        (response.id == id).then_some((member, known, response))
+        (response.id == id).then_some((member, replica, response))
     });
     join_all(greetings).await.into_iter().flatten().collect()
 }
@@ -533,13 +544,13 @@ async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, Memb
         });
     }
     // The replica may have fewer groups: it starts those created by splits itself.
-    let known = core
+    let known_group_count = core
         .cluster
         .local_view()
         .map_or(0, |view| view.overview.index_groups.len());
     let (theirs, ours) = (
         response.greeting.index_groups,
-        core.index_groups().count().max(known),
+        core.index_groups().count().max(known_group_count),
     );
     if usize::from(theirs) > ours {
         return Err(MemberError::TooManyGroups { theirs, ours });
@@ -590,11 +601,11 @@ mod tests {
     async fn index_groups_admit_only_members_of_group_0() {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (3, free_address())]);
-        let one = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
-        let three = start(3, &peers, dir.path()).await;
-        let held = one.core.group(1).unwrap();
-        let (core, group) = (&one.core, &*held);
-        let checked = async {
+        let server_1 = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
+        let server_3 = start(3, &peers, dir.path()).await;
+        let group_handle = server_1.core.group(1).unwrap();
+        let (core, group) = (&server_1.core, &*group_handle);
+        let scenario = async {
             while !is_leader(core.cluster_group()) || !is_leader(group) {
                 sleep(POLL_INTERVAL).await;
             }
@@ -639,9 +650,9 @@ mod tests {
                 (core.member(3), BTreeSet::new())
             );
         };
-        timeout(TIMEOUT, checked).await.unwrap();
-        drop(held);
-        futures::join!(one.shutdown(), three.shutdown());
+        timeout(TIMEOUT, scenario).await.unwrap();
+        drop(group_handle);
+        futures::join!(server_1.shutdown(), server_3.shutdown());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -649,12 +660,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let initial_peers = BTreeMap::from([(1, peers[&1]), (2, peers[&2])]);
-        let (one, two) = futures::join!(
+        let (server_1, server_2) = futures::join!(
             start(1, &initial_peers, dir.path()),
             start(2, &initial_peers, dir.path())
         );
-        let three = start(3, &peers, dir.path()).await;
-        let core = &one.core;
+        let server_3 = start(3, &peers, dir.path()).await;
+        let core = &server_1.core;
         let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
         let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
         // The first client fetches its list of groups before the split.
@@ -692,6 +703,10 @@ mod tests {
             }
         };
         timeout(TIMEOUT, replaced).await.unwrap();
-        futures::join!(one.shutdown(), two.shutdown(), three.shutdown());
+        futures::join!(
+            server_1.shutdown(),
+            server_2.shutdown(),
+            server_3.shutdown()
+        );
     }
 }

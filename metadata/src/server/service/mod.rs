@@ -14,7 +14,7 @@ mod request;
 
 use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReply, ReplyTo, RequestError};
 use crate::server::cluster::LastHeartbeat;
-use crate::server::levels::ClientGuard;
+use crate::server::levels::OldClientGuard;
 use crate::server::{Core, greeting, locations};
 use error::ConnectionError;
 use parking_lot::Mutex;
@@ -103,10 +103,10 @@ async fn serve(
 ) -> Result<(), ConnectionError> {
     prepare_stream(&stream)?;
     let encryption = core.identity.encryption;
-    let ours = core
+    let local_hello = core
         .hello
         .with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
-    let hello = ours.to_bytes();
+    let hello = local_hello.to_bytes();
     let key = &core.identity.key;
     let key_for_hello = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
         Some(token) => JoinToken::new(key, token).key(),
@@ -127,16 +127,16 @@ async fn serve(
     if let Some(token) = JoinToken::id_from_hello(session.peer_hello()) {
         return joining::serve(core, stream, session, token).await;
     }
-    let theirs = ours.check(session.peer_hello())?;
-    let keys = Keys::negotiate(session, &mut stream, &ours, &theirs).await?;
-    let role = role_of(core, &theirs);
+    let peer_hello = local_hello.check(session.peer_hello())?;
+    let keys = Keys::negotiate(session, &mut stream, &local_hello, &peer_hello).await?;
+    let role = role_of(core, &peer_hello);
     let (outbox, frames) = keys.split(stream);
     let outbox = Arc::new(outbox);
     let mut tasks = JoinSet::new();
     let writer = Arc::clone(&outbox);
     tasks.spawn(async move { writer.run().await });
-    let max_level = theirs.max_level;
-    let _connected = matches!(role, Role::Client).then(|| ClientGuard::new(core, max_level));
+    let max_level = peer_hello.max_feature_level;
+    let _client_guard = matches!(role, Role::Client).then(|| OldClientGuard::new(core, max_level));
     let mut connection = Connection {
         core: Arc::clone(core),
         role,
@@ -151,8 +151,8 @@ async fn serve(
 
 /// Returns the connection's role. A replica that lost its store is not a peer, whatever its id; it
 /// is treated as a client, so that it can learn of the loss.
-fn role_of(core: &Core, theirs: &Hello) -> Role {
-    match theirs.role {
+fn role_of(core: &Core, peer_hello: &Hello) -> Role {
+    match peer_hello.role {
         Role::Replica { id, incarnation }
             if core
                 .member(id)
@@ -197,7 +197,7 @@ impl Connection {
             return self.reject(id, group, &reason);
         }
         if let (Kind::GroupHeartbeats, Role::Replica { id: peer, .. }) = (kind, self.role) {
-            return self.group_heartbeats(peer, &frame);
+            return self.handle_group_heartbeats(peer, &frame);
         }
         let from_peer = matches!(self.role, Role::Replica { .. });
         let Some(raft_group) = self.core.group(group) else {
@@ -246,30 +246,27 @@ impl Connection {
                 });
             }
             Kind::Cluster if group == 0 => {
-                self.spawn(
-                    frame,
-                    |request| async move { cluster_command(&request).await },
-                );
+                self.spawn(frame, |request| async move {
+                    handle_cluster_command(&request).await
+                });
             }
             Kind::Heartbeat if group == 0 => match frame.decode_extensible::<Heartbeat>() {
-                Some(heartbeat) => self.heartbeat(id, heartbeat),
+                Some(heartbeat) => self.handle_heartbeat(id, heartbeat),
                 None => self.reject(id, group, "failed to decode the heartbeat"),
             },
             Kind::Watch if group == 0 => {
-                self.spawn(frame, |request| async move { watch(&request).await });
+                self.spawn(frame, |request| async move { handle_watch(&request).await });
             }
             Kind::Status => self.spawn(frame, |request| async move { send_status(&request) }),
             Kind::Digest => self.spawn(frame, |request| async move { digest(&request).await }),
             Kind::Export => self.spawn(frame, export::serve),
-            Kind::Members => self.spawn(
-                frame,
-                |request| async move { members::change(&request).await },
-            ),
+            Kind::Members => self.spawn(frame, |request| async move {
+                members::handle_change(&request).await
+            }),
             Kind::Confirm => {
-                self.spawn(
-                    frame,
-                    |request| async move { members::confirm(&request).await },
-                );
+                self.spawn(frame, |request| async move {
+                    members::handle_confirm(&request).await
+                });
             }
             _ => self.reject(id, group, "unsupported request kind"),
         }
@@ -288,7 +285,7 @@ impl Connection {
 
     /// Responds inline, regardless of load: a peer that gets no response considers this replica
     /// failed.
-    fn group_heartbeats(&self, peer: u64, frame: &Frame) {
+    fn handle_group_heartbeats(&self, peer: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
                 let groups = self.core.links.on_heartbeats(peer, &heartbeats);
@@ -323,7 +320,7 @@ impl Connection {
         self.tasks.spawn(serve(request));
     }
 
-    fn heartbeat(&self, id: u64, heartbeat: Heartbeat) {
+    fn handle_heartbeat(&self, id: u64, heartbeat: Heartbeat) {
         let is_leader = self.core.is_leader(0);
         if is_leader {
             let Heartbeat {
@@ -339,17 +336,17 @@ impl Connection {
                 clock_ms,
                 metrics,
             } = heartbeat;
-            let (at, mut heartbeats) = (Instant::now(), self.core.cluster.heartbeats.lock());
+            let (now, mut heartbeats) = (Instant::now(), self.core.cluster.heartbeats.lock());
             let last_serving = if is_opening {
                 heartbeats
                     .get(&node)
                     .and_then(|last_heartbeat| last_heartbeat.last_serving)
             } else {
-                Some(at)
+                Some(now)
             };
-            let clock = Some((clock_ms, at));
+            let clock = Some((clock_ms, now));
             let last_heartbeat = LastHeartbeat {
-                at,
+                received_at: now,
                 last_serving,
                 poisoned,
                 repair,
@@ -368,10 +365,10 @@ impl Connection {
                 .set_node_level(node, self.max_level);
         }
         if is_leader && self.core.cluster_group().has_quorum() {
-            let known = *self.core.cluster.versions().borrow();
+            let versions = *self.core.cluster.versions().borrow();
             let response = HeartbeatResponse {
-                epoch: known.epoch,
-                scrub: known.scrub,
+                epoch: versions.epoch,
+                scrub: versions.scrub,
             };
             self.outbox.enqueue(|out| {
                 Frame::write(out, id, Kind::Done, 0, &AtLevel(self.max_level, &response))
@@ -387,7 +384,7 @@ impl Connection {
 }
 
 /// Commits a group 0 command, and responds once its fences are committed in all groups.
-async fn cluster_command(request: &Request) {
+async fn handle_cluster_command(request: &Request) {
     let command = request
         .frame
         .decode::<ClusterEnvelope>()
@@ -445,7 +442,7 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     {
         let (now, mut last_heartbeat) = (Instant::now(), core.cluster.heartbeats.lock());
         let initial = || LastHeartbeat {
-            at: now,
+            received_at: now,
             last_serving: None,
             poisoned: Vec::new(),
             repair: RepairProgress::default(),
@@ -457,13 +454,13 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
             clock: None,
         };
         let last_heartbeat = last_heartbeat.entry(node).or_insert_with(initial);
-        (last_heartbeat.at, last_heartbeat.last_serving) = (now, Some(now));
+        (last_heartbeat.received_at, last_heartbeat.last_serving) = (now, Some(now));
     }
 }
 
 /// Responds when the map or the config is newer than the client's. Only a hint, based on what this
 /// replica has applied.
-async fn watch(request: &Request) {
+async fn handle_watch(request: &Request) {
     let Some((epoch, config)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");
     };
@@ -502,10 +499,10 @@ fn send_status(request: &Request) {
         return request.respond(&(status.replica, metrics(&request.core)));
     }
     let (now, groups) = (Instant::now(), &request.core.groups);
-    let waits = groups
+    let flush_waits = groups
         .iter()
         .map(|group| (group.id, group.machine.tables().flush_wait(now)));
-    request.respond(&(status, waits.collect::<Vec<_>>()));
+    request.respond(&(status, flush_waits.collect::<Vec<_>>()));
 }
 
 fn metrics(core: &Core) -> ReplicaMetrics {

@@ -70,13 +70,13 @@ fn disk_full_error() -> io::Error {
 }
 
 /// Shared with the writer thread, so that a write still counts if the connection breaks during it.
-type Slot = Arc<Mutex<Option<IncomingSnapshot>>>;
+type SnapshotSlot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The snapshots being received, for all groups.
 pub(in crate::server) struct IncomingSnapshots {
     /// At most one snapshot per group. A new transfer replaces the old one, whose late requests are
     /// then rejected.
-    slots: Vec<Slot>,
+    slots: Vec<SnapshotSlot>,
     /// Disk space used by all incoming snapshots.
     total_bytes: Arc<AtomicU64>,
     /// When each group's snapshot last failed for lack of space.
@@ -85,7 +85,7 @@ pub(in crate::server) struct IncomingSnapshots {
 
 impl IncomingSnapshots {
     pub(in crate::server) fn new(groups: usize) -> Self {
-        let slots = (0..groups).map(|_| Slot::default()).collect();
+        let slots = (0..groups).map(|_| SnapshotSlot::default()).collect();
         Self {
             slots,
             total_bytes: Arc::default(),
@@ -154,24 +154,26 @@ pub(in crate::server) async fn serve(peer_request: &Request) {
 }
 
 async fn snapshot(request: &Request) -> io::Result<()> {
-    let unknown = || io::Error::other("no such snapshot transfer is in progress");
-    let (number, snapshots) = (request.frame.group, &request.core.incoming_snapshots);
-    let slot = snapshots.slots.get(usize::from(number));
-    let (Some(group), Some(slot)) = (request.core.groups.get(number), slot) else {
-        return Err(unknown());
+    let unknown_transfer_error = || io::Error::other("no such snapshot transfer is in progress");
+    let (group_id, snapshots) = (request.frame.group, &request.core.incoming_snapshots);
+    let slot = snapshots.slots.get(usize::from(group_id));
+    let (Some(group), Some(slot)) = (request.core.groups.get(group_id), slot) else {
+        return Err(unknown_transfer_error());
     };
     let mut slot = Arc::clone(slot).lock_owned().await;
     match request.frame.kind {
         Kind::SnapshotBegin => {
-            let begin: SnapshotBegin = request.frame.decode().ok_or_else(unknown)?;
-            let ours = group.raft.metrics().borrow().vote;
-            if begin.vote < ours {
+            let begin: SnapshotBegin = request.frame.decode().ok_or_else(unknown_transfer_error)?;
+            let local_vote = group.raft.metrics().borrow().vote;
+            if begin.vote < local_vote {
                 return Err(io::Error::other(
                     "the snapshot's sender is no longer the leader",
                 ));
             }
-            let disk_full_at = snapshots.disk_full_at.lock().get(&number).copied();
-            if disk_full_at.is_some_and(|at| at.elapsed() < DISK_FULL_BACKOFF.scaled()) {
+            let disk_full_at = snapshots.disk_full_at.lock().get(&group_id).copied();
+            if disk_full_at
+                .is_some_and(|failed_at| failed_at.elapsed() < DISK_FULL_BACKOFF.scaled())
+            {
                 return Err(disk_full_error());
             }
             let machine = group.machine.clone();
@@ -191,14 +193,16 @@ async fn snapshot(request: &Request) -> io::Result<()> {
         }
         Kind::SnapshotChunk => {
             let body = request.frame.body.clone();
-            let (session, _) = body.split_first_chunk::<8>().ok_or_else(unknown)?;
+            let (session, _) = body
+                .split_first_chunk::<8>()
+                .ok_or_else(unknown_transfer_error)?;
             let session = u64::from_le_bytes(*session);
             let appended = tokio::task::spawn_blocking(move || {
                 // Take the snapshot out, so that an error drops it: after a partial write it can be
                 // neither resumed nor installed.
                 let mut incoming = slot
                     .take_if(|incoming| incoming.session == session)
-                    .ok_or_else(unknown)?;
+                    .ok_or_else(unknown_transfer_error)?;
                 incoming
                     .reservation
                     .add(body.len() as u64 - 8, group.free_disk_bytes())?;
@@ -212,9 +216,12 @@ async fn snapshot(request: &Request) -> io::Result<()> {
                 .as_ref()
                 .is_err_and(|error| error.kind() == ErrorKind::StorageFull)
             {
-                snapshots.disk_full_at.lock().insert(number, Instant::now());
+                snapshots
+                    .disk_full_at
+                    .lock()
+                    .insert(group_id, Instant::now());
                 tracing::warn!(
-                    group = number,
+                    group = group_id,
                     "not enough free disk space to receive a snapshot of a metadata group; this \
                      replica will lag in that group until space is freed"
                 );
@@ -223,26 +230,26 @@ async fn snapshot(request: &Request) -> io::Result<()> {
             request.respond(&());
         }
         Kind::SnapshotResume => {
-            let session: u64 = request.frame.decode().ok_or_else(unknown)?;
+            let session: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
             let incoming = slot.as_mut().filter(|incoming| incoming.session == session);
-            let incoming = incoming.ok_or_else(unknown)?;
+            let incoming = incoming.ok_or_else(unknown_transfer_error)?;
             // A new session id invalidates chunks still in flight on the old connection.
             (incoming.session, incoming.last_activity) = (rand::random(), Instant::now());
             request.respond(&(incoming.session, incoming.reservation.bytes));
         }
         _ => {
-            let session: u64 = request.frame.decode().ok_or_else(unknown)?;
+            let session: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
             // The reservation is held until the snapshot is installed.
-            let arrived = slot
+            let received = slot
                 .take_if(|incoming| incoming.session == session)
-                .ok_or_else(unknown)?;
+                .ok_or_else(unknown_transfer_error)?;
             let snapshot = Snapshot {
-                meta: arrived.begin.meta,
-                snapshot: Box::new(arrived.stream),
+                meta: received.begin.meta,
+                snapshot: Box::new(received.stream),
             };
             let installed = group
                 .raft
-                .install_full_snapshot(arrived.begin.vote, snapshot)
+                .install_full_snapshot(received.begin.vote, snapshot)
                 .await;
             request.respond(&installed.map_err(io::Error::other)?.vote);
         }
@@ -252,14 +259,14 @@ async fn snapshot(request: &Request) -> io::Result<()> {
 
 /// Handles a bootstrapping peer's request that this replica become a group's first leader.
 pub(in crate::server) async fn initialise(request: &Request) {
-    let Some(plan) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
+    let Some(members) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
         return request.reject("failed to decode the bootstrap plan");
     };
-    match plan.get(&request.core.id) {
+    match members.get(&request.core.id) {
         Some(replica) if replica.incarnation == request.core.incarnation => {}
         _ => return request.reject("the bootstrap plan does not include this replica"),
     }
-    match request.core.initialise(request.frame.group, plan).await {
+    match request.core.initialise(request.frame.group, members).await {
         Ok(()) => request.respond(&()),
         Err(error) => request.reject(error.to_string()),
     }
@@ -289,11 +296,11 @@ mod tests {
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let started = (1..=3).map(|id| start(id, &peers, dir.path()));
         let servers = futures::future::join_all(started).await;
-        let quiet = async {
+        let wait_until_idle = async {
             loop {
                 for server in &servers {
                     let group = server.core.group(1).unwrap();
-                    let follows = group
+                    let is_follower = group
                         .leader()
                         .is_some_and(|leader| leader != server.core.id);
                     let last_activity = group
@@ -303,14 +310,14 @@ mod tests {
                         .unwrap();
                     let silence = last_activity
                         .map_or(Duration::ZERO, |last_activity| last_activity.elapsed());
-                    if follows && silence > Duration::from_secs(4).scaled() {
+                    if is_follower && silence > Duration::from_secs(4).scaled() {
                         return;
                     }
                 }
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, quiet).await.unwrap();
+        timeout(TIMEOUT, wait_until_idle).await.unwrap();
         let leaders = servers.iter().filter(|server| server.core.is_leader(1));
         assert!(
             leaders
@@ -340,7 +347,7 @@ mod tests {
             sleep(POLL_INTERVAL).await;
         };
         timeout(TIMEOUT, confirmed()).await.unwrap();
-        let mut held = Vec::new();
+        let mut unblock_senders = Vec::new();
         for group in &groups {
             let ((unblock, unblocked), (begin, blocked)) =
                 (std::sync::mpsc::channel::<()>(), oneshot::channel());
@@ -349,18 +356,18 @@ mod tests {
                 let _ = tokio::task::block_in_place(|| unblocked.recv());
             });
             blocked.await.unwrap();
-            held.push(unblock);
+            unblock_senders.push(unblock);
         }
         let leader = timeout(TIMEOUT, confirmed()).await.unwrap();
 
-        let (vote, another) = (
+        let (vote, other_vote) = (
             leader.raft.server_metrics().borrow().vote,
             Vote::new(100, 9),
         );
         let newest = Some(LogId::new(CommittedLeaderId::new(99, 9), 1000));
         for (group, unblock) in groups
             .iter()
-            .zip(&held)
+            .zip(&unblock_senders)
             .filter(|(group, _)| !Arc::ptr_eq(group, &leader))
         {
             unblock.send(()).unwrap();
@@ -368,7 +375,7 @@ mod tests {
                 while group.follows(vote) {
                     group
                         .raft
-                        .vote(VoteRequest::new(another, newest))
+                        .vote(VoteRequest::new(other_vote, newest))
                         .await
                         .unwrap();
                     sleep(POLL_INTERVAL).await;
@@ -380,7 +387,7 @@ mod tests {
             !leader.liveness().confirm_leadership().await,
             "a replaced leader must not confirm its leadership"
         );
-        drop(held);
+        drop(unblock_senders);
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 
@@ -462,8 +469,8 @@ mod tests {
         let connection = link.dedicated_connection().await.unwrap();
         let snapshots = &server.core.incoming_snapshots;
         // Simulate other groups' snapshots that exceed any disk.
-        let mut others = snapshots.reservation();
-        others.add(1 << 60, u64::MAX).unwrap();
+        let mut other_reservation = snapshots.reservation();
+        other_reservation.add(1 << 60, u64::MAX).unwrap();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Rejected));
         assert_eq!(
             snapshots.total_bytes.load(Ordering::Relaxed),
@@ -475,7 +482,7 @@ mod tests {
             Err(Kind::Rejected),
             "an immediate retry is rejected"
         );
-        drop(others);
+        drop(other_reservation);
         snapshots.disk_full_at.lock().clear();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Done));
         server.shutdown().await;

@@ -55,11 +55,13 @@ fn fits(config: &Config, command: &ClusterCommand) -> bool {
                     text: Some(text),
                 },
         } => {
-            let known = config
+            let existing_text = config
                 .settings
                 .get(bucket)
                 .and_then(|settings| settings.documents.get(name));
-            added_bytes = text.len().saturating_sub(known.map_or(0, String::len));
+            added_bytes = text
+                .len()
+                .saturating_sub(existing_text.map_or(0, String::len));
             if added_bytes == 0 {
                 return true;
             }
@@ -103,12 +105,12 @@ fn fits(config: &Config, command: &ClusterCommand) -> bool {
     let identity_bytes: usize = identities
         .map(|(name, text)| name.len() + text.len() + 8)
         .sum();
-    let all = buckets_bytes
+    let total_bytes = buckets_bytes
         + settings_bytes
         + identity_bytes
         + added_bytes
         + users.map(user_bytes).sum::<usize>();
-    all <= CONFIG_BYTES_MAX
+    total_bytes <= CONFIG_BYTES_MAX
 }
 
 fn settings_bytes(settings: &BucketSettings) -> usize {
@@ -121,14 +123,17 @@ fn settings_bytes(settings: &BucketSettings) -> usize {
 
 /// Returns the size of the entries that `change` replaces or removes.
 fn replaced_bytes(config: &Config, change: &IdentityChange) -> usize {
-    let known = |name: &String| {
+    let document_bytes = |name: &String| {
         config
             .identities
             .documents
             .get(name)
             .map(|text| name.len() + text.len())
     };
-    let documents = change.documents.iter().filter_map(|(name, _)| known(name));
+    let documents = change
+        .documents
+        .iter()
+        .filter_map(|(name, _)| document_bytes(name));
     let removed = change
         .removed_users
         .iter()
@@ -180,8 +185,10 @@ mod tests {
     fn full_config_fits_a_message_and_stays_modifiable() {
         let new_owner = "h".repeat(ACCESS_KEY_BYTES_MAX);
         let mut config = Config::default();
-        for known in [user("a", "short"), user(&new_owner, "long")] {
-            config.users.insert(known.access_key.clone(), known);
+        for initial_user in [user("a", "short"), user(&new_owner, "long")] {
+            config
+                .users
+                .insert(initial_user.access_key.clone(), initial_user);
         }
         let name = |number| BucketName::new(&format!("bucket-{number}")).unwrap();
         let mut count = 0;

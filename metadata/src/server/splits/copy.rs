@@ -50,7 +50,7 @@ pub(super) enum CopyError {
 
 /// Replay progress of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Progress {
+pub(super) enum ReplayProgress {
     /// The copy has every entry that the parent has applied.
     CaughtUp,
     /// More entries remain, or are not on disk yet.
@@ -64,11 +64,11 @@ pub(super) struct GroupCopy {
     pub(super) child: MetaGroupId,
     tables: Tables,
     /// Index of the last applied entry.
-    applied: u64,
+    applied_index: u64,
     /// Index of the last entry known to survive a power loss.
-    durable: u64,
+    durable_index: u64,
     /// Size of the entries applied since the last checkpoint.
-    bytes: u64,
+    bytes_since_checkpoint: u64,
 }
 
 impl GroupCopy {
@@ -82,28 +82,28 @@ impl GroupCopy {
             return Ok(None);
         }
         let opened = Tables::open(child.0, &factory.database, &factory.dir);
-        let found = opened.and_then(|tables| {
+        let loaded = opened.and_then(|tables| {
             if let Some(reason) = tables.damage() {
                 return Err(TableError::Damaged(reason));
             }
-            let found = tables.read(|table| Ok((group_of_tables(table)?, applied(table)?)))?;
-            Ok((tables, found))
+            let loaded = tables.read(|table| Ok((group_of_tables(table)?, applied(table)?)))?;
+            Ok((tables, loaded))
         });
-        let (tables, (group, last)) = match found {
+        let (tables, (group, last)) = match loaded {
             Err(TableError::Damaged(reason) | TableError::Corrupt(reason)) => {
                 tracing::warn!(%child, why = reason, "the copy of a metadata group is damaged");
                 return Ok(None);
             }
-            found => found?,
+            loaded => loaded?,
         };
         let is_expected_group = group == parent || group == child;
         let copy = |last: LogId| Self {
             parent,
             child,
             tables,
-            applied: last.index,
-            durable: 0,
-            bytes: 0,
+            applied_index: last.index,
+            durable_index: 0,
+            bytes_since_checkpoint: 0,
         };
         Ok(last.filter(|_| is_expected_group).map(copy))
     }
@@ -117,8 +117,8 @@ impl GroupCopy {
     ) -> Result<Self, CopyError> {
         remove_dir(&tables_dir(&factory.dir, child.0))?;
         // Check before writing anything, since a failed copy is retried indefinitely.
-        let needed = dir_size(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
-        if factory.database.free_disk_bytes().map_err(TableError::Io)? < needed {
+        let required_bytes = dir_size(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
+        if factory.database.free_disk_bytes().map_err(TableError::Io)? < required_bytes {
             return Err(TableError::Io(disk_full_error()).into());
         }
         let tables = Tables::open(child.0, &factory.database, &factory.dir)?;
@@ -138,9 +138,9 @@ impl GroupCopy {
             parent,
             child,
             tables,
-            applied,
-            durable: applied,
-            bytes: 0,
+            applied_index: applied,
+            durable_index: applied,
+            bytes_since_checkpoint: 0,
         })
     }
 
@@ -150,67 +150,68 @@ impl GroupCopy {
         &mut self,
         machine: &StateMachine,
         database: &Database,
-        purged: impl Fn() -> u64,
-    ) -> Result<Progress, CopyError> {
+        purged_index: impl Fn() -> u64,
+    ) -> Result<ReplayProgress, CopyError> {
         let started = Instant::now();
         loop {
-            let (upto, is_divided) = machine.read(|table, applied| {
+            let (target_index, is_divided) = machine.read(|table, applied| {
                 let split = split_at(table, self.child)?;
                 Ok((split.unwrap_or(applied), split.is_some()))
             })?;
             // The copy was made after the split entry, before this replica learned of the split
             // from group 0. The child's rows may already be deleted from it.
-            if is_divided && self.applied > upto {
+            if is_divided && self.applied_index > target_index {
                 return Err(CopyError::Gap);
             }
-            if self.applied >= upto {
+            if self.applied_index >= target_index {
                 return Ok(if is_divided {
-                    Progress::SplitReached
+                    ReplayProgress::SplitReached
                 } else {
-                    Progress::CaughtUp
+                    ReplayProgress::CaughtUp
                 });
             }
             if started.elapsed() > REPLAY_TIME_SLICE.scaled() {
-                return Ok(Progress::Behind);
+                return Ok(ReplayProgress::Behind);
             }
-            let next = self.applied + 1;
-            let end = (upto + 1).min(next + BATCH_ENTRIES);
-            let entries = database.read_entries(self.parent.0, next, end)?;
+            let next_index = self.applied_index + 1;
+            let end_index = (target_index + 1).min(next_index + BATCH_ENTRIES);
+            let entries = database.read_entries(self.parent.0, next_index, end_index)?;
             // Check after reading: if a snapshot was installed meanwhile, the entries just read may
             // never have been committed.
-            if next <= purged() {
+            if next_index <= purged_index() {
                 return Err(CopyError::Gap);
             }
             let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
-                return Ok(Progress::Behind);
+                return Ok(ReplayProgress::Behind);
             };
-            if first.log_id.index != next {
-                return Ok(Progress::Behind);
+            if first.log_id.index != next_index {
+                return Ok(ReplayProgress::Behind);
             }
             let last = last.log_id.index;
-            self.bytes += entries.iter().map(|(_, bytes)| *bytes as u64).sum::<u64>();
+            self.bytes_since_checkpoint +=
+                entries.iter().map(|(_, bytes)| *bytes as u64).sum::<u64>();
             self.tables
                 .apply(entries.into_iter().map(|(entry, _)| entry).collect())?;
-            self.applied = last;
+            self.applied_index = last;
         }
     }
 
     /// Makes the copy's current state durable.
     pub(super) fn checkpoint(&mut self) -> Result<(), CopyError> {
         self.tables.checkpoint()?;
-        (self.durable, self.bytes) = (self.applied, 0);
+        (self.durable_index, self.bytes_since_checkpoint) = (self.applied_index, 0);
         Ok(())
     }
 
     /// Returns the index up to which the copy no longer needs the parent's log.
-    pub(super) fn durable(&self) -> u64 {
-        self.durable
+    pub(super) fn durable_index(&self) -> u64 {
+        self.durable_index
     }
 
     /// Returns whether enough was applied since the last checkpoint to need another.
     pub(super) fn is_checkpoint_due(&self) -> bool {
-        let entries = self.applied.saturating_sub(self.durable);
-        entries >= CHECKPOINT_ENTRIES || self.bytes >= CHECKPOINT_BYTES
+        let entries = self.applied_index.saturating_sub(self.durable_index);
+        entries >= CHECKPOINT_ENTRIES || self.bytes_since_checkpoint >= CHECKPOINT_BYTES
     }
 
     /// Turns the copy into the child group's tables.
@@ -234,8 +235,8 @@ fn disk_full_error() -> io::Error {
 fn dir_size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => dir_size(&entry.path()),
-        Ok(found) => found.len(),
+        Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });
     bytes.sum()
@@ -262,9 +263,9 @@ impl Read for ThrottledReader {
         let read = self.snapshot.read(out)?;
         self.bytes += read as u64;
         if self.bytes >= BYTES_BETWEEN_PAUSES {
-            let worked = self.busy_since.elapsed();
-            let due = Duration::from_secs_f64(self.bytes as f64 / BYTES_PER_SECOND as f64);
-            std::thread::sleep(worked.max(due.saturating_sub(worked)));
+            let busy_time = self.busy_since.elapsed();
+            let min_duration = Duration::from_secs_f64(self.bytes as f64 / BYTES_PER_SECOND as f64);
+            std::thread::sleep(busy_time.max(min_duration.saturating_sub(busy_time)));
             (self.busy_since, self.bytes) = (Instant::now(), 0);
         }
         Ok(read)
@@ -290,9 +291,9 @@ mod tests {
             parent,
             child,
             tables: open(child),
-            applied: 0,
-            durable: 0,
-            bytes,
+            applied_index: 0,
+            durable_index: 0,
+            bytes_since_checkpoint: bytes,
         };
         assert!(!copy.is_checkpoint_due());
         for (index, is_checkpoint_due) in [(1, true), (2, false)] {
@@ -307,11 +308,11 @@ mod tests {
             machine.tables().apply(vec![entry]).unwrap();
             assert_eq!(
                 copy.replay(&machine, &database, || 0).unwrap(),
-                Progress::CaughtUp
+                ReplayProgress::CaughtUp
             );
             assert_eq!(copy.is_checkpoint_due(), is_checkpoint_due, "entry {index}");
             copy.checkpoint().unwrap();
-            assert_eq!(copy.durable(), index);
+            assert_eq!(copy.durable_index(), index);
         }
     }
 }

@@ -90,11 +90,11 @@ impl GroupFactory {
         group: MetaGroupId,
     ) -> Result<Group, GroupFactoryError> {
         let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
-        let empty = move |path: PathBuf| {
+        let open_empty_tables = move |path: PathBuf| {
             remove_dir(&path)?;
             Tables::open(group.0, &database, &dir)
         };
-        let (machine, _) = self.open(group, empty).await?;
+        let (machine, _) = self.open(group, open_empty_tables).await?;
         let log = self.new_log(group)?;
         self.start(group, log, machine).await
     }
@@ -110,7 +110,7 @@ impl GroupFactory {
         ))
     }
 
-    /// Deletes a departed group's data, except for its vote. `since` is the log index at which this
+    /// Deletes a departed group's data, except for its vote. `left_at_index` is the log index at which this
     /// replica was no longer a member. The removal is repeated if a crash interrupts it.
     pub(in crate::server) async fn remove_group(
         &self,
@@ -119,25 +119,30 @@ impl GroupFactory {
     ) -> Result<(), GroupFactoryError> {
         let (pending, cleaned_up) = (
             Departure {
-                since,
+                left_at_index: since,
                 is_cleaned_up: false,
             },
             Departure {
-                since,
+                left_at_index: since,
                 is_cleaned_up: true,
             },
         );
         self.writer.leave(group.0, pending).await?;
         let dir = tables_dir(&self.dir, group.0);
-        let removed = tokio::task::spawn_blocking(move || remove_dir(&dir)).await;
-        removed??;
+        let removal = tokio::task::spawn_blocking(move || remove_dir(&dir)).await;
+        removal??;
         Ok(self.writer.leave(group.0, cleaned_up).await?)
     }
 
     /// Returns the log index at which this replica was no longer a member of a departed group.
-    pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, GroupFactoryError> {
+    pub(in crate::server) fn departure_index(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<u64, GroupFactoryError> {
         let retained = self.database.load_departed(group.0)?;
-        Ok(retained.departure.map_or(0, |departure| departure.since))
+        Ok(retained
+            .departure
+            .map_or(0, |departure| departure.left_at_index))
     }
 
     async fn open(

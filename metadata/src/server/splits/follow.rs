@@ -1,7 +1,7 @@
 //! Every replica's part in a split, whether or not it leads: maintaining a copy of the parent
 //! group, and starting the child group.
 
-use super::copy::{CopyError, GroupCopy, Progress};
+use super::copy::{CopyError, GroupCopy, ReplayProgress};
 use super::factory::{GroupFactory, GroupFactoryError, remove_dir};
 use super::{FREE_BYTES_MIN, LogRequirement};
 use crate::raft::tables_dir;
@@ -40,7 +40,7 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
         factory,
         metadata: Metadata::unconnected(&config),
         copy: None,
-        has_failed: false,
+        last_copy_failed: false,
         is_cleaned_up: false,
         fence_drivers: JoinSet::new(),
     };
@@ -85,7 +85,7 @@ struct SplitFollower {
     metadata: Metadata,
     copy: Option<GroupCopy>,
     /// Whether the last attempt to create a copy failed, for example because the disk is full.
-    has_failed: bool,
+    last_copy_failed: bool,
     /// Whether all stale copies have been removed.
     is_cleaned_up: bool,
     /// Groups that have a fence driver: those known at startup, and those added since.
@@ -133,8 +133,8 @@ impl SplitFollower {
     /// Publishes which part of the parent's log the copy still needs.
     fn update_log_pin(&self) {
         self.core.split_log_pin.set(match &self.copy {
-            Some(copy) => LogRequirement::After(copy.parent, copy.child, copy.durable()),
-            None if self.has_failed => LogRequirement::Nothing,
+            Some(copy) => LogRequirement::After(copy.parent, copy.child, copy.durable_index()),
+            None if self.last_copy_failed => LogRequirement::Nothing,
             None => LogRequirement::All,
         });
     }
@@ -168,8 +168,8 @@ impl SplitFollower {
         }
         let group = match self.replay().await {
             // The local parent or its copy has not reached the split entry yet.
-            Ok(Some(Progress::CaughtUp | Progress::Behind)) => return Ok(()),
-            Ok(Some(Progress::SplitReached)) => {
+            Ok(Some(ReplayProgress::CaughtUp | ReplayProgress::Behind)) => return Ok(()),
+            Ok(Some(ReplayProgress::SplitReached)) => {
                 let Some(copy) = self.copy.take() else {
                     return Ok(());
                 };
@@ -215,7 +215,7 @@ impl SplitFollower {
     /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
     /// copy: tables that have failed once keep failing, and reopening them shows whether the copy
     /// is still usable.
-    async fn replay(&mut self) -> Result<Option<Progress>, CopyError> {
+    async fn replay(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
         let Some(mut copy) = self.copy.take() else {
             return Ok(None);
         };
@@ -253,7 +253,7 @@ impl SplitFollower {
             return self.report_copy(child, false).await;
         }
         if self.copy.is_none() {
-            self.has_failed = false;
+            self.last_copy_failed = false;
             self.update_log_pin();
             tracing::info!(%parent, %child, "copying a metadata group for a split");
             let (stop, machine, factory) = (
@@ -261,19 +261,20 @@ impl SplitFollower {
                 group.machine.clone(),
                 Arc::clone(&self.factory),
             );
-            let flag = Arc::clone(&stop.0);
-            let copying =
-                run_blocking(move || GroupCopy::create(&factory, &machine, (parent, child), flag));
+            let stop_flag = Arc::clone(&stop.0);
+            let copying = run_blocking(move || {
+                GroupCopy::create(&factory, &machine, (parent, child), stop_flag)
+            });
             let copied = tokio::select! {
                 copied = copying => copied.map(Some),
                 () = wait_until_cancelled(&core, (parent, child)) => Ok(None),
             };
             drop(stop);
-            self.has_failed = copied.is_err();
+            self.last_copy_failed = copied.is_err();
             self.copy = copied?;
         }
         match self.replay().await {
-            Ok(Some(Progress::CaughtUp)) if !is_reported && has_space => {
+            Ok(Some(ReplayProgress::CaughtUp)) if !is_reported && has_space => {
                 self.checkpoint().await?;
                 self.report_copy(child, true).await
             }
@@ -281,7 +282,7 @@ impl SplitFollower {
                 self.checkpoint().await
             }
             Ok(_) => Ok(()),
-            Err(CopyError::Gap) => self.remove(child).await,
+            Err(CopyError::Gap) => self.remove_copy_files(child).await,
             Err(error) => Err(error.into()),
         }
     }
@@ -296,7 +297,7 @@ impl SplitFollower {
     }
 
     /// Deletes the files of a closed copy, unless its group is running or starting here.
-    async fn remove(&self, child: MetaGroupId) -> Result<(), SplitError> {
+    async fn remove_copy_files(&self, child: MetaGroupId) -> Result<(), SplitError> {
         let Some(_guard) = self.core.groups.lock_for_start(child.0).await else {
             return Ok(());
         };
@@ -331,12 +332,14 @@ impl SplitFollower {
             .copied()
             .collect();
         for group in stale {
-            self.remove(group).await?;
+            self.remove_copy_files(group).await?;
         }
         // The copy of a split that was aborted during copying, or while this replica was down. The
         // local view of group 0 may be stale, so query the leader.
-        let next = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
-        if self.core.group(next.0).is_none() && tables_dir(&self.factory.dir, next.0).exists() {
+        let next_group = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
+        if self.core.group(next_group.0).is_none()
+            && tables_dir(&self.factory.dir, next_group.0).exists()
+        {
             let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;
             if !matches!(
                 response,
@@ -344,7 +347,7 @@ impl SplitFollower {
             ) {
                 return Ok(());
             }
-            self.remove(next).await?;
+            self.remove_copy_files(next_group).await?;
         }
         self.is_cleaned_up = true;
         Ok(())
@@ -365,7 +368,7 @@ impl SplitFollower {
             Ok(())
         })
         .await?;
-        self.remove(child).await
+        self.remove_copy_files(child).await
     }
 }
 

@@ -66,11 +66,12 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         }
         let made_progress = match &view.splits.current {
             Some(split) => {
-                let since = leader_since
+                let parent_leader_since = leader_since
                     .get(&split.parent.0)
                     .filter(|_| leader.is_some());
-                let may_divide = since.is_some_and(|since| {
-                    started - cluster_leader.1.max(*since) >= LEADER_TENURE_MIN.scaled()
+                let may_divide = parent_leader_since.is_some_and(|parent_leader_since| {
+                    started - cluster_leader.1.max(*parent_leader_since)
+                        >= LEADER_TENURE_MIN.scaled()
                 });
                 advance_split(&core, &metadata, &view, split, may_divide).await
             }
@@ -106,7 +107,7 @@ async fn advance_split(
             let is_counted =
                 check_table(core, parent, move |table| is_leaving_counted(table, child)).await;
             if is_counted == Some(false) && core.is_leader(parent.0) {
-                return commit(
+                return commit_batches(
                     core,
                     parent,
                     IndexCommand::CountLeaving { limit: BATCH_ROWS },
@@ -119,8 +120,8 @@ async fn advance_split(
             let voters = voters_of(core, parent);
             // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_have_copies = !voters.is_empty() && voters.is_subset(&split.copied);
-            let is_due = may_divide && is_counted == Some(true) && all_have_copies;
-            if is_due && check_table(core, parent, is_backfilled).await == Some(true) {
+            let is_ready_to_divide = may_divide && is_counted == Some(true) && all_have_copies;
+            if is_ready_to_divide && check_table(core, parent, is_backfilled).await == Some(true) {
                 tracing::info!(%parent, %child, "dividing the keys of a metadata group");
                 commit_cluster_command(
                     metadata,
@@ -134,7 +135,7 @@ async fn advance_split(
             false
         }
         SplitPhase::Trimming => {
-            let (mut next, mut is_done) = (Vec::new(), true);
+            let (mut commits, mut is_done) = (Vec::new(), true);
             for group in [parent, child] {
                 let is_trimmed = check_table(core, group, move |table| is_trimmed(table, since))
                     .await
@@ -148,10 +149,10 @@ async fn advance_split(
                     (true, true) => continue,
                 };
                 if core.is_leader(group.0) {
-                    next.push(commit(core, group, command));
+                    commits.push(commit_batches(core, group, command));
                 }
             }
-            let made_progress = join_all(next).await.contains(&true);
+            let made_progress = join_all(commits).await.contains(&true);
             if is_done && core.is_leader(parent.0) {
                 tracing::info!(%parent, %child, "finished splitting a metadata group");
                 commit_cluster_command(metadata, ClusterCommand::SplitDone { group: child }).await;
@@ -191,7 +192,7 @@ async fn check_table(
 
 /// Commits several copies of a batch command at once, so that their log entries share a flush;
 /// otherwise a large group would mostly wait for disks. Commands past the last row do nothing.
-async fn commit(core: &Core, group: MetaGroupId, command: IndexCommand) -> bool {
+async fn commit_batches(core: &Core, group: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
@@ -224,11 +225,11 @@ async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
         return;
     }
     // Older processes cannot locate keys that a split has moved.
-    let needed = CLUSTER_COMMANDS.level_of(&ClusterCommand::SplitGroup {
+    let required_level = CLUSTER_COMMANDS.level_of(&ClusterCommand::SplitGroup {
         group: MetaGroupId(1),
     });
     if check_table(core, MetaGroupId(0), move |table| {
-        Ok(cluster_level(table)? >= needed)
+        Ok(cluster_level(table)? >= required_level)
     })
     .await
         != Some(true)

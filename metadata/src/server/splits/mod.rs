@@ -42,8 +42,8 @@ enum LogRequirement {
 pub(super) struct SplitLogPin(Mutex<LogRequirement>);
 
 impl SplitLogPin {
-    fn set(&self, needed: LogRequirement) {
-        *self.0.lock() = needed;
+    fn set(&self, requirement: LogRequirement) {
+        *self.0.lock() = requirement;
     }
 
     /// Returns the index after which the log of `parent` must be retained.
@@ -89,16 +89,20 @@ mod tests {
 
     #[test]
     fn entire_log_is_pinned_until_copy_position_is_known() {
-        let (log, [one, two, child]) = (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
-        assert_eq!(log.pinned_after(one, child), Some(0));
-        log.set(LogRequirement::After(one, child, 70));
+        let (log, [parent, other_parent, child]) =
+            (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
+        assert_eq!(log.pinned_after(parent, child), Some(0));
+        log.set(LogRequirement::After(parent, child, 70));
         assert_eq!(
-            (log.pinned_after(one, child), log.pinned_after(two, child)),
+            (
+                log.pinned_after(parent, child),
+                log.pinned_after(other_parent, child)
+            ),
             (Some(70), Some(0))
         );
         log.set(LogRequirement::Nothing);
         assert_eq!(
-            log.pinned_after(one, child),
+            log.pinned_after(parent, child),
             None,
             "the log must not fill a disk that has no space for a copy"
         );

@@ -56,9 +56,9 @@ pub(in crate::server) async fn run(
     } else if !config.bootstrap {
         return check_for_lost_store(core, policy, tasks).await;
     }
-    let plan = gather_peers(core, config).await?;
+    let members = gather_peers(core, config).await?;
     bootstrap_marker::require_root_user(config)?;
-    core.initialise(0, plan)
+    core.initialise(0, members)
         .await
         .map_err(|error| StartError::Raft(error.to_string()))?;
     spawn_bootstrap(core, config, tasks);
@@ -93,10 +93,10 @@ async fn gather_peers(
     config: &MetadataServerConfig,
 ) -> Result<BTreeMap<u64, Replica>, StartError> {
     let deadline = Instant::now() + GATHER_TIMEOUT.scaled();
-    let mut plan = BTreeMap::new();
+    let mut members = BTreeMap::new();
     for (&id, address) in &config.peers {
         if id == core.id {
-            plan.insert(
+            members.insert(
                 id,
                 Replica {
                     address: address.to_string(),
@@ -128,11 +128,11 @@ async fn gather_peers(
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         };
-        if let Some((_, known)) = greeting
+        if let Some((_, known_incarnation)) = greeting
             .members
             .iter()
             .find(|(member, _)| *member == core.id)
-            && *known != core.incarnation
+            && *known_incarnation != core.incarnation
         {
             return Err(StartError::LostStore { id: core.id });
         }
@@ -148,7 +148,7 @@ async fn gather_peers(
                 greeting.index_groups
             )));
         }
-        plan.insert(
+        members.insert(
             id,
             Replica {
                 address: address.to_string(),
@@ -156,7 +156,7 @@ async fn gather_peers(
             },
         );
     }
-    Ok(plan)
+    Ok(members)
 }
 
 /// Spawns the rest of the bootstrap: initializing the index groups on different replicas, and
@@ -169,8 +169,8 @@ fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut 
     };
     let core = Arc::clone(core);
     tasks.spawn(Arc::clone(&core).supervise("bootstrap", async move {
-        let plan = initial_members(&core).await;
-        while let Err(reason) = finish_bootstrap(&core, &plan, &command).await {
+        let members = initial_members(&core).await;
+        while let Err(reason) = finish_bootstrap(&core, &members, &command).await {
             tracing::warn!(
                 why = reason.to_string(),
                 "cluster bootstrap is not complete yet; will retry"
@@ -201,27 +201,29 @@ enum BootstrapError {
 
 async fn finish_bootstrap(
     core: &Core,
-    plan: &BTreeMap<u64, Replica>,
+    members: &BTreeMap<u64, Replica>,
     command: &ClusterCommand,
 ) -> Result<(), BootstrapError> {
     for group in core.index_groups() {
-        let first = plan.iter().nth(usize::from(group.0) % plan.len().max(1));
-        match first {
+        let initial_leader = members
+            .iter()
+            .nth(usize::from(group.0) % members.len().max(1));
+        match initial_leader {
             Some((id, replica)) if *id != core.id => {
-                let pipe = core.links.link(*id, replica)?.connection().await?;
+                let connection = core.links.link(*id, replica)?.connection().await?;
                 let fill = |out: &mut Vec<u8>| {
-                    postcard::to_io(plan, out)
+                    postcard::to_io(members, out)
                         .map(drop)
                         .map_err(|_| std::io::ErrorKind::InvalidInput.into())
                 };
-                let response = pipe
+                let response = connection
                     .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Initialise, group.0, fill)
                     .await?;
                 if response.kind != Kind::Done {
                     return Err(BootstrapError::PeerRejected(response.decode()));
                 }
             }
-            _ => core.initialise(group.0, plan.clone()).await?,
+            _ => core.initialise(group.0, members.clone()).await?,
         }
     }
     let metadata = Metadata::unconnected(&MetadataConfig {
@@ -231,7 +233,7 @@ async fn finish_bootstrap(
         deadline: BOOTSTRAP_TIMEOUT,
     });
     // Raise the level first, so that no client sees the new cluster at an unnecessarily old level.
-    let level = levels::lowest_level(core, plan)
+    let level = levels::lowest_level(core, members)
         .await
         .ok_or(BootstrapError::ReplicaUnreachable)?;
     if level > Level::FIRST {

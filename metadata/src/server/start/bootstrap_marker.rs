@@ -50,7 +50,11 @@ pub(in crate::server) async fn write_when_bootstrapped(
 fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
     let try_write = |path: &PathBuf| {
         let exists = fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster));
-        let result = if exists { Ok(()) } else { write(path, cluster) };
+        let result = if exists {
+            Ok(())
+        } else {
+            write_marker(path, cluster)
+        };
         result
             .inspect_err(|error| {
                 tracing::debug!(
@@ -95,7 +99,7 @@ pub(in crate::server) async fn resolve_empty_store(
     policy: EmptyStorePolicy,
 ) -> Result<EmptyStoreOutcome, StartError> {
     let (dir, marker_paths) = (config.dir.display(), markers(config));
-    let warn = async {
+    let warn_periodically = async {
         loop {
             tracing::warn!(
                 folder = %dir, notes = ?marker_paths,
@@ -108,7 +112,7 @@ pub(in crate::server) async fn resolve_empty_store(
     let verdict = tokio::select! {
         verdict = query_peers(core, policy, PEERS_TIMEOUT.scaled()) => verdict,
         () = wait_until_member(core) => PeerVerdict::SameIncarnation,
-        () = warn => PeerVerdict::NoCluster,
+        () = warn_periodically => PeerVerdict::NoCluster,
     };
     match verdict {
         PeerVerdict::OtherIncarnation => Err(StartError::LostStore { id: core.id }),
@@ -190,7 +194,7 @@ fn marker_text(cluster: ClusterId) -> String {
     format!("{cluster}\n")
 }
 
-fn write(path: &Path, cluster: ClusterId) -> io::Result<()> {
+fn write_marker(path: &Path, cluster: ClusterId) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(marker_text(cluster).as_bytes())?;
     file.sync_all()?;

@@ -47,7 +47,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         let Some((group, reason)) = first_damaged_group(&core) else {
             continue;
         };
-        let missing = match peers_client(
+        let quorum_problem = match peers_client(
             core.hello.cluster,
             &core.identity.key,
             core.other_peers.clone(),
@@ -63,17 +63,17 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             ),
             None => Some("this is the only replica".to_owned()),
         };
-        let Some(missing) = missing else {
+        let Some(quorum_problem) = quorum_problem else {
             return core.fail(format!(
                 "the tables of metadata group {group} are damaged ({reason}); the replica will \
                  fetch them from the others when it restarts"
             ));
         };
-        if let Some(suppressed) = log_limiter.admit(&missing, Instant::now()) {
+        if let Some(suppressed) = log_limiter.admit(&quorum_problem, Instant::now()) {
             tracing::error!(
                 %group,
                 why = reason,
-                missing,
+                missing = quorum_problem,
                 left_out = suppressed,
                 "this replica's tables are damaged: some objects cannot be read. \
                  {DAMAGED_TABLES_HELP}"
@@ -116,11 +116,11 @@ pub(in crate::server) async fn fetch_from_peers(
     let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
         // The status response also updates the replicas' addresses.
-        let frozen = match metadata.status().await {
+        let export_result = match metadata.status().await {
             Ok(_) => metadata.export(group).await,
             Err(error) => Err(error),
         };
-        match frozen {
+        match export_result {
             Ok(export) => return install(config, export).await,
             Err(error) if Instant::now() > deadline => return Err(unavailable(&error)),
             Err(_) => tokio::time::sleep(RETRY_INTERVAL.scaled()).await,
@@ -142,7 +142,7 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
     );
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let dir = tables_dir(&config.dir, group.0);
-    let installed = tokio::task::spawn_blocking(move || {
+    let install_task = tokio::task::spawn_blocking(move || {
         FjallStore::replace(
             &dir,
             &mut *SnapshotStream::from_chunks(chunks).into_reader()?,
@@ -159,7 +159,7 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
         }
     }
     drop(sender);
-    let summary = installed.await.map_err(io::Error::other)??;
+    let summary = install_task.await.map_err(io::Error::other)??;
     tracing::warn!(%group, rows = summary.rows, "replaced the damaged tables");
     Ok(())
 }
@@ -211,8 +211,8 @@ mod tests {
             assert!(read.is_err(), "{read:?}");
             assert!(super::first_damaged_group(&server.core).is_some());
             // The replica serves what is readable until it must write to the table.
-            let ended = timeout(3 * super::MONITOR_INTERVAL, server.fatal()).await;
-            let reason = ended
+            let fatal_error = timeout(3 * super::MONITOR_INTERVAL, server.fatal()).await;
+            let reason = fatal_error
                 .unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));
             assert!(
                 reason.contains("metadata group mg1") && reason.contains("restore-metadata"),

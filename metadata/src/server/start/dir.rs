@@ -39,31 +39,31 @@ impl ReplicaDirectory {
     ) -> Result<Self, StartError> {
         tenfour_metadata_client::dir::create(dir)?;
         let log_dir = dir.join("log");
-        let known = Identity::read(dir, &expected)?;
-        if known.is_some() && !log_dir.join("db").exists() {
+        let stored_identity = Identity::read(dir, &expected)?;
+        if stored_identity.is_some() && !log_dir.join("db").exists() {
             return Err(IdentityError::LostStore {
                 dir: dir.to_owned(),
             }
             .into());
         }
         let database = Arc::new(Database::open(&log_dir)?);
-        let identity = match known {
-            Some(known) => {
-                known.check_store(dir, &database)?;
-                known
+        let identity = match stored_identity {
+            Some(stored_identity) => {
+                stored_identity.check_store(dir, &database)?;
+                stored_identity
             }
             None => expected.create(dir, &database)?,
         };
-        let mut loaded = database.load()?;
+        let mut log_states = database.load()?;
         let writer = Writer::start(Arc::clone(&database))?;
         let mut groups = Vec::new();
         // A group created by a split counts as started once it has a vote.
         let has_started = |group: &&u16| {
-            loaded
+            log_states
                 .get(*group)
                 .is_some_and(|log_state| log_state.vote.is_some())
         };
-        let split_groups = loaded
+        let split_groups = log_states
             .keys()
             .filter(|group| **group > identity.index_groups)
             .filter(has_started);
@@ -73,7 +73,7 @@ impl ReplicaDirectory {
         // A group that has moved back has tables or a log again. It may have acknowledged entries
         // in that log, even if the tables are missing.
         let has_left = |group: &u16| {
-            let Some(log_state) = loaded.get(group) else {
+            let Some(log_state) = log_states.get(group) else {
                 return false;
             };
             let is_empty = || {
@@ -87,18 +87,18 @@ impl ReplicaDirectory {
         let (departed, numbers): (BTreeSet<u16>, BTreeSet<u16>) =
             numbers.into_iter().partition(has_left);
         for group in numbers.into_iter().map(MetaGroupId) {
-            let log_state = loaded.remove(&group.0).unwrap_or_default();
-            let damaged = |reason| StartError::DamagedTables {
+            let log_state = log_states.remove(&group.0).unwrap_or_default();
+            let damaged_tables_error = |reason| StartError::DamagedTables {
                 group,
                 dir: dir.to_owned(),
                 reason,
             };
-            let opened = open_tables(group, &database, dir, log_state.purged);
+            let result = open_tables(group, &database, dir, log_state.purged);
             let (machine, applied) =
-                opened.map_err(|error| match error {
+                result.map_err(|error| match error {
                     StartError::Table(
                         TableError::Damaged(reason) | TableError::Corrupt(reason),
-                    ) if group.0 > 0 => damaged(reason),
+                    ) if group.0 > 0 => damaged_tables_error(reason),
                     error => error,
                 })?;
             if let Some(reason) = machine
@@ -106,7 +106,7 @@ impl ReplicaDirectory {
                 .damage()
                 .filter(|_| !tolerated_damage.contains(&group))
             {
-                return Err(damaged(reason));
+                return Err(damaged_tables_error(reason));
             }
             let log = LogStore::new(group.0, Arc::clone(&database), writer.clone(), log_state);
             groups.push(OpenGroup {
@@ -139,13 +139,13 @@ fn open_tables(
     if applied.map(|id| id.index) >= purged.map(|id| id.index) {
         return Ok((machine, applied));
     }
-    let what = "they are older than the start of the retained log";
+    let reason = "they are older than the start of the retained log";
     Err(match group.0 {
         0 => StoreError::Damaged {
             dir: dir.to_owned(),
-            reason: format!("the tables of group 0: {what}"),
+            reason: format!("the tables of group 0: {reason}"),
         }
         .into(),
-        _ => TableError::Damaged(what.to_owned()).into(),
+        _ => TableError::Damaged(reason.to_owned()).into(),
     })
 }

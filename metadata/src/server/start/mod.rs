@@ -46,8 +46,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
 pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataServer, StartError> {
-    check(&config)?;
-    let configured = config.id;
+    validate_config(&config)?;
+    let configured_id = config.id;
     let has_rejoined = rejoin::adopt_stored_id(&mut config);
     if !config.replace_lost {
         return start_with_table_repair(
@@ -63,10 +63,10 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
     match start_with_table_repair(config.clone(), EmptyStorePolicy::AlwaysLost).await {
         Err(error) if error.is_store_lost() => {
             tracing::warn!(%error, "the replica's store was lost");
-            rejoin::reset_with_new_id(&mut config, configured).await?;
+            rejoin::reset_with_new_id(&mut config, configured_id).await?;
             start_with_table_repair(config, EmptyStorePolicy::Replacement).await
         }
-        started => started,
+        result => result,
     }
 }
 
@@ -76,10 +76,12 @@ async fn start_with_table_repair(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,
 ) -> Result<MetadataServer, StartError> {
-    let mut tolerated = BTreeSet::new();
+    let mut tolerated_damage = BTreeSet::new();
     loop {
-        match start_once(config.clone(), policy, tolerated.clone()).await {
-            Err(StartError::DamagedTables { group, reason, .. }) if !tolerated.contains(&group) => {
+        match start_once(config.clone(), policy, tolerated_damage.clone()).await {
+            Err(StartError::DamagedTables { group, reason, .. })
+                if !tolerated_damage.contains(&group) =>
+            {
                 if let Err(error) = damaged_tables::fetch_from_peers(&config, group).await {
                     tracing::error!(
                         %group,
@@ -87,10 +89,10 @@ async fn start_with_table_repair(
                         %error,
                         "failed to replace the replica's damaged tables"
                     );
-                    tolerated.insert(group);
+                    tolerated_damage.insert(group);
                 }
             }
-            started => return started,
+            result => return result,
         }
     }
 }
@@ -161,9 +163,9 @@ async fn start_once(
         },
     );
     let introduction = Introduction::new(config.cluster_key.clone(), hello.clone());
-    let mut others = config.peers.clone();
-    others.remove(&config.id);
-    let links = Arc::new(PeerLinks::new(introduction.clone(), others));
+    let mut other_peers = config.peers.clone();
+    other_peers.remove(&config.id);
+    let links = Arc::new(PeerLinks::new(introduction.clone(), other_peers));
     let cluster = Arc::new(Cluster::new(machine, config.node_suspect_after.scaled()));
     let cluster_query_handler: ClusterQueryHandler = {
         let cluster = Arc::clone(&cluster);
@@ -183,7 +185,7 @@ async fn start_once(
         writer: writer.clone(),
         dir: config.dir.clone(),
     });
-    let mut started = Vec::new();
+    let mut started_groups = Vec::new();
     for OpenGroup {
         group,
         log,
@@ -191,23 +193,23 @@ async fn start_once(
         ..
     } in opened
     {
-        started.push(
+        started_groups.push(
             factory
                 .start(group, log, machine)
                 .await
                 .map_err(|error| StartError::Raft(error.to_string()))?,
         );
     }
-    let known = (1..=identity.index_groups).chain(departed.iter().copied());
-    let known: BTreeSet<u16> = known
-        .chain(started.iter().map(|group| group.id.0))
+    let group_numbers = (1..=identity.index_groups).chain(departed.iter().copied());
+    let group_numbers: BTreeSet<u16> = group_numbers
+        .chain(started_groups.iter().map(|group| group.id.0))
         .collect();
-    let known_groups = known
+    let known_groups = group_numbers
         .into_iter()
         .filter(|group| *group > 0)
         .map(MetaGroupId)
         .collect();
-    let groups = Groups::new(started.remove(0), started, departed);
+    let groups = Groups::new(started_groups.remove(0), started_groups, departed);
     let core = Arc::new(Core {
         id: config.id,
         incarnation: identity.incarnation,
@@ -317,7 +319,7 @@ async fn start_once(
     }
 }
 
-fn check(config: &MetadataServerConfig) -> Result<(), StartError> {
+fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
     let invalid = |text: &str| Err(StartError::Config(text.to_owned()));
     if config.id == 0 {
         return invalid("the replica id must be at least 1");
@@ -343,7 +345,7 @@ async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: 
     let mut joint_consensus = JointConsensus::default();
     let mut ticks = tokio::time::interval(MONITOR_INTERVAL.scaled());
     loop {
-        let failed = tokio::select! {
+        let failure = tokio::select! {
             reason = writer_failure.wait() => Some(reason.to_string()),
             _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
@@ -353,7 +355,7 @@ async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: 
             .check_dir_exists()
             .err()
             .map(|reason| reason.to_string());
-        if let Some(reason) = dir_error.or(failed) {
+        if let Some(reason) = dir_error.or(failure) {
             return core.fail(damaged_tables::explain_failure(&core, reason));
         }
         if bugs::COMPILED_IN && std::fs::remove_file(dir.join(RAFT_PANIC_FILE)).is_ok() {

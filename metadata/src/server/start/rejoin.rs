@@ -42,13 +42,13 @@ const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
 /// from the configuration file.
 pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
-    configured: u64,
+    configured_id: u64,
 ) -> Result<(), StartError> {
-    let id = unused_id(config).await?;
+    let id = wait_for_unused_id(config).await?;
     let dir = config.dir.clone();
     let move_old_store = move || {
         move_aside(&dir)
-            .and_then(|()| write_configured_id(&dir, configured))
+            .and_then(|()| write_configured_id(&dir, configured_id))
             .map_err(tenfour_metadata_client::dir::with_path(&dir))
     };
     tokio::task::spawn_blocking(move_old_store)
@@ -79,18 +79,18 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
     else {
         return false;
     };
-    let (recorded, is_other_peer) = (
+    let (recorded_id, is_other_peer) = (
         read_configured_id(&config.dir),
         config.peers.contains_key(&id),
     );
-    let is_own = match recorded {
-        Some(recorded) => recorded == config.id && (config.replace_lost || !is_other_peer),
+    let is_own = match recorded_id {
+        Some(recorded_id) => recorded_id == config.id && (config.replace_lost || !is_other_peer),
         None => config.replace_lost,
     };
     if !is_own {
         return false;
     }
-    if recorded.is_none()
+    if recorded_id.is_none()
         && !is_other_peer
         && let Err(error) = write_configured_id(&config.dir, config.id)
     {
@@ -111,10 +111,10 @@ fn read_configured_id(dir: &Path) -> Option<u64> {
         .ok()
 }
 
-fn write_configured_id(dir: &Path, configured: u64) -> io::Result<()> {
+fn write_configured_id(dir: &Path, configured_id: u64) -> io::Result<()> {
     let temp_path = dir.join("configured-id.new");
     let mut file = fs::File::create(&temp_path)?;
-    writeln!(file, "{configured}")?;
+    writeln!(file, "{configured_id}")?;
     file.sync_all()?;
     fs::rename(&temp_path, dir.join(CONFIGURED_ID_FILE))?;
     fs::File::open(dir)?.sync_all()
@@ -129,7 +129,7 @@ fn set_replica_id(config: &mut MetadataServerConfig, id: u64) {
 
 /// Waits until every group has a majority without this replica, and returns an id above all known
 /// ones.
-async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
+async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: config.cluster,
         cluster_key: config.cluster_key.clone(),
@@ -161,13 +161,13 @@ async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
 /// Describes the first group that has no majority, if any. Learners and removed replicas do not
 /// count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
-    let caught_up = |group: &GroupStatus| status.voters(group).0;
+    let caught_up_voters = |group: &GroupStatus| status.voters(group).0;
     let group = status
         .groups()
-        .find(|group| caught_up(group) <= group.voters.len() / 2)?;
+        .find(|group| caught_up_voters(group) <= group.voters.len() / 2)?;
     Some(format!(
         "{} of {} voters of {} are reachable and up to date",
-        caught_up(group),
+        caught_up_voters(group),
         group.voters.len(),
         group.group
     ))
@@ -177,11 +177,11 @@ fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
     let replicas = status.replicas.iter().map(|(_, replica)| replica);
     let members = replicas.clone().flat_map(|replica| &replica.groups);
     let members = members.flat_map(|group| group.voters.iter().chain(&group.learners));
-    let known = members
+    let known_ids = members
         .chain(config.peers.keys())
         .copied()
         .chain(replicas.map(|replica| replica.replica));
-    known.max().unwrap_or(0) + 1
+    known_ids.max().unwrap_or(0) + 1
 }
 
 /// Moves the directory's contents into `lost/`. The directory itself stays, since it may be a mount
@@ -196,17 +196,17 @@ fn move_aside(dir: &Path) -> io::Result<()> {
     if to_move.is_empty() {
         return Ok(());
     }
-    let aside = dir.join(LOST_DIR);
-    match fs::remove_dir_all(&aside) {
+    let lost_dir = dir.join(LOST_DIR);
+    match fs::remove_dir_all(&lost_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => fs::create_dir(&aside)?,
+        _ => fs::create_dir(&lost_dir)?,
     }
     // Move the identity last, so that the start after a crash here detects the lost store again.
     let (identity, others): (Vec<_>, Vec<_>) = to_move
         .into_iter()
         .partition(|entry| Identity::is_identity_file(&entry.file_name()));
     for entry in others.into_iter().chain(identity) {
-        fs::rename(entry.path(), aside.join(entry.file_name()))?;
+        fs::rename(entry.path(), lost_dir.join(entry.file_name()))?;
     }
     fs::File::open(dir)?.sync_all()
 }
@@ -230,9 +230,9 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
             .collect(),
         deadline: ADMISSION_TIMEOUT,
     });
-    let mut next = 0;
+    let mut next_group = 0;
     // Group 0 comes first, since it knows which groups were created by splits.
-    while let Some(group) = Some(MetaGroupId(next)).filter(|group| has_group(&core, *group)) {
+    while let Some(group) = Some(MetaGroupId(next_group)).filter(|group| has_group(&core, *group)) {
         let mut last_logged = String::new();
         loop {
             let result = metadata.rejoin_group(group, core.id).await;
@@ -253,7 +253,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
             }
             tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;
         }
-        next += 1;
+        next_group += 1;
     }
     tracing::info!(id = core.id, "this replica has rejoined all groups");
 }

@@ -40,7 +40,7 @@ pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, Tabl
 /// incremental backup builds on it.
 pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
     let BackupSeries {
-        backups: mut known,
+        backups: mut stored,
         mut full,
     } = backup_series(table)?;
     if full != FullBackups::default() {
@@ -49,10 +49,10 @@ pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result
     }
     let missing = needed
         .iter()
-        .filter(|needed| known.kept.iter().all(|kept| kept.number != needed.number));
+        .filter(|needed| stored.kept.iter().all(|kept| kept.number != needed.number));
     let missing: Vec<BackupInfo> = missing.cloned().collect();
-    known.kept.splice(..0, missing);
-    save(table, &known)
+    stored.kept.splice(..0, missing);
+    save(table, &stored)
 }
 
 pub(super) fn save(table: &mut dyn TableMut, backups: &Backups) -> Result<(), TableError> {
@@ -66,13 +66,13 @@ fn save_full(table: &mut dyn TableMut, full: &FullBackups) -> Result<(), TableEr
 /// Allocates the next backup number if `after` is the last one, so that only one of several
 /// concurrent callers succeeds.
 pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
-    let mut known = backups(cluster.table)?;
-    if known.last_started != after {
+    let mut stored = backups(cluster.table)?;
+    if stored.last_started != after {
         return Ok(Err(ClusterRejection::BackupAlreadyStarted));
     }
-    known.last_started += 1;
-    save(cluster.table, &known)?;
-    Ok(Ok(ClusterDone::Backup(known.last_started)))
+    stored.last_started += 1;
+    save(cluster.table, &stored)?;
+    Ok(Ok(ClusterDone::Backup(stored.last_started)))
 }
 
 /// Like `begin`, for a full backup, which stays valid even if later backups finish first. Abandons
@@ -84,7 +84,7 @@ pub(super) fn begin_full(
     let reply = begin(cluster, after)?;
     if let Ok(ClusterDone::Backup(number)) = reply {
         let BackupSeries { backups, mut full } = backup_series(cluster.table)?;
-        (full.last_started, full.started_after) = (number, backups.highest());
+        (full.last_started, full.started_after) = (number, backups.highest_number());
         save_full(cluster.table, &full)?;
     }
     Ok(reply)
@@ -97,19 +97,22 @@ pub(super) fn finish(
     backup: &BackupInfo,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
-        backups: mut known,
+        backups: mut stored,
         full,
     } = backup_series(cluster.table)?;
     // If full backups are recorded, the cluster has reached level 3 since this backup started, and
     // incremental backups may depend on others.
-    let is_late = !full.kept.is_empty();
-    if is_late || known.highest() >= backup.number || backup.number > known.last_started {
+    let has_full_backups = !full.kept.is_empty();
+    if has_full_backups
+        || stored.highest_number() >= backup.number
+        || backup.number > stored.last_started
+    {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
-    known.kept.push(backup.clone());
-    let surplus = known.kept.len().saturating_sub(BACKUPS_KEPT);
-    known.kept.drain(..surplus);
-    save(cluster.table, &known)?;
+    stored.kept.push(backup.clone());
+    let surplus = stored.kept.len().saturating_sub(BACKUPS_KEPT);
+    stored.kept.drain(..surplus);
+    save(cluster.table, &stored)?;
     Ok(Ok(ClusterDone::Done))
 }
 
@@ -119,7 +122,7 @@ pub(super) fn finish_in_series(
     finished: &FinishedBackup,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
-        backups: mut known,
+        backups: mut stored,
         mut full,
     } = backup_series(cluster.table)?;
     let FinishedBackup {
@@ -131,11 +134,11 @@ pub(super) fn finish_in_series(
     let is_valid = match lost {
         Some(_) => {
             backup.number == full.last_started
-                && known.kept.iter().all(|kept| kept.number != backup.number)
+                && stored.kept.iter().all(|kept| kept.number != backup.number)
         }
-        None => backup.number > known.highest() && *series == full.series && *series != 0,
+        None => backup.number > stored.highest_number() && *series == full.series && *series != 0,
     };
-    if !is_valid || backup.number > known.last_started {
+    if !is_valid || backup.number > stored.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost) = lost {
@@ -162,26 +165,26 @@ pub(super) fn finish_in_series(
             .sum::<u128>()
     };
     let is_newest = full.series != *series
-        || known
+        || stored
             .newest()
             .is_none_or(|newest| applied_total(newest) <= applied_total(backup));
     full.series = *series;
-    known.kept.push(backup.clone());
+    stored.kept.push(backup.clone());
     if !is_newest {
-        let last = known.kept.len() - 1;
-        known.kept.swap(last - 1, last);
+        let last = stored.kept.len() - 1;
+        stored.kept.swap(last - 1, last);
     }
-    if let Some((_, older)) = known.kept.split_last_mut() {
+    if let Some((_, older)) = stored.kept.split_last_mut() {
         older
             .iter_mut()
             .for_each(|older| older.applied = Vec::new());
     }
-    let unneeded = count_expired(&full.kept, *keep_from_ms);
-    full.kept.drain(..unneeded);
-    if let Some(oldest) = full.kept.first().filter(|_| unneeded > 0) {
-        known.kept.retain(|kept| kept.number > oldest.after);
+    let expired_count = count_expired(&full.kept, *keep_from_ms);
+    full.kept.drain(..expired_count);
+    if let Some(oldest) = full.kept.first().filter(|_| expired_count > 0) {
+        stored.kept.retain(|kept| kept.number > oldest.after);
     }
-    save(cluster.table, &known)?;
+    save(cluster.table, &stored)?;
     save_full(cluster.table, &full)?;
     Ok(Ok(ClusterDone::Done))
 }
@@ -189,11 +192,11 @@ pub(super) fn finish_in_series(
 /// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or
 /// later, within the minimum and maximum counts.
 fn count_expired(full: &[FullBackup], keep_from_ms: u64) -> usize {
-    let by_time = full
+    let expired_by_time = full
         .iter()
         .rposition(|full| full.taken_ms <= keep_from_ms)
         .unwrap_or(0);
-    by_time
+    expired_by_time
         .max(full.len().saturating_sub(FULL_KEPT_MAX))
         .min(full.len().saturating_sub(FULL_KEPT_MIN))
 }

@@ -19,9 +19,9 @@ pub(super) fn set_mark(
     replaces: Option<u128>,
     new_mark: StateMark,
 ) -> Result<ClusterReply, TableError> {
-    let known = load(cluster.table)?;
-    if let Some(known) = known.filter(|known| Some(known.mark) != replaces) {
-        return Ok(Ok(ClusterDone::StateMark(known)));
+    let current = load(cluster.table)?;
+    if let Some(current) = current.filter(|current| Some(current.mark) != replaces) {
+        return Ok(Ok(ClusterDone::StateMark(current)));
     }
     rows::put(
         cluster.table,

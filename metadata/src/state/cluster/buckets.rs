@@ -75,8 +75,8 @@ pub(super) fn create(
         },
     )?;
     settings::save(cluster, id, initial_settings)?;
-    index(cluster, &bucket)?;
-    cluster.config_changed()?;
+    add_to_index(cluster, &bucket)?;
+    cluster.bump_config_version()?;
     Ok(Ok(ClusterDone::Bucket(bucket)))
 }
 
@@ -124,8 +124,8 @@ pub(super) fn close(
     row.round = cluster.counters.round;
     row.bucket.state = BucketState::Closing;
     save(cluster, &row)?;
-    cluster.fence(&Fence::BucketClosed(bucket))?;
-    cluster.config_changed()?;
+    cluster.append_fence(&Fence::BucketClosed(bucket))?;
+    cluster.bump_config_version()?;
     Ok(Ok(ClusterDone::Closing { round: row.round }))
 }
 
@@ -142,17 +142,17 @@ pub(super) fn finish_close(
         return Ok(Err(ClusterRejection::NotClosing));
     }
     if empty {
-        unindex(cluster, &row.bucket)?;
+        remove_from_index(cluster, &row.bucket)?;
         cluster.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
         settings::save(cluster, bucket, &BucketSettings::default())?;
         shares::remove(cluster, bucket);
-        cluster.fence(&Fence::BucketRemoved(bucket))?;
+        cluster.append_fence(&Fence::BucketRemoved(bucket))?;
     } else {
         row.bucket.state = BucketState::Open;
         save(cluster, &row)?;
-        cluster.fence(&Fence::BucketReopened(bucket))?;
+        cluster.append_fence(&Fence::BucketReopened(bucket))?;
     }
-    cluster.config_changed()?;
+    cluster.bump_config_version()?;
     Ok(Ok(ClusterDone::Done))
 }
 
@@ -164,10 +164,10 @@ pub(super) fn transfer_ownership(
     to: &str,
 ) -> Result<(), TableError> {
     for mut row in scan(cluster.table, |bucket| bucket.owner == from)? {
-        unindex(cluster, &row.bucket)?;
+        remove_from_index(cluster, &row.bucket)?;
         to.clone_into(&mut row.bucket.owner);
         save(cluster, &row)?;
-        index(cluster, &row.bucket)?;
+        add_to_index(cluster, &row.bucket)?;
     }
     Ok(())
 }
@@ -176,11 +176,11 @@ pub(super) fn transfer_ownership(
 pub(super) fn index_all(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     scan(cluster.table, |_| true)?
         .iter()
-        .try_for_each(|row| index(cluster, &row.bucket))
+        .try_for_each(|row| add_to_index(cluster, &row.bucket))
 }
 
 /// Adds a bucket to the index by id and to its owner's usage.
-fn index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn add_to_index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !cluster.tracks_entries() {
         return Ok(());
     }
@@ -194,7 +194,7 @@ fn index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError
     owners::record(cluster, &bucket.owner, Usage::default(), usage)
 }
 
-fn unindex(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn remove_from_index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !cluster.tracks_entries() {
         return Ok(());
     }
@@ -219,7 +219,7 @@ fn is_below_bucket_limit(cluster: &ClusterTxn<'_>, owner: &str) -> Result<bool, 
 
 fn find(cluster: &ClusterTxn<'_>, bucket: BucketId) -> Result<Option<BucketRow>, TableError> {
     if !cluster.tracks_entries() {
-        return Ok(scan(cluster.table, |known| known.id == bucket)?.pop());
+        return Ok(scan(cluster.table, |candidate| candidate.id == bucket)?.pop());
     }
     let key = keys::state_number(tag::BUCKET_ID, bucket.0);
     match rows::get::<BucketName>(cluster.table, Space::State, &key)? {
@@ -237,14 +237,14 @@ fn scan(
     table: &dyn Table,
     matches: impl Fn(&Bucket) -> bool,
 ) -> Result<Vec<BucketRow>, TableError> {
-    let mut found = Vec::new();
+    let mut matching_rows = Vec::new();
     for_each_row(table, tag::BUCKET_NAME, |_, row: BucketRow| {
         if matches(&row.bucket) {
-            found.push(row);
+            matching_rows.push(row);
         }
         Ok(())
     })?;
-    Ok(found)
+    Ok(matching_rows)
 }
 
 fn save(cluster: &mut ClusterTxn<'_>, row: &BucketRow) -> Result<(), TableError> {

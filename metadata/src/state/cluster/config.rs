@@ -3,7 +3,7 @@
 
 use super::buckets::BucketRow;
 use super::entries::{TAGS, row_key};
-use super::{Counters, identities, number_of, splitting};
+use super::{Counters, identities, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
@@ -17,7 +17,7 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Returns the whole config: buckets, users and slots.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
-    Ok(Arc::new(Config::default().updated(page(
+    Ok(Arc::new(Config::default().apply_batch(page(
         table,
         None,
         usize::MAX,
@@ -28,11 +28,11 @@ pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
 /// version.
 pub fn cluster_config_after(
     table: &dyn Table,
-    known: &Arc<Config>,
+    base: &Arc<Config>,
 ) -> Result<Arc<Config>, TableError> {
-    match updates(table, known.version, usize::MAX)? {
-        Some(batch) if batch.version == known.version => Ok(Arc::clone(known)),
-        Some(batch) => Ok(Arc::new(Config::clone(known).updated(batch))),
+    match updates(table, base.version, usize::MAX)? {
+        Some(batch) if batch.version == base.version => Ok(Arc::clone(base)),
+        Some(batch) => Ok(Arc::new(Config::clone(base).apply_batch(batch))),
         None => cluster_config(table),
     }
 }
@@ -49,9 +49,9 @@ pub fn config_page(
 /// covers it.
 pub fn config_updates(
     table: &dyn Table,
-    known: ConfigVersion,
+    base_version: ConfigVersion,
 ) -> Result<Option<ConfigBatch>, TableError> {
-    updates(table, known, BATCH_BYTES)
+    updates(table, base_version, BATCH_BYTES)
 }
 
 /// Returns a final batch that has only the current version and the slots.
@@ -112,19 +112,22 @@ fn page(
 
 fn updates(
     table: &dyn Table,
-    known: ConfigVersion,
+    base_version: ConfigVersion,
     bytes_max: usize,
 ) -> Result<Option<ConfigBatch>, TableError> {
     let mut batch = empty_batch(table)?;
-    let newest = std::mem::replace(&mut batch.version, known);
+    let newest = std::mem::replace(&mut batch.version, base_version);
     let (mut seen, mut bytes) = (BTreeSet::new(), 0);
     while batch.version < newest && bytes < bytes_max {
         batch.version.0 += 1;
         let log_key = keys::state_number(tag::CONFIG_LOG, batch.version.0);
-        let Some(changed) = rows::get::<Vec<ConfigKey>>(table, Space::State, &log_key)? else {
+        let Some(changed_keys) = rows::get::<Vec<ConfigKey>>(table, Space::State, &log_key)? else {
             return Ok(None);
         };
-        for key in changed.into_iter().filter(|key| seen.insert(key.clone())) {
+        for key in changed_keys
+            .into_iter()
+            .filter(|key| seen.insert(key.clone()))
+        {
             let row_key = row_key(&key);
             let row = table.get(Space::State, &row_key)?;
             bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
@@ -139,7 +142,7 @@ fn updates(
         }
     }
     batch.is_last = batch.version == newest;
-    Ok((known <= newest).then_some(batch))
+    Ok((base_version <= newest).then_some(batch))
 }
 
 /// Decodes a row with one of [`TAGS`].
@@ -150,7 +153,7 @@ fn decode(key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
             ConfigEntry::Bucket(bucket.name.clone(), Some(bucket))
         }
         Some(&tag::SETTINGS) => {
-            ConfigEntry::Settings(BucketId(number_of(key)?), Some(rows::decode(row)?))
+            ConfigEntry::Settings(BucketId(parse_key_number(key)?), Some(rows::decode(row)?))
         }
         Some(&tag::USER) => {
             let user: User = rows::decode(row)?;

@@ -1,7 +1,7 @@
 //! Writes the rows that make up the config. From [`CONFIG_ENTRIES`] on, they are counted, and each
 //! version's keys are appended to a change log.
 
-use super::{ClusterTxn, number_of};
+use super::{ClusterTxn, parse_key_number};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
@@ -39,7 +39,7 @@ impl ClusterTxn<'_> {
         self.level >= CONFIG_ENTRIES
     }
 
-    /// Writes an entry's row, or removes it. [`ClusterTxn::config_changed`] must follow.
+    /// Writes an entry's row, or removes it. [`ClusterTxn::bump_config_version`] must follow.
     pub(super) fn set_entry<T: Serialize>(
         &mut self,
         key: ConfigKey,
@@ -62,7 +62,7 @@ impl ClusterTxn<'_> {
                     &count,
                 )?;
             }
-            self.changed.insert(key);
+            self.changed_keys.insert(key);
         }
         match row {
             Some(row) => rows::put(self.table, Space::State, row_key, row)?,
@@ -117,7 +117,10 @@ impl ClusterTxn<'_> {
         if !self.tracks_entries() {
             return Ok(());
         }
-        let (version, changed) = (self.counters.config.0, std::mem::take(&mut self.changed));
+        let (version, changed) = (
+            self.counters.config.0,
+            std::mem::take(&mut self.changed_keys),
+        );
         rows::put(
             self.table,
             Space::State,
@@ -131,7 +134,7 @@ impl ClusterTxn<'_> {
             &[tag::CONFIG_LOG],
             &[tag::CONFIG_LOG],
             &mut |key, _| {
-                if number_of(key)? + CONFIG_LOG_VERSIONS > version {
+                if parse_key_number(key)? + CONFIG_LOG_VERSIONS > version {
                     return Ok(Scan::Stop);
                 }
                 expired.push(key.to_vec());

@@ -1,6 +1,6 @@
 //! Pending fences, which are kept until every index group has committed them.
 
-use super::{ClusterTxn, Counters, number_of, splitting};
+use super::{ClusterTxn, Counters, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
@@ -17,21 +17,21 @@ pub fn pending_fences(
     limit: usize,
 ) -> Result<Vec<(u64, Fence)>, TableError> {
     let start = keys::state_number(tag::FENCE, last_committed(table, group)? + 1);
-    let mut found = Vec::new();
+    let mut fences = Vec::new();
     rows::scan_prefix(
         table,
         Space::State,
         &[tag::FENCE],
         &start,
         &mut |key, value| {
-            if found.len() == limit {
+            if fences.len() == limit {
                 return Ok(Scan::Stop);
             }
-            found.push((number_of(key)?, rows::decode(value)?));
+            fences.push((parse_key_number(key)?, rows::decode(value)?));
             Ok(Scan::Continue)
         },
     )?;
-    Ok(found)
+    Ok(fences)
 }
 
 /// Returns the number of the last fence that `group` has committed.
@@ -44,14 +44,14 @@ pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u6
 /// resume, if any: it has a fence that group 0 lacks, or lacks fences that group 0 has discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
-    fenced: &[(MetaGroupId, u64)],
+    group_positions: &[(MetaGroupId, u64)],
 ) -> Result<Option<MetaGroupId>, TableError> {
     let last = Counters::load(table)?.fence;
-    for &(group, number) in fenced {
+    for &(group, number) in group_positions {
         let mut next = number.saturating_add(1);
         let start = keys::state_number(tag::FENCE, next);
         rows::scan_prefix(table, Space::State, &[tag::FENCE], &start, &mut |key, _| {
-            let follows = number_of(key)? == next;
+            let follows = parse_key_number(key)? == next;
             next += u64::from(follows);
             Ok(if follows { Scan::Continue } else { Scan::Stop })
         })?;
@@ -85,21 +85,21 @@ pub(super) fn mark_committed(
     for group in 1..=groups {
         committed_by_all = committed_by_all.min(last_committed(cluster.table, MetaGroupId(group))?);
     }
-    let mut old = Vec::new();
+    let mut obsolete_keys = Vec::new();
     rows::scan_prefix(
         cluster.table,
         Space::State,
         &[tag::FENCE],
         &[tag::FENCE],
         &mut |key, _| {
-            if number_of(key)? > committed_by_all {
+            if parse_key_number(key)? > committed_by_all {
                 return Ok(Scan::Stop);
             }
-            old.push(key.to_vec());
+            obsolete_keys.push(key.to_vec());
             Ok(Scan::Continue)
         },
     )?;
-    for key in old {
+    for key in obsolete_keys {
         cluster.table.remove(Space::State, &key);
     }
     Ok(Ok(ClusterDone::Done))

@@ -27,10 +27,10 @@ pub(super) fn admit(
     let old = load(cluster.table)?;
     let mut map = old.clone();
     for &node in nodes {
-        let Some(known) = map.nodes.get(&node) else {
+        let Some(node_info) = map.nodes.get(&node) else {
             return Ok(Err(ClusterRejection::NoSuchNode));
         };
-        if known.state == NodeState::Out {
+        if node_info.state == NodeState::Out {
             return Ok(Err(ClusterRejection::NodeIsOut(node)));
         }
         transition_targets(
@@ -59,7 +59,7 @@ pub(super) fn reopen(
     if targets.is_empty() {
         Ok(())
     } else {
-        cluster.fence(&Fence::TargetsOpened(targets))
+        cluster.append_fence(&Fence::TargetsOpened(targets))
     }
 }
 
@@ -127,9 +127,9 @@ pub(super) fn close(
     node: NodeId,
 ) -> Result<ClusterReply, TableError> {
     let map = load(cluster.table)?;
-    Ok(match empty_targets(&map, node) {
+    Ok(match targets_if_empty(&map, node) {
         Ok(targets) => {
-            cluster.fence(&Fence::TargetsClosed(targets))?;
+            cluster.append_fence(&Fence::TargetsClosed(targets))?;
             Ok(ClusterDone::Done)
         }
         Err(error) => Err(error),
@@ -143,7 +143,7 @@ pub(super) fn remove(
 ) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
-    let targets = match empty_targets(&map, node) {
+    let targets = match targets_if_empty(&map, node) {
         Ok(targets) => targets,
         Err(error) => return Ok(Err(error)),
     };
@@ -158,16 +158,16 @@ pub(super) fn remove(
             &(),
         )?;
     }
-    cluster.fence(&Fence::TargetsClosed(targets))?;
+    cluster.append_fence(&Fence::TargetsClosed(targets))?;
     publish(cluster, &old, map)
 }
 
 /// Returns the node's targets, provided that the node is out or drained and no slot references
 /// them.
-fn empty_targets(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
-    let known = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
+fn targets_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
+    let node_info = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
     let node_targets = || map.targets.iter().filter(|(_, target)| target.node == node);
-    if known.state != NodeState::Out
+    if node_info.state != NodeState::Out
         && node_targets().any(|(_, target)| target.state == TargetState::Up)
     {
         return Err(ClusterRejection::NotDrained(node));
@@ -240,19 +240,19 @@ pub(super) fn move_slots(
         return Ok(Err(ClusterRejection::StaleMap));
     }
     let mut map = old.clone();
-    for step in moves {
+    for slot_move in moves {
         let is_up = old
             .targets
-            .get(&step.to)
+            .get(&slot_move.to)
             .is_some_and(|target| target.state == TargetState::Up);
         let slot = map
             .groups
-            .get_mut(step.group.0 as usize)
-            .and_then(|row| row.slots.get_mut(step.index.get()));
+            .get_mut(slot_move.group.0 as usize)
+            .and_then(|row| row.slots.get_mut(slot_move.index.get()));
         if let Some(slot) =
-            slot.filter(|slot| is_up && slot.target == step.from && slot.sources.is_empty())
+            slot.filter(|slot| is_up && slot.target == slot_move.from && slot.sources.is_empty())
         {
-            *slot = slot.moved_to(step.to, &old);
+            *slot = slot.moved_to(slot_move.to, &old);
         }
     }
     publish(cluster, &old, map)

@@ -17,7 +17,7 @@ pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
 /// Bumps the revision after access keys were changed outside an `IdentityChange`, so that
 /// concurrent identity changes are rejected and re-evaluated. Stores nothing while the revision is
 /// 0.
-pub(super) fn keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
+pub(super) fn on_access_keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match revision(cluster.table)? {
         0 => Ok(()),
         revision => rows::put(
@@ -32,8 +32,8 @@ pub(super) fn keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableErro
 /// Returns the user's quota.
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
     let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::user_document(access_key));
-    let known: Option<(String, String)> = rows::get(table, Space::State, &key)?;
-    Ok(known
+    let stored: Option<(String, String)> = rows::get(table, Space::State, &key)?;
+    Ok(stored
         .map(|(_, text)| Quota::parse(&text))
         .unwrap_or_default())
 }
@@ -80,7 +80,7 @@ pub(super) fn change(
         keys::state(tag::IDENTITIES),
         &(revision + 1),
     )?;
-    cluster.config_changed()?;
+    cluster.bump_config_version()?;
     Ok(Ok(ClusterDone::Done))
 }
 
@@ -107,16 +107,16 @@ fn exceeded_limit(
             .would_exceed_limit(documents.chain(users))?
             .then_some(ClusterRejection::TooManyBuckets));
     }
-    let mut replaced = 0;
+    let mut replaced_bytes = 0;
     for (name, _) in &change.documents {
-        let known: Option<(String, String)> = rows::get(
+        let stored: Option<(String, String)> = rows::get(
             cluster.table,
             Space::State,
             &keys::state_text(tag::IDENTITY_DOCUMENT, name),
         )?;
-        replaced += known.map_or(0, |(name, text)| name.len() + text.len());
+        replaced_bytes += stored.map_or(0, |(name, text)| name.len() + text.len());
     }
-    let added = lengths.sum::<usize>().saturating_sub(replaced);
-    let fits = !is_too_large && settings::fits_in_message(cluster.table, added)?;
+    let added_bytes = lengths.sum::<usize>().saturating_sub(replaced_bytes);
+    let fits = !is_too_large && settings::fits_in_message(cluster.table, added_bytes)?;
     Ok((!fits).then_some(ClusterRejection::SettingTooLong))
 }

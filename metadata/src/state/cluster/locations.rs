@@ -37,7 +37,7 @@ pub(super) fn record_location(
     cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
     replicas: &BTreeSet<u64>,
-    since: u64,
+    log_position: u64,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut locations) = locations(cluster.table)? else {
         return Ok(Ok(ClusterDone::Done));
@@ -45,7 +45,7 @@ pub(super) fn record_location(
     if locations
         .groups
         .get(&group)
-        .is_some_and(|known| known.since > since)
+        .is_some_and(|existing| existing.since > log_position)
     {
         return Ok(Ok(ClusterDone::Done));
     }
@@ -59,7 +59,7 @@ pub(super) fn record_location(
         group,
         Location {
             replicas: replicas.clone(),
-            since,
+            since: log_position,
         },
     );
     save(cluster, &locations)

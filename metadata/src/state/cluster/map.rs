@@ -55,13 +55,13 @@ pub(super) fn mark_slots_repaired(
         let slot = map
             .groups
             .get_mut(group.0 as usize)
-            .and_then(|row| row.slots.get_mut(index.get()));
+            .and_then(|placement_group| placement_group.slots.get_mut(index.get()));
         let Some(slot) = slot.filter(|slot| slot.target == target) else {
             continue;
         };
         let key = keys::slot_moved(group, index);
-        let moved: Option<Epoch> = rows::get(cluster.table, Space::State, &key)?;
-        if moved.is_none_or(|moved| moved <= epoch) {
+        let moved_epoch: Option<Epoch> = rows::get(cluster.table, Space::State, &key)?;
+        if moved_epoch.is_none_or(|moved_epoch| moved_epoch <= epoch) {
             slot.sources.clear();
             cluster.table.remove(Space::State, &key);
         }
@@ -120,12 +120,12 @@ pub(super) fn publish(
         rows::put(cluster.table, Space::State, key, &epoch)?;
     }
     for moves in moved.chunks(MOVES_MAX) {
-        cluster.fence(&Fence::Moves {
+        cluster.append_fence(&Fence::Moves {
             epoch,
             moves: moves.to_vec(),
         })?;
     }
-    cluster.fence(&Fence::Epoch(epoch))?;
+    cluster.append_fence(&Fence::Epoch(epoch))?;
     rows::put(cluster.table, Space::State, keys::state(tag::MAP), &new)?;
     Ok(Ok(ClusterDone::Epoch(epoch)))
 }

@@ -73,7 +73,7 @@ pub fn apply_cluster(
         return Ok(recorded);
     }
     let mut cluster = ClusterTxn::load(table)?;
-    let before = cluster.counters;
+    let counters_before = cluster.counters;
     let reply = cluster.run(command)?;
     if reply.is_err() {
         // A rejection reveals state whose fences may not have reached every group yet.
@@ -86,7 +86,7 @@ pub fn apply_cluster(
     if let Some(id) = id {
         cluster.record_reply(id, &applied)?;
     }
-    if cluster.counters != before {
+    if cluster.counters != counters_before {
         cluster.counters.save(cluster.table)?;
     }
     Ok(applied)
@@ -122,19 +122,19 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
         .map(MetaGroupId)
         .collect();
     let last_fence = Counters::load(table)?.fence;
-    let done = |&group: &MetaGroupId| Ok((group, fences::last_committed(table, group)?));
+    let last_committed = |&group: &MetaGroupId| Ok((group, fences::last_committed(table, group)?));
     let fences_done = index_groups
         .iter()
-        .map(done)
+        .map(last_committed)
         .collect::<Result<Vec<_>, TableError>>()?;
     let fences_pending = fences_done
         .iter()
-        .filter(|(_, done)| *done < last_fence)
+        .filter(|(_, last_committed)| *last_committed < last_fence)
         .map(|(group, _)| *group)
         .collect();
     let mut leases = Vec::new();
     for_each_row(table, tag::HOLDER, |key, holder: String| {
-        leases.push((LeaseId(number_of(key)?), holder));
+        leases.push((LeaseId(parse_key_number(key)?), holder));
         Ok(())
     })?;
     let cluster = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
@@ -174,7 +174,7 @@ struct ClusterTxn<'a> {
     awaited_fence: u64,
     level: Level,
     /// Entries written since the last config version.
-    changed: BTreeSet<ConfigKey>,
+    changed_keys: BTreeSet<ConfigKey>,
 }
 
 impl<'a> ClusterTxn<'a> {
@@ -185,7 +185,7 @@ impl<'a> ClusterTxn<'a> {
             counters,
             awaited_fence: 0,
             level,
-            changed: BTreeSet::new(),
+            changed_keys: BTreeSet::new(),
         })
     }
 
@@ -272,7 +272,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::FinishSeriesBackup(finished) => {
                 backups::finish_in_series(self, finished)
             }
-            ClusterCommand::Scrub => self.scrub(),
+            ClusterCommand::Scrub => self.request_scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit(self, nodes),
             ClusterCommand::DrainNode { node } => growth::drain(self, *node),
             ClusterCommand::ReplaceNode { from, to } => growth::replace(self, *from, *to),
@@ -314,7 +314,7 @@ impl<'a> ClusterTxn<'a> {
         root: Option<&User>,
     ) -> Result<ClusterReply, TableError> {
         match ClusterIdentity::load(self.table)? {
-            Some(known) if known.cluster == cluster => return Ok(Ok(ClusterDone::Done)),
+            Some(existing) if existing.cluster == cluster => return Ok(Ok(ClusterDone::Done)),
             Some(_) => return Ok(Err(ClusterRejection::Bootstrapped)),
             None => {}
         }
@@ -331,12 +331,12 @@ impl<'a> ClusterTxn<'a> {
             keys::state(tag::IDENTITY),
             &identity,
         )?;
-        self.fence(&Fence::Slots(identity.slots()))?;
-        self.changed.insert(ConfigKey::Slots);
+        self.append_fence(&Fence::Slots(identity.slots()))?;
+        self.changed_keys.insert(ConfigKey::Slots);
         if let Some(user) = root {
             self.save_user(user)?;
         }
-        self.config_changed()?;
+        self.bump_config_version()?;
         Ok(Ok(ClusterDone::Done))
     }
 
@@ -351,14 +351,14 @@ impl<'a> ClusterTxn<'a> {
                 buckets::index_all(self)?;
             }
             if ClusterIdentity::load(self.table)?.is_some() {
-                self.config_changed()?;
+                self.bump_config_version()?;
             }
         }
         Ok(Ok(ClusterDone::Done))
     }
 
     /// Requests a scrub. Needs no fence: nodes learn of it from heartbeat responses.
-    fn scrub(&mut self) -> Result<ClusterReply, TableError> {
+    fn request_scrub(&mut self) -> Result<ClusterReply, TableError> {
         let request_number = last_scrub(self.table)? + 1;
         rows::put(
             self.table,
@@ -370,14 +370,14 @@ impl<'a> ClusterTxn<'a> {
     }
 
     fn grant_lease(&mut self, holder: &str) -> Result<ClusterReply, TableError> {
-        for earlier in self.leases_of(holder)? {
-            self.remove_lease(earlier)?;
+        for previous_lease in self.leases_of(holder)? {
+            self.remove_lease(previous_lease)?;
         }
         self.counters.lease += 1;
         let lease = LeaseId(self.counters.lease);
         let key = keys::state_number(tag::HOLDER, lease.0);
         rows::put(self.table, Space::State, key, &holder)?;
-        self.fence(&Fence::LeaseGranted(lease))?;
+        self.append_fence(&Fence::LeaseGranted(lease))?;
         Ok(Ok(ClusterDone::Lease(lease)))
     }
 
@@ -385,9 +385,9 @@ impl<'a> ClusterTxn<'a> {
     fn leases_of(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
         let mut leases = Vec::new();
         if !holder.is_empty() {
-            for_each_row(self.table, tag::HOLDER, |key, known: String| {
-                if known == holder {
-                    leases.push(LeaseId(number_of(key)?));
+            for_each_row(self.table, tag::HOLDER, |key, stored_holder: String| {
+                if stored_holder == holder {
+                    leases.push(LeaseId(parse_key_number(key)?));
                 }
                 Ok(())
             })?;
@@ -407,19 +407,19 @@ impl<'a> ClusterTxn<'a> {
     fn remove_lease(&mut self, lease: LeaseId) -> Result<(), TableError> {
         self.table
             .remove(Space::State, &keys::state_number(tag::HOLDER, lease.0));
-        self.fence(&Fence::LeaseEnded(lease))
+        self.append_fence(&Fence::LeaseEnded(lease))
     }
 
     /// Bumps the config version after a change to buckets or users, and sends it to every group in
     /// a fence.
-    fn config_changed(&mut self) -> Result<(), TableError> {
+    fn bump_config_version(&mut self) -> Result<(), TableError> {
         self.counters.config.0 += 1;
         self.log_changed_entries()?;
-        self.fence(&Fence::Config(self.counters.config))
+        self.append_fence(&Fence::Config(self.counters.config))
     }
 
     /// Appends a fence; the reply waits for it.
-    fn fence(&mut self, fence: &Fence) -> Result<(), TableError> {
+    fn append_fence(&mut self, fence: &Fence) -> Result<(), TableError> {
         self.counters.fence += 1;
         self.awaited_fence = self.counters.fence;
         rows::put(
@@ -506,7 +506,7 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
 }
 
 /// Parses the number in a row's key.
-fn number_of(key: &[u8]) -> Result<u64, TableError> {
+fn parse_key_number(key: &[u8]) -> Result<u64, TableError> {
     let number = key
         .get(1..)
         .and_then(|bytes| bytes.try_into().ok())

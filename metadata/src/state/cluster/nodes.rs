@@ -57,14 +57,14 @@ pub(super) fn register(
         }
     }
     needs_rebalance |= !new_targets.is_empty();
-    for (lost, next) in replaced::replaced_by(cluster.table, &new_targets)? {
+    for (lost, replacement) in replaced::find_replacements(cluster.table, &new_targets)? {
         // The replacement inherits a draining or held state from the lost target; otherwise it is
         // admitted.
         let state = match map.targets.get(&lost).map(|target| target.state) {
             Some(state @ (TargetState::Draining | TargetState::Held)) => state,
             _ => TargetState::Up,
         };
-        for (id, state) in [(next, state), (lost, TargetState::Poisoned)] {
+        for (id, state) in [(replacement, state), (lost, TargetState::Poisoned)] {
             if let Some(target) = map.targets.get_mut(&id) {
                 target.state = state;
             }

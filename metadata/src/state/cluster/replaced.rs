@@ -46,25 +46,25 @@ pub(super) fn replace(
 }
 
 /// Returns `(lost, replacement)` for each of `new_targets` that replaces a lost target.
-pub(super) fn replaced_by(
+pub(super) fn find_replacements(
     table: &dyn Table,
     new_targets: &[TargetId],
 ) -> Result<Vec<(TargetId, TargetId)>, TableError> {
-    let mut lost = Vec::new();
+    let mut pairs = Vec::new();
     if new_targets.is_empty() {
-        return Ok(lost);
+        return Ok(pairs);
     }
-    for_each_row(table, tag::REPLACED, |key, next: TargetId| {
+    for_each_row(table, tag::REPLACED, |key, replacement: TargetId| {
         let target = key
             .get(1..)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u32::from_be_bytes);
         let target =
             target.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
-        if new_targets.contains(&next) {
-            lost.push((TargetId(target), next));
+        if new_targets.contains(&replacement) {
+            pairs.push((TargetId(target), replacement));
         }
         Ok(())
     })?;
-    Ok(lost)
+    Ok(pairs)
 }

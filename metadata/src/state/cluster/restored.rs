@@ -7,7 +7,8 @@
 //! and all leases end. This uses ordinary fences, so the index groups need no special handling.
 
 use super::{
-    ClusterTxn, backups, for_each_row, last_scrub, locations, map, number_of, replaced, splitting,
+    ClusterTxn, backups, for_each_row, last_scrub, locations, map, parse_key_number, replaced,
+    splitting,
 };
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -37,21 +38,23 @@ pub fn prepare_restored_state(
     now_s: u64,
 ) -> Result<(), TableError> {
     let skip_ahead = |number: u64| (number + ID_GAP).max(now_s.saturating_mul(IDS_PER_SECOND));
-    let mut known = backups::backups(table)?;
-    known.last_started = known.last_started.max(in_use.backup);
+    let mut stored_backups = backups::backups(table)?;
+    stored_backups.last_started = stored_backups.last_started.max(in_use.backup);
     if let Some(backup) = backup {
-        known.last_started = known.last_started.max(backup.number);
-        known.kept.retain(|kept| kept.number < backup.number);
-        known.kept.push(backup);
+        stored_backups.last_started = stored_backups.last_started.max(backup.number);
+        stored_backups
+            .kept
+            .retain(|kept| kept.number < backup.number);
+        stored_backups.kept.push(backup);
     } else {
-        known.last_started += BACKUP_GAP;
+        stored_backups.last_started += BACKUP_GAP;
     }
-    backups::save(table, &known)?;
+    backups::save(table, &stored_backups)?;
     rows::put(
         table,
         Space::State,
         keys::state(tag::BACKUPS_BEFORE),
-        &known.last_started,
+        &stored_backups.last_started,
     )?;
 
     // Without the mark, nodes treat this as a different state, and delete nothing based on it until
@@ -60,7 +63,7 @@ pub fn prepare_restored_state(
     let mut cluster = ClusterTxn::load(table)?;
     let mut leases = Vec::new();
     for_each_row(cluster.table, tag::HOLDER, |key, _: String| {
-        leases.push(LeaseId(number_of(key)?));
+        leases.push(LeaseId(parse_key_number(key)?));
         Ok(())
     })?;
     for lease in leases {
@@ -74,14 +77,14 @@ pub fn prepare_restored_state(
     cluster.counters.bucket += ID_GAP;
     cluster.counters.round = skip_ahead(cluster.counters.round);
     cluster.counters.config.0 = skip_ahead(cluster.counters.config.0);
-    cluster.config_changed()?;
+    cluster.bump_config_version()?;
     // Nodes remember the number of the last scrub request that they served, so skip past it.
     let scrub = skip_ahead(last_scrub(cluster.table)?);
     rows::put(cluster.table, Space::State, keys::state(tag::SCRUB), &scrub)?;
     record_replacements(&mut cluster, &in_use.targets)?;
     let mut map = map::load(cluster.table)?;
     map.epoch = Epoch(skip_ahead(map.epoch.0));
-    cluster.fence(&tenfour_metadata_client::api::index::Fence::Epoch(
+    cluster.append_fence(&tenfour_metadata_client::api::index::Fence::Epoch(
         map.epoch,
     ))?;
     rows::put(cluster.table, Space::State, keys::state(tag::MAP), &map)?;
@@ -99,8 +102,8 @@ fn record_replacements(
     let map = map::load(cluster.table)?;
     let present: BTreeSet<TargetId> = present_targets.iter().map(|(_, target)| *target).collect();
     let nodes: BTreeSet<NodeId> = present_targets.iter().map(|(node, _)| *node).collect();
-    let known: Vec<TargetId> = map.targets.keys().copied().collect();
-    let replaced: BTreeSet<TargetId> = replaced::replaced_by(cluster.table, &known)?
+    let mapped_targets: Vec<TargetId> = map.targets.keys().copied().collect();
+    let replaced: BTreeSet<TargetId> = replaced::find_replacements(cluster.table, &mapped_targets)?
         .into_iter()
         .map(|(lost, _)| lost)
         .collect();
@@ -110,11 +113,11 @@ fn record_replacements(
         let lost: Vec<TargetId> = map.targets.keys().copied().filter(is_lost).collect();
         let is_new =
             |id: &TargetId| *id >= replaced::FIRST_ASSIGNED_ID && !map.targets.contains_key(id);
-        let new = present_targets
+        let new_targets = present_targets
             .iter()
             .filter(|(owner, id)| *owner == node && is_new(id));
-        let new: Vec<TargetId> = new.map(|(_, id)| *id).collect();
-        if let ([lost], [successor]) = (&lost[..], &new[..]) {
+        let new_targets: Vec<TargetId> = new_targets.map(|(_, id)| *id).collect();
+        if let ([lost], [successor]) = (&lost[..], &new_targets[..]) {
             rows::put(
                 cluster.table,
                 Space::State,

@@ -44,7 +44,7 @@ pub(super) fn check(
     old: Option<&BucketSettings>,
     new: &BucketSettings,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
-    if !cluster.tracks_entries() && bytes_of(new) > SETTING_BYTES_MAX {
+    if !cluster.tracks_entries() && documents_bytes(new) > SETTING_BYTES_MAX {
         return Ok(Err(ClusterRejection::SettingTooLong));
     }
     if new.object_lock.is_some() && new.versioning != Versioning::Enabled {
@@ -53,7 +53,7 @@ pub(super) fn check(
     if !cluster.tracks_entries() {
         let fits = fits_in_message(
             cluster.table,
-            bytes_of(new).saturating_sub(old.map_or(0, bytes_of)),
+            documents_bytes(new).saturating_sub(old.map_or(0, documents_bytes)),
         )?;
         return Ok(if fits {
             Ok(())
@@ -72,7 +72,7 @@ pub(super) fn check(
     )
 }
 
-fn bytes_of(settings: &BucketSettings) -> usize {
+fn documents_bytes(settings: &BucketSettings) -> usize {
     settings
         .documents
         .iter()
@@ -107,11 +107,11 @@ pub(super) fn change(
     owner: &str,
     change: &BucketChange,
 ) -> Result<ClusterReply, TableError> {
-    let before = load(cluster.table, bucket)?;
-    let mut settings = before.clone();
+    let old_settings = load(cluster.table, bucket)?;
+    let mut settings = old_settings.clone();
     match change {
         // Once versioning has been enabled, it can only be suspended.
-        BucketChange::Versioning(Versioning::Off) if before.versioning != Versioning::Off => {
+        BucketChange::Versioning(Versioning::Off) if old_settings.versioning != Versioning::Off => {
             settings.versioning = Versioning::Suspended;
         }
         BucketChange::Versioning(versioning) => settings.versioning = *versioning,
@@ -124,23 +124,23 @@ pub(super) fn change(
             settings.documents.insert(name.clone(), text.clone());
         }
     }
-    if before.object_lock.is_some() && settings.versioning != Versioning::Enabled {
+    if old_settings.object_lock.is_some() && settings.versioning != Versioning::Enabled {
         return Ok(Err(ClusterRejection::VersioningNeeded));
     }
-    if let Err(error) = check(cluster, owner, Some(&before), &settings)? {
+    if let Err(error) = check(cluster, owner, Some(&old_settings), &settings)? {
         return Ok(Err(error));
     }
-    if settings == before {
+    if settings == old_settings {
         cluster.wait_for_all_fences();
     } else {
         save(cluster, bucket, &settings)?;
         owners::record(
             cluster,
             owner,
-            Usage::for_bucket(&before),
+            Usage::for_bucket(&old_settings),
             Usage::for_bucket(&settings),
         )?;
-        cluster.config_changed()?;
+        cluster.bump_config_version()?;
     }
     Ok(Ok(ClusterDone::Done))
 }
@@ -162,7 +162,7 @@ pub(super) fn set_time(
             keys::state(tag::CLUSTER_TIME),
             &now_ms,
         )?;
-        cluster.fence(&Fence::Time(now_ms))?;
+        cluster.append_fence(&Fence::Time(now_ms))?;
     }
     Ok(Ok(ClusterDone::Done))
 }

@@ -33,7 +33,7 @@ pub(super) fn allocate(
     }
     let revision = revision.saturating_add(1);
     rows::put(cluster.table, Space::State, key, &revision)?;
-    cluster.fence(&Fence::QuotaShares {
+    cluster.append_fence(&Fence::QuotaShares {
         bucket,
         revision,
         shares: shares.to_vec(),

@@ -32,7 +32,7 @@ struct SplitRow {
     /// The slots that move to the child, sorted.
     slots: Vec<u16>,
     /// Replicas whose copy has caught up and is following the parent.
-    copied: BTreeSet<u64>,
+    replicas_with_copy: BTreeSet<u64>,
     /// Number of the fence that divided the groups; `None` until then.
     fence: Option<u64>,
 }
@@ -78,12 +78,14 @@ fn save(cluster: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, Ta
 
 /// Returns the split in progress and the threshold for automatic splits.
 pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
-    let configured: Option<u64> = rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
-    let objects_max = Some(configured.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|limit| *limit > 0);
+    let configured_max: Option<u64> =
+        rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
+    let objects_max =
+        Some(configured_max.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|limit| *limit > 0);
     let Some(SplitRow {
         parent,
         child,
-        copied,
+        replicas_with_copy: copied,
         fence,
         ..
     }) = current(table)?
@@ -136,7 +138,7 @@ pub(super) fn begin(
         return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
     let child = MetaGroupId(groups + 1);
-    cluster.fence(&Fence::SplitStarted {
+    cluster.append_fence(&Fence::SplitStarted {
         parent,
         child,
         slots: moved_slots.clone(),
@@ -145,7 +147,7 @@ pub(super) fn begin(
         parent,
         child,
         slots: moved_slots,
-        copied: BTreeSet::new(),
+        replicas_with_copy: BTreeSet::new(),
         fence: None,
     };
     Ok(save(cluster, &row)?.map(|_| ClusterDone::Group(child)))
@@ -162,9 +164,9 @@ pub(super) fn set_copied(
         return Ok(Ok(ClusterDone::Done));
     };
     if has_copy {
-        row.copied.insert(replica);
+        row.replicas_with_copy.insert(replica);
     } else {
-        row.copied.remove(&replica);
+        row.replicas_with_copy.remove(&replica);
     }
     save(cluster, &row)
 }
@@ -184,7 +186,7 @@ pub(super) fn divide(
     voters: &BTreeSet<u64>,
 ) -> Result<ClusterReply, TableError> {
     // Recheck the voters: one may have lost its copy since the command was proposed.
-    let is_ready = |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.copied);
+    let is_ready = |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.replicas_with_copy);
     let Some(mut row) = cancellable_split(cluster.table, child)?.filter(is_ready) else {
         return Ok(Ok(ClusterDone::Done));
     };
@@ -194,15 +196,15 @@ pub(super) fn divide(
             *group = child;
         }
     }
-    let since = ConfigVersion(cluster.counters.config.0 + 1);
-    assignment.grouping.since = since;
+    let version = ConfigVersion(cluster.counters.config.0 + 1);
+    assignment.grouping.since = version;
     assignment.grouping.parents.insert(child, row.parent);
     let (parent, slots) = (row.parent, assignment.slots.clone());
-    cluster.fence(&Fence::Split {
+    cluster.append_fence(&Fence::Split {
         parent,
         child,
         slots,
-        since,
+        since: version,
     })?;
     // The child starts with the parent's state as of this fence.
     row.fence = Some(cluster.counters.fence);
@@ -215,7 +217,7 @@ pub(super) fn divide(
     cluster.set_entry(ConfigKey::Slots, Some(&assignment))?;
     locations::inherit(cluster, parent, child)?;
     // This is the child's first fence, and announces the split to all other processes.
-    cluster.config_changed()?;
+    cluster.bump_config_version()?;
     save(cluster, &row)
 }
 
@@ -236,7 +238,7 @@ pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, Table
         return Ok(Err(ClusterRejection::NoSplitToCancel));
     };
     cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
-    cluster.fence(&Fence::SplitCancelled { parent: row.parent })?;
+    cluster.append_fence(&Fence::SplitCancelled { parent: row.parent })?;
     Ok(Ok(ClusterDone::Done))
 }
 

@@ -17,8 +17,8 @@ impl ClusterTxn<'_> {
             return Ok(Err(ClusterRejection::TooManyBuckets));
         }
         self.save_user(user)?;
-        identities::keys_changed(self)?;
-        self.config_changed()?;
+        identities::on_access_keys_changed(self)?;
+        self.bump_config_version()?;
         Ok(Ok(ClusterDone::Done))
     }
 
@@ -54,8 +54,8 @@ impl ClusterTxn<'_> {
             return Ok(Err(ClusterRejection::NoSuchUser));
         }
         self.delete_user_rows(access_key)?;
-        identities::keys_changed(self)?;
-        self.config_changed()?;
+        identities::on_access_keys_changed(self)?;
+        self.bump_config_version()?;
         Ok(Ok(ClusterDone::Done))
     }
 

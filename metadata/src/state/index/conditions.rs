@@ -4,11 +4,11 @@ use crate::state::rows::ManifestHead;
 use tenfour_metadata_client::api::index::{IndexRejection, Precondition};
 
 /// Checks a precondition against the existing object, if any.
-pub(super) fn satisfies(
+pub(super) fn check_precondition(
     existing: Option<&ManifestHead>,
     precondition: &Precondition,
 ) -> Result<(), IndexRejection> {
-    let holds = match (precondition, existing) {
+    let is_satisfied = match (precondition, existing) {
         (Precondition::None, _)
         | (Precondition::Absent, None)
         | (Precondition::Present, Some(_)) => true,
@@ -19,7 +19,7 @@ pub(super) fn satisfies(
         (Precondition::Match(etags), Some(head)) => etags.contains(&head.etag),
         (Precondition::Version(version), Some(head)) => head.version == *version,
     };
-    if holds {
+    if is_satisfied {
         Ok(())
     } else {
         Err(IndexRejection::PreconditionFailed)

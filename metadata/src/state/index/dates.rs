@@ -55,14 +55,14 @@ fn date_of(command: &IndexCommand) -> Option<u64> {
     }
 }
 
-fn extend_retention(new: &mut NewVersion, by_ms: u64) {
+fn extend_retention(new: &mut NewVersion, delta_ms: u64) {
     if let Some(Retention { until_ms, .. }) = new
         .attributes
         .retention
         .as_mut()
         .filter(|_| new.is_retained_by_default)
     {
-        *until_ms = until_ms.saturating_add(by_ms);
+        *until_ms = until_ms.saturating_add(delta_ms);
     }
 }
 

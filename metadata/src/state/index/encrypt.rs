@@ -29,13 +29,15 @@ pub(super) fn encrypt(
             && !row.attributes.is_marker
             && row.attributes.encryption.is_none()
     };
-    let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_source) else {
+    let Some(source_version) =
+        versions::find(group.table, object, Some(version))?.filter(is_source)
+    else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
     let FoundVersion {
         row: old,
         is_current,
-    } = found;
+    } = source_version;
     let admitted = reject!(stripes::check(
         group,
         id,
@@ -73,7 +75,7 @@ pub(super) fn encrypt(
     }
     admitted.write(group.table)?;
     new.put(group.table, new.key_at(object, is_current))?;
-    versions::retire(group, id, object, old)?;
+    versions::queue_version_release(group, id, object, old)?;
     Ok(Ok(IndexDone::Done))
 }
 
@@ -82,18 +84,18 @@ fn split_by_part(
     parts: &[PartRef],
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut extents = extents.iter();
-    let take = |part: &PartRef| {
-        let (mut taken, mut remaining) = (Vec::new(), part.bytes);
+    let take_extents = |part: &PartRef| {
+        let (mut part_extents, mut remaining) = (Vec::new(), part.bytes);
         while remaining > 0 {
             let extent = extents.next()?;
             remaining = remaining.checked_sub(extent.bytes.into())?;
-            taken.push(*extent);
+            part_extents.push(*extent);
         }
-        Some(taken)
+        Some(part_extents)
     };
     parts
         .iter()
-        .map(take)
+        .map(take_extents)
         .collect::<Option<_>>()
         .ok_or_else(|| malformed("an extent spans two parts"))
 }

@@ -18,7 +18,7 @@ use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
 /// Maximum number of pending events per target in one group.
 const BACKLOG_MAX: u64 = 100_000;
 /// Maximum number of events that one command removes.
-const REMOVE_BATCH: usize = 4096;
+const REMOVE_BATCH_MAX: usize = 4096;
 /// Maximum number of events per response.
 const PAGE_MAX: usize = 500;
 /// Maximum length of a stored error message, in characters.
@@ -28,7 +28,7 @@ const ERROR_CHARS_MAX: usize = 500;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Outbox {
     /// The number of the next event.
-    next: u64,
+    next_event_number: u64,
     backlogs: BTreeMap<String, Backlog>,
 }
 
@@ -60,7 +60,7 @@ pub(super) fn enqueue(
     }
     backlog.waiting += 1;
     let event = Event {
-        number: outbox.next,
+        number: outbox.next_event_number,
         bucket,
         key: key.clone(),
         version: attributes.id,
@@ -68,7 +68,7 @@ pub(super) fn enqueue(
         etag: (!attributes.is_marker).then_some(manifest.etag),
         notification,
     };
-    outbox.next += 1;
+    outbox.next_event_number += 1;
     rows::put(
         group.table,
         Space::State,
@@ -79,7 +79,7 @@ pub(super) fn enqueue(
 }
 
 /// Removes a target's delivered or abandoned events with numbers below `below`. Anything beyond
-/// `REMOVE_BATCH` is left for the next call.
+/// `REMOVE_BATCH_MAX` is left for the next call.
 pub(super) fn acknowledge(
     group: &mut IndexTxn<'_>,
     target: &str,
@@ -91,14 +91,14 @@ pub(super) fn acknowledge(
     let Some(backlog) = outbox.backlogs.get_mut(target) else {
         return Ok(Ok(IndexDone::Done));
     };
-    let before = backlog.clone();
+    let old_backlog = backlog.clone();
     let (start, end) = (keys::event(target, None), keys::event(target, Some(below)));
-    let mut removed = Vec::new();
+    let mut removed_keys = Vec::new();
     rows::scan_prefix(group.table, Space::State, &start, &start, &mut |key, _| {
-        if key >= &end[..] || removed.len() == REMOVE_BATCH {
+        if key >= &end[..] || removed_keys.len() == REMOVE_BATCH_MAX {
             return Ok(Scan::Stop);
         }
-        removed.push(key.to_vec());
+        removed_keys.push(key.to_vec());
         Ok(Scan::Continue)
     })?;
     // Count only the events removed now, so that a repeated command does not count them twice.
@@ -106,8 +106,11 @@ pub(super) fn acknowledge(
         .iter()
         .map(|number| keys::event(target, Some(*number)))
         .collect();
-    backlog.dropped += removed.iter().filter(|key| dropped.contains(*key)).count() as u64;
-    backlog.waiting = backlog.waiting.saturating_sub(removed.len() as u64);
+    backlog.dropped += removed_keys
+        .iter()
+        .filter(|key| dropped.contains(*key))
+        .count() as u64;
+    backlog.waiting = backlog.waiting.saturating_sub(removed_keys.len() as u64);
     backlog.delivered_below = backlog.delivered_below.max(below);
     // A late sender may report a failure for events that another has delivered, so an empty backlog
     // keeps no error.
@@ -116,8 +119,8 @@ pub(super) fn acknowledge(
         .chars()
         .take(if is_empty { 0 } else { ERROR_CHARS_MAX })
         .collect();
-    let changed = *backlog != before;
-    removed
+    let changed = *backlog != old_backlog;
+    removed_keys
         .iter()
         .for_each(|key| group.table.remove(Space::State, key));
     if changed {
@@ -128,24 +131,27 @@ pub(super) fn acknowledge(
 
 /// Removes all pending events, but keeps the counter so that event numbers are not reused.
 pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
-    let mut removed = Vec::new();
+    let mut removed_keys = Vec::new();
     rows::scan_prefix(
         table,
         Space::State,
         &[tag::EVENT],
         &[tag::EVENT],
         &mut |key, _| {
-            removed.push(key.to_vec());
+            removed_keys.push(key.to_vec());
             Ok(Scan::Continue)
         },
     )?;
-    removed
+    removed_keys
         .iter()
         .for_each(|key| table.remove(Space::State, key));
-    let Outbox { next, .. } = Outbox::load(table)?;
+    let Outbox {
+        next_event_number: next,
+        ..
+    } = Outbox::load(table)?;
     if next > 0 {
         let outbox = Outbox {
-            next,
+            next_event_number: next,
             backlogs: BTreeMap::new(),
         };
         rows::put(table, Space::State, keys::state(tag::OUTBOX), &outbox)?;

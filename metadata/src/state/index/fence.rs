@@ -55,7 +55,7 @@ pub(super) fn apply(
             child,
             slots,
             since,
-        } => split::divide(group, *child, slots, *since)?,
+        } => split::apply_split(group, *child, slots, *since)?,
         Fence::LeaseGranted(lease) => {
             // The new lease has read nothing yet, and can only read this state or a later one.
             let watermark = Watermark {
@@ -63,7 +63,7 @@ pub(super) fn apply(
                 ..Watermark::default()
             };
             let row = LeaseRow {
-                ended: None,
+                ended_by_fence: None,
                 watermark,
                 pruned_below: 0,
             };
@@ -108,12 +108,12 @@ pub(super) fn apply(
             });
         }
         Fence::Time(now_ms) => {
-            let known = versions::time(group.table)?;
+            let current_ms = versions::cluster_time(group.table)?;
             rows::put(
                 group.table,
                 Space::State,
                 keys::state(tag::TIME),
-                &known.max(*now_ms),
+                &current_ms.max(*now_ms),
             )?;
         }
     }
@@ -126,20 +126,23 @@ pub(super) fn apply(
 pub(super) fn watermark(
     group: &mut IndexTxn<'_>,
     lease: LeaseId,
-    to: Watermark,
+    reported: Watermark,
 ) -> Result<IndexReply, TableError> {
-    let Some(mut row) = lease_row(group.table, lease)?.filter(|row| row.ended.is_none()) else {
+    let Some(mut row) = lease_row(group.table, lease)?.filter(|row| row.ended_by_fence.is_none())
+    else {
         return Ok(Err(IndexRejection::LeaseEnded));
     };
-    let from = row.watermark;
+    let previous = row.watermark;
     row.watermark = Watermark {
-        commands_below: from.commands_below.max(to.commands_below),
-        stripes_below: from.stripes_below.max(to.stripes_below),
+        commands_below: previous.commands_below.max(reported.commands_below),
+        stripes_below: previous.stripes_below.max(reported.stripes_below),
         // No read can be ahead of the current log index.
-        reads_below: from.reads_below.max(to.reads_below.min(group.at_index)),
+        reads_below: previous
+            .reads_below
+            .max(reported.reads_below.min(group.at_index)),
     };
-    let pruned = prune_replies(group, lease, &mut row)?;
-    if pruned || row.watermark != from {
+    let did_prune = prune_replies(group, lease, &mut row)?;
+    if did_prune || row.watermark != previous {
         rows::put(group.table, Space::State, keys::lease(lease), &row)?;
     }
     advance(group)?;
@@ -185,14 +188,17 @@ fn prune_replies(
 /// outcome.
 fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
     let mut leases = rows::leases(group.table)?;
-    let Some(row) = leases.get_mut(&lease).filter(|row| row.ended.is_none()) else {
+    let Some(row) = leases
+        .get_mut(&lease)
+        .filter(|row| row.ended_by_fence.is_none())
+    else {
         return Ok(());
     };
-    row.ended = Some(number);
+    row.ended_by_fence = Some(number);
     rows::put(group.table, Space::State, keys::lease(lease), row)?;
     let mut ended: Vec<(u64, LeaseId)> = leases
         .iter()
-        .filter_map(|(&lease, row)| Some((row.ended?, lease)))
+        .filter_map(|(&lease, row)| Some((row.ended_by_fence?, lease)))
         .collect();
     ended.sort_unstable();
     // Older leases were released by earlier calls.

@@ -26,7 +26,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
         slots::ownership_filter(table)?,
     );
     loop {
-        let mut jump = None;
+        let mut seek_to = None;
         rows::scan_prefix(
             table,
             Space::Objects,
@@ -46,7 +46,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
                 let key = row.get(8..).and_then(|key| std::str::from_utf8(key).ok());
                 let key = key.ok_or_else(|| TableError::Corrupt("invalid object key".into()))?;
                 if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
-                    jump = Some(keys::prefix_end(keys::object(request.bucket, common)));
+                    seek_to = Some(keys::prefix_end(keys::object(request.bucket, common)));
                     page.entries
                         .push(ListEntry::CommonPrefix(common.to_owned()));
                     return Ok(Scan::Stop);
@@ -55,7 +55,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
                 Ok(Scan::Continue)
             },
         )?;
-        match jump {
+        match seek_to {
             Some(next_start) => start = next_start,
             None => return Ok(page),
         }
@@ -88,8 +88,8 @@ pub(super) fn common_prefix<'a>(
     delimiter: Option<&str>,
 ) -> Option<&'a str> {
     let (delimiter, rest) = (delimiter?, key.strip_prefix(prefix)?);
-    let at = rest.find(delimiter)?;
-    key.get(..prefix.len() + at + delimiter.len())
+    let position = rest.find(delimiter)?;
+    key.get(..prefix.len() + position + delimiter.len())
 }
 
 fn entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {

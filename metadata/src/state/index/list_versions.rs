@@ -114,8 +114,8 @@ struct Cursor {
     buffered: VecDeque<Row>,
     /// Number of rows to read in the next batch.
     readahead: usize,
-    is_done: bool,
-    key_of: fn(&[u8]) -> Option<String>,
+    is_exhausted: bool,
+    parse_key: fn(&[u8]) -> Option<String>,
 }
 
 impl Cursor {
@@ -125,8 +125,8 @@ impl Cursor {
             key_prefix,
             buffered: VecDeque::new(),
             readahead,
-            is_done: false,
-            key_of,
+            is_exhausted: false,
+            parse_key: key_of,
         }
     }
 
@@ -135,14 +135,14 @@ impl Cursor {
         table: &dyn Table,
         owned_slots: Option<&SlotMap>,
     ) -> Result<Option<&Row>, TableError> {
-        if self.buffered.is_empty() && !self.is_done {
+        if self.buffered.is_empty() && !self.is_exhausted {
             let Self {
                 key_prefix,
                 start,
                 buffered,
                 readahead: limit,
-                is_done,
-                key_of,
+                is_exhausted: is_done,
+                parse_key: key_of,
             } = self;
             *is_done = true;
             rows::scan_prefix(
@@ -176,11 +176,15 @@ impl Cursor {
     }
 
     /// Advances the cursor to `to`. Never moves backwards.
-    fn seek(&mut self, to: Vec<u8>) {
-        while self.buffered.front().is_some_and(|row| row.row_key < to) {
+    fn seek(&mut self, target_key: Vec<u8>) {
+        while self
+            .buffered
+            .front()
+            .is_some_and(|row| row.row_key < target_key)
+        {
             self.buffered.pop_front();
         }
-        self.start = std::mem::take(&mut self.start).max(to);
+        self.start = std::mem::take(&mut self.start).max(target_key);
     }
 }
 
@@ -234,16 +238,16 @@ impl<'a> Cursors<'a> {
         }
         let bucket = request.bucket;
         let past_key = [keys::object(bucket, key), vec![0]].concat();
-        let (Some(version), Ok(name)) = (*version, ObjectKey::new(key)) else {
+        let (Some(version), Ok(object_key)) = (*version, ObjectKey::new(key)) else {
             self.current.seek(past_key);
             self.noncurrent
                 .seek(keys::prefix_end(keys::noncurrent_of_key(bucket, key)));
             return Ok(());
         };
-        let newest = versions::find(self.table, (bucket, &name), None)?;
+        let newest = versions::find(self.table, (bucket, &object_key), None)?;
         let after = match version {
             VersionRef::Id(id) => Some(id),
-            VersionRef::Null => versions::find(self.table, (bucket, &name), Some(version))?
+            VersionRef::Null => versions::find(self.table, (bucket, &object_key), Some(version))?
                 .map(|null| null.row.attributes.id),
         };
         let Some(after) = after else {

@@ -104,7 +104,7 @@ pub fn apply_index(
             *lease,
             *watermark,
         ),
-        IndexCommand::BringHome { epoch, shards } => overrides::clear(
+        IndexCommand::ClearOverrides { epoch, shards } => overrides::clear(
             &mut IndexTxn {
                 table,
                 head,
@@ -121,7 +121,7 @@ pub fn apply_index(
             },
             shards,
         ),
-        IndexCommand::ListStripes { limit } => secondary_index::backfill(
+        IndexCommand::IndexStripes { limit } => secondary_index::backfill(
             &mut IndexTxn {
                 table,
                 head,
@@ -154,7 +154,7 @@ pub fn apply_index(
             *limit,
         ),
         IndexCommand::RecordLifecycle(round) => lifecycle::record_progress(table, round),
-        IndexCommand::ForgetEvents {
+        IndexCommand::RemoveEvents {
             target,
             below,
             error,
@@ -180,7 +180,7 @@ pub fn apply_index(
                 head,
                 at_index,
             };
-            let command = dates::clamp_dates(command, versions::time(group.table)?);
+            let command = dates::clamp_dates(command, versions::cluster_time(group.table)?);
             let reply = run(&mut group, envelope.id, &lease, &command)?;
             if !matches!(
                 reply,
@@ -230,7 +230,7 @@ fn admit(
     {
         return Ok(Admission::Reply(reply));
     }
-    let error = if lease.ended.is_some() {
+    let error = if lease.ended_by_fence.is_some() {
         IndexRejection::LeaseEnded
     } else if id.sequence < lease.watermark.commands_below {
         IndexRejection::BelowWatermark
@@ -399,14 +399,14 @@ fn run(
         } => encrypt::encrypt(group, id, lease, (*bucket, key), *version, copy),
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }
-        | IndexCommand::BringHome { .. }
+        | IndexCommand::ClearOverrides { .. }
         | IndexCommand::SpreadShards { .. }
-        | IndexCommand::ListStripes { .. }
+        | IndexCommand::IndexStripes { .. }
         | IndexCommand::CountUsage { .. }
         | IndexCommand::CountLeaving { .. }
         | IndexCommand::Trim { .. }
         | IndexCommand::RecordLifecycle(_)
-        | IndexCommand::ForgetEvents { .. } => Ok(Err(malformed("not a client command"))),
+        | IndexCommand::RemoveEvents { .. } => Ok(Err(malformed("not a client command"))),
     }
 }
 
@@ -415,7 +415,7 @@ fn check_bucket_and_key(
     group: &IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    if !keys::is_bucket(bucket) {
+    if !keys::is_valid_bucket_id(bucket) {
         return Ok(Err(malformed("invalid bucket id")));
     }
     let owns_key = |slots: slots::SlotMap| slots.owns_key(bucket, key.as_str());
@@ -429,9 +429,9 @@ fn check_bucket_and_key(
         };
         return Ok(Err(error));
     }
-    let fence: Option<BucketFence> =
+    let bucket_fence: Option<BucketFence> =
         rows::get(group.table, Space::State, &keys::bucket_fence(bucket))?;
-    Ok(if fence.is_some() {
+    Ok(if bucket_fence.is_some() {
         Err(IndexRejection::BucketClosed)
     } else {
         Ok(())

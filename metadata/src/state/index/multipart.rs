@@ -34,7 +34,7 @@ pub(super) fn create(
     rows::put(
         group.table,
         Space::Uploads,
-        open_key(object, UploadId(id)),
+        open_upload_key(object, UploadId(id)),
         row,
     )?;
     Ok(Ok(IndexDone::Done))
@@ -67,26 +67,26 @@ pub(super) fn put_part(
     )?);
 
     let key = keys::part(upload, part.number);
-    let old: Option<Part> = rows::get(group.table, Space::Parts, &key)?;
-    let before = Usage::parts(old.as_ref().map_or(0, |old| old.size));
+    let old_part: Option<Part> = rows::get(group.table, Space::Parts, &key)?;
+    let usage_before = Usage::parts(old_part.as_ref().map_or(0, |old_part| old_part.size));
     reject!(usage::check_quota(
         group.table,
         object.0,
-        before,
+        usage_before,
         Usage::parts(part.size)
     )?);
     admitted.write(group.table)?;
-    let upload_key = open_key(object, upload);
+    let upload_key = open_upload_key(object, upload);
     usage::record_change(
         group.table,
         object.0,
         UsageRow::Upload(&upload_key),
-        before,
+        usage_before,
         Usage::parts(part.size),
     )?;
     rows::put(group.table, Space::Parts, key, part)?;
-    if let Some(old) = old {
-        release(group, id, 0, Released::Extents(old.extents))?;
+    if let Some(old_part) = old_part {
+        release(group, id, 0, Released::Extents(old_part.extents))?;
     }
     Ok(Ok(IndexDone::Done))
 }
@@ -131,16 +131,17 @@ pub(super) fn complete(
             )));
         }
     };
-    let (leftover, all_parts_bytes) = reject!(check_parts(group, upload, manifest.size, parts)?);
+    let (unlisted_parts, all_parts_bytes) =
+        reject!(check_parts(group, upload, manifest.size, parts)?);
     let current = CurrentObject::load(group.table, bucket_and_key)?;
-    reject!(current.satisfies(precondition));
+    reject!(current.check_precondition(precondition));
 
     let completed = CompletedRow {
         version: id,
         etag: manifest.etag,
     };
     let (parts, object) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
-    let done = match new {
+    let result = match new {
         None => {
             reject!(current.check_replaceable(group)?);
             reject!(usage::check_quota(
@@ -157,7 +158,7 @@ pub(super) fn complete(
             }
         }
         Some(new) => {
-            let before = reject!(versions::prior_versions(
+            let prior = reject!(versions::prior_versions(
                 group,
                 bucket_and_key,
                 new.versioning
@@ -165,10 +166,10 @@ pub(super) fn complete(
             reject!(usage::check_quota(
                 group.table,
                 bucket_and_key.0,
-                before.displaced().plus(parts),
+                prior.displaced().plus(parts),
                 object
             )?);
-            let version = versions::add_object(group, id, bucket_and_key, before, new, manifest)?;
+            let version = versions::add_object(group, id, bucket_and_key, prior, new, manifest)?;
             let row = CompletedVersionRow {
                 completed,
                 id: version,
@@ -181,7 +182,7 @@ pub(super) fn complete(
             }
         }
     };
-    let upload_key = open_key(bucket_and_key, upload);
+    let upload_key = open_upload_key(bucket_and_key, upload);
     usage::record_change(
         group.table,
         bucket_and_key.0,
@@ -190,18 +191,18 @@ pub(super) fn complete(
         Usage::default(),
     )?;
     group.table.remove(Space::Uploads, &upload_key);
-    if !leftover.is_empty() {
+    if !unlisted_parts.is_empty() {
         release(
             group,
             id,
             1,
             Released::Parts {
                 upload,
-                numbers: leftover,
+                numbers: unlisted_parts,
             },
         )?;
     }
-    Ok(Ok(done))
+    Ok(Ok(result))
 }
 
 /// Aborts the upload and queues its parts for release.
@@ -214,7 +215,7 @@ pub(super) fn abort(
     reject!(check_bucket_and_key(group, object)?);
     reject!(check_open(group, object, upload)?);
     let (upload_key, (bytes, _)) = (
-        open_key(object, upload),
+        open_upload_key(object, upload),
         usage::parts_bytes(group.table, upload)?,
     );
     let parts = Usage::parts(bytes);
@@ -230,7 +231,7 @@ pub(super) fn abort(
     Ok(Ok(IndexDone::Done))
 }
 
-fn open_key((bucket, key): (BucketId, &ObjectKey), upload: UploadId) -> Vec<u8> {
+fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload: UploadId) -> Vec<u8> {
     keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload)
 }
 
@@ -239,7 +240,9 @@ fn check_open(
     object: (BucketId, &ObjectKey),
     upload: UploadId,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let open = group.table.get(Space::Uploads, &open_key(object, upload))?;
+    let open = group
+        .table
+        .get(Space::Uploads, &open_upload_key(object, upload))?;
     Ok(if open.is_some() {
         Ok(())
     } else {
@@ -255,7 +258,7 @@ fn check_parts(
     size: u64,
     listed: &[PartRef],
 ) -> Result<Result<(Vec<u32>, u64), IndexRejection>, TableError> {
-    if !listed.is_sorted_by(|one, next| one.number < next.number) {
+    if !listed.is_sorted_by(|previous, next| previous.number < next.number) {
         return Ok(Err(IndexRejection::InvalidPartOrder));
     }
     let mut stored: BTreeMap<u32, PartHead> = BTreeMap::new();
@@ -275,12 +278,12 @@ fn check_parts(
         all_parts_bytes.saturating_add(head.size)
     });
     let mut total = 0u64;
-    for (at, part) in listed.iter().enumerate() {
+    for (index, part) in listed.iter().enumerate() {
         match stored.remove(&part.number) {
             Some(head) if head.version == part.version && head.size == part.bytes => {}
             _ => return Ok(Err(IndexRejection::InvalidPart(part.number))),
         }
-        if at + 1 < listed.len() && part.bytes < PART_BYTES_MIN {
+        if index + 1 < listed.len() && part.bytes < PART_BYTES_MIN {
             return Ok(Err(IndexRejection::PartTooSmall(part.number)));
         }
         total = total.saturating_add(part.bytes);

@@ -34,7 +34,7 @@ pub(super) fn put(
     }
     reject!(check_bucket_and_key(group, object)?);
     let current = CurrentObject::load(group.table, object)?;
-    reject!(current.satisfies(precondition));
+    reject!(current.check_precondition(precondition));
     let admitted = reject!(stripes::check(
         group,
         id,
@@ -57,16 +57,16 @@ pub(super) fn put(
         current.replace(group, id, object, Some(manifest))?;
         return Ok(Ok(IndexDone::Done));
     };
-    let before = reject!(versions::prior_versions(group, object, new.versioning)?);
+    let prior = reject!(versions::prior_versions(group, object, new.versioning)?);
     reject!(usage::check_quota(
         group.table,
         object.0,
-        before.displaced(),
+        prior.displaced(),
         Usage::object(manifest.size)
     )?);
     admitted.write(group.table)?;
     Ok(Ok(IndexDone::Version(versions::add_object(
-        group, id, object, before, new, manifest,
+        group, id, object, prior, new, manifest,
     )?)))
 }
 
@@ -79,7 +79,7 @@ pub(super) fn delete(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
     let current = CurrentObject::load(group.table, object)?;
-    reject!(current.satisfies(precondition));
+    reject!(current.check_precondition(precondition));
     reject!(current.check_replaceable(group)?);
     let existed = current.row.is_some();
     if existed {
@@ -116,8 +116,11 @@ impl CurrentObject {
         })
     }
 
-    pub(super) fn satisfies(&self, precondition: &Precondition) -> Result<(), IndexRejection> {
-        conditions::satisfies(self.row.as_ref().map(|(head, _)| head), precondition)
+    pub(super) fn check_precondition(
+        &self,
+        precondition: &Precondition,
+    ) -> Result<(), IndexRejection> {
+        conditions::check_precondition(self.row.as_ref().map(|(head, _)| head), precondition)
     }
 
     pub(super) fn usage(&self) -> Usage {
@@ -146,26 +149,26 @@ impl CurrentObject {
         (bucket, key): (BucketId, &ObjectKey),
         new: Option<&Manifest>,
     ) -> Result<(), TableError> {
-        let after = new.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
+        let usage_after = new.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
         usage::record_change(
             group.table,
             bucket,
             usage::UsageRow::Version(&self.key),
             self.usage(),
-            after,
+            usage_after,
         )?;
         match new {
             Some(manifest) => rows::put(group.table, Space::Objects, self.key, manifest)?,
             None => group.table.remove(Space::Objects, &self.key),
         }
-        let Some((head, old)) = self.row else {
+        let Some((head, old_row)) = self.row else {
             return Ok(());
         };
         let replaced = ReplacedRow {
             replaced_at: group.at_index,
             bucket,
             key: key.as_str().to_owned(),
-            manifest: VersionRow::decode(&old)?.manifest,
+            manifest: VersionRow::decode(&old_row)?.manifest,
         };
         rows::put(
             group.table,

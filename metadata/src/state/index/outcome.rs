@@ -26,7 +26,7 @@ pub(super) fn stripe_states(
         rows::leases(table)?,
         slots::ancestors(table)?,
     );
-    let outcome = |stripe: &StripeId| {
+    let stripe_state = |stripe: &StripeId| {
         if stripe.meta_group != head.group && !ancestors.contains(&stripe.meta_group) {
             return Ok(StripeState::Unknown);
         }
@@ -41,7 +41,7 @@ pub(super) fn stripe_states(
     stripes
         .iter()
         .take(STRIPE_STATES_MAX)
-        .map(outcome)
+        .map(stripe_state)
         .collect()
 }
 
@@ -51,7 +51,9 @@ pub(super) fn state_without_row(
     stripe: StripeId,
 ) -> StripeState {
     match leases.get(&stripe.lease) {
-        Some(lease) if lease.ended.is_some() || stripe.counter < lease.watermark.stripes_below => {
+        Some(lease)
+            if lease.ended_by_fence.is_some() || stripe.counter < lease.watermark.stripes_below =>
+        {
             StripeState::Garbage
         }
         Some(_) => StripeState::Undecided,

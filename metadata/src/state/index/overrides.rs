@@ -52,9 +52,9 @@ pub(super) fn clear(
         if row.override_for(*index) != Some(*target) || has_moved()? {
             continue;
         }
-        let before = row.clone();
+        let old_row = row.clone();
         row.overrides.retain(|entry| entry.index != *index);
-        secondary_index::update(group.table, Some(&before), Some(&row))?;
+        secondary_index::update(group.table, Some(&old_row), Some(&row))?;
         rows::put(group.table, Space::Stripes, key.to_vec(), &row)?;
     }
     Ok(Ok(IndexDone::Done))
@@ -72,7 +72,7 @@ pub(super) fn relocate(
             index,
             target,
         },
-        to,
+        new_target,
     ) in shards
     {
         let key = stripe.to_bytes();
@@ -81,9 +81,9 @@ pub(super) fn relocate(
         };
         let is_closed = group
             .table
-            .get(Space::State, &keys::closed_target(*to))?
+            .get(Space::State, &keys::closed_target(*new_target))?
             .is_some();
-        let before = row.clone();
+        let old_row = row.clone();
         let entry = row
             .overrides
             .iter_mut()
@@ -91,8 +91,8 @@ pub(super) fn relocate(
         let Some(entry) = entry.filter(|_| !is_closed) else {
             continue;
         };
-        entry.target = *to;
-        secondary_index::update(group.table, Some(&before), Some(&row))?;
+        entry.target = *new_target;
+        secondary_index::update(group.table, Some(&old_row), Some(&row))?;
         rows::put(group.table, Space::Stripes, key.to_vec(), &row)?;
     }
     Ok(Ok(IndexDone::Done))
@@ -109,23 +109,23 @@ pub(super) fn list(
         start.push(0);
     }
     let limit = (limit as usize).min(STRIPES_MAX);
-    let mut found = Vec::new();
+    let mut stripe_ids = Vec::new();
     rows::scan_prefix(
         table,
         Space::State,
         &[tag::OVERRIDDEN],
         &start,
         &mut |key, _| {
-            if found.len() == limit {
+            if stripe_ids.len() == limit {
                 return Ok(Scan::Stop);
             }
-            found.push(keys::parse_overridden(key).ok_or_else(|| {
+            stripe_ids.push(keys::parse_overridden(key).ok_or_else(|| {
                 TableError::Corrupt("invalid key in the index of stripes with overrides".into())
             })?);
             Ok(Scan::Continue)
         },
     )?;
-    found
+    stripe_ids
         .into_iter()
         .map(|stripe| rows::get(table, Space::Stripes, &stripe.to_bytes()))
         .filter_map(Result::transpose)

@@ -32,7 +32,8 @@ pub fn query_index(
     query: &IndexQuery,
 ) -> Result<IndexResponseAt, TableError> {
     // Invalid bucket ids are key prefixes of other kinds of rows, which must not be returned.
-    let is_invalid_bucket = bucket_of(query).is_some_and(|bucket| !keys::is_bucket(bucket));
+    let is_invalid_bucket =
+        bucket_of(query).is_some_and(|bucket| !keys::is_valid_bucket_id(bucket));
     let response = if is_invalid_bucket {
         execute(&MemoryTable::default(), query)?
     } else {
@@ -73,7 +74,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             bucket,
             key,
             number,
-        } => IndexResponse::Object(object_part(table, (*bucket, key), *number)?),
+        } => IndexResponse::Object(query_object_part(table, (*bucket, key), *number)?),
         IndexQuery::Segments {
             bucket,
             key,
@@ -116,12 +117,12 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
         IndexQuery::StripeIds {
             groups,
             after,
-            up_to: upto,
+            up_to,
             limit,
         } => IndexResponse::StripeIds(secondary_index::ids_of(
             table,
             groups,
-            (*after, *upto),
+            (*after, *up_to),
             *limit,
         )?),
         IndexQuery::PendingRelease => {
@@ -154,7 +155,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
         IndexQuery::Versions(request) => {
             IndexResponse::Versions(list_versions::list(table, request)?)
         }
-        IndexQuery::Time => IndexResponse::Time(versions::time(table)?),
+        IndexQuery::Time => IndexResponse::Time(versions::cluster_time(table)?),
         IndexQuery::Events { target, limit } => {
             IndexResponse::Events(events::page(table, target, *limit)?)
         }
@@ -178,7 +179,12 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             after,
             limit,
             bytes_max,
-        } => IndexResponse::Repackable(repack::find(table, after.as_deref(), *limit, *bytes_max)?),
+        } => IndexResponse::Repackable(repack::find_candidates(
+            table,
+            after.as_deref(),
+            *limit,
+            *bytes_max,
+        )?),
     })
 }
 
@@ -192,7 +198,7 @@ fn object(
 }
 
 /// Like `object`, for a single part.
-fn object_part(
+fn query_object_part(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
     number: u32,
@@ -242,18 +248,18 @@ fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectVi
     let Body::Parts { upload, parts } = &row.manifest.body else {
         return view(table, row, Some((0, u64::MAX)));
     };
-    let (mut offset, mut found) = (0, None);
+    let (mut offset, mut requested_part) = (0, None);
     for (position, part) in (1..).zip(parts) {
         if position == number {
-            found = Some(*part);
+            requested_part = Some(*part);
             break;
         }
         offset += part.bytes;
     }
-    let range = found.map(|part| (offset, offset + part.bytes));
+    let range = requested_part.map(|part| (offset, offset + part.bytes));
     let body = Body::Parts {
         upload: *upload,
-        parts: found.into_iter().collect(),
+        parts: requested_part.into_iter().collect(),
     };
     let view = view(table, row, range)?;
     Ok(ObjectView {
@@ -290,12 +296,12 @@ fn find_manifest(
     {
         return Ok(Some(row.manifest));
     }
-    let past: Option<ReplacedRow> = rows::get(table, Space::Past, &keys::command(version))?;
+    let replaced: Option<ReplacedRow> = rows::get(table, Space::Past, &keys::command(version))?;
     let floor = GroupHead::load(table)?.floor;
-    let readable = |past: &ReplacedRow| {
-        past.replaced_at > floor && past.bucket == bucket && past.key == key.as_str()
+    let readable = |replaced: &ReplacedRow| {
+        replaced.replaced_at > floor && replaced.bucket == bucket && replaced.key == key.as_str()
     };
-    Ok(past.filter(readable).map(|past| past.manifest))
+    Ok(replaced.filter(readable).map(|replaced| replaced.manifest))
 }
 
 fn object_parts(
@@ -344,7 +350,7 @@ fn segments(
         table,
         range,
         offset: 0,
-        found: Vec::new(),
+        segments: Vec::new(),
     };
     match &manifest.body {
         Body::Extents(extents) => collector.add(extents)?,
@@ -361,7 +367,7 @@ fn segments(
             }
         }
     }
-    Ok(collector.found)
+    Ok(collector.segments)
 }
 
 struct SegmentCollector<'a> {
@@ -369,12 +375,12 @@ struct SegmentCollector<'a> {
     range: (u64, u64),
     /// Object offset of the next extent.
     offset: u64,
-    found: Vec<Segment>,
+    segments: Vec<Segment>,
 }
 
 impl SegmentCollector<'_> {
     fn is_done(&self) -> bool {
-        self.offset >= self.range.1 || self.found.len() == SEGMENTS_MAX
+        self.offset >= self.range.1 || self.segments.len() == SEGMENTS_MAX
     }
 
     fn add(&mut self, extents: &[Extent]) -> Result<(), TableError> {
@@ -384,8 +390,8 @@ impl SegmentCollector<'_> {
             }
             let end = self.offset + u64::from(extent.bytes);
             if end > self.range.0 {
-                let row = self.row(extent.stripe)?;
-                self.found.push(Segment {
+                let row = self.stripe_row(extent.stripe)?;
+                self.segments.push(Segment {
                     object_offset: self.offset,
                     extent: *extent,
                     row,
@@ -396,8 +402,8 @@ impl SegmentCollector<'_> {
         Ok(())
     }
 
-    fn row(&self, id: StripeId) -> Result<Arc<StripeRow>, TableError> {
-        if let Some(last) = self.found.last().filter(|last| last.row.id == id) {
+    fn stripe_row(&self, id: StripeId) -> Result<Arc<StripeRow>, TableError> {
+        if let Some(last) = self.segments.last().filter(|last| last.row.id == id) {
             return Ok(Arc::clone(&last.row));
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &id.to_bytes())?;
@@ -424,7 +430,7 @@ fn uploads(
         }
     };
     let limit = (limit as usize).min(LIST_KEYS_MAX);
-    let (mut found, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
+    let (mut views, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
     rows::scan_prefix(
         table,
         Space::Uploads,
@@ -437,7 +443,7 @@ fn uploads(
             {
                 return Ok(Scan::Continue);
             }
-            if found.len() == limit {
+            if views.len() == limit {
                 return Ok(Scan::Stop);
             }
             let mut view = upload_view(key, value)?;
@@ -446,11 +452,11 @@ fn uploads(
             view.headers.0.retain(|(name, value)| {
                 name == STORAGE_CLASS || (name == ACL && value.len() <= LISTED_ACL_BYTES_MAX)
             });
-            found.push(view);
+            views.push(view);
             Ok(Scan::Continue)
         },
     )?;
-    Ok(found)
+    Ok(views)
 }
 
 fn upload_view(key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
@@ -482,7 +488,7 @@ fn parts(
         return Ok(None);
     };
     let limit = limit.min(PARTS_MAX) as usize;
-    let (mut parts, mut more) = (Vec::new(), false);
+    let (mut parts, mut has_more) = (Vec::new(), false);
     let start = keys::part(upload, after.saturating_add(1));
     rows::scan_prefix(
         table,
@@ -491,7 +497,7 @@ fn parts(
         &start,
         &mut |_, value| {
             if parts.len() == limit {
-                more = limit > 0;
+                has_more = limit > 0;
                 return Ok(Scan::Stop);
             }
             parts.push(Part {
@@ -504,7 +510,7 @@ fn parts(
     Ok(Some(PartView {
         upload: upload_view(&row, &value)?,
         parts,
-        has_more: more,
+        has_more,
     }))
 }
 

@@ -22,14 +22,17 @@ pub(super) fn release(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     ordinal: u8,
-    what: Released,
+    item: Released,
 ) -> Result<(), TableError> {
     let key = keys::released(group.at_index, id, ordinal);
     rows::put(
         group.table,
         Space::Released,
         key,
-        &ReleasedRow { what, done: 0 },
+        &ReleasedRow {
+            item,
+            freed_count: 0,
+        },
     )?;
     drain(group, ROWS_PER_COMMAND)
 }
@@ -37,7 +40,9 @@ pub(super) fn release(
 /// Recomputes the release floor after a watermark or the end of a lease, and frees a batch of rows.
 pub(super) fn advance(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(group.table)?;
-    let live = leases.values().filter(|lease| lease.ended.is_none());
+    let live = leases
+        .values()
+        .filter(|lease| lease.ended_by_fence.is_none());
     // With no live lease there are no readers, so everything so far can be freed.
     let floor = live
         .map(|lease| lease.watermark.reads_below)
@@ -51,8 +56,8 @@ pub(super) fn advance(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
 }
 
 fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> {
-    let before = group.head.released_from;
-    if group.head.floor < before {
+    let initial_released_from = group.head.released_from;
+    if group.head.floor < initial_released_from {
         return Ok(());
     }
     while budget > 0 {
@@ -62,13 +67,13 @@ fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> 
         group.head.released_from = index;
         match free(group, row, &mut budget)? {
             None => group.table.remove(Space::Released, &key),
-            Some(rest) => {
-                rows::put(group.table, Space::Released, key, &rest)?;
+            Some(remainder) => {
+                rows::put(group.table, Space::Released, key, &remainder)?;
                 break;
             }
         }
     }
-    if group.head.released_from != before {
+    if group.head.released_from != initial_released_from {
         group.head.save(group.table)?;
     }
     Ok(())
@@ -78,7 +83,7 @@ fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> 
 fn next_releasable(
     group: &IndexTxn<'_>,
 ) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, TableError> {
-    let mut found = None;
+    let mut next_item = None;
     let start = group.head.released_from.to_be_bytes();
     group
         .table
@@ -86,11 +91,11 @@ fn next_releasable(
             let index = keys::released_index(key)
                 .ok_or_else(|| TableError::Corrupt("invalid key of a released row".into()))?;
             if index <= group.head.floor {
-                found = Some((key.to_vec(), index, rows::decode(value)?));
+                next_item = Some((key.to_vec(), index, rows::decode(value)?));
             }
             Ok(Scan::Stop)
         })?;
-    Ok(found)
+    Ok(next_item)
 }
 
 /// Returns the oldest item that is still queued for release.
@@ -105,7 +110,7 @@ pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>
         },
     )?;
     Ok(since.map(|since| PendingRelease {
-        since,
+        replaced_at_index: since,
         is_releasable: since <= head.floor,
     }))
 }
@@ -116,8 +121,11 @@ fn free(
     row: ReleasedRow,
     budget: &mut usize,
 ) -> Result<Option<ReleasedRow>, TableError> {
-    let ReleasedRow { what, done } = row;
-    let progress = match &what {
+    let ReleasedRow {
+        item,
+        freed_count: done,
+    } = row;
+    let progress = match &item {
         Released::Version(version) => free_version(group, *version, done, budget)?,
         Released::Extents(extents) => free_extents(group, extents, done, budget)?,
         Released::Parts { upload, numbers } => free_parts(group, *upload, numbers, done, budget)?,
@@ -130,19 +138,22 @@ fn free(
             budget,
         )?,
     };
-    Ok(progress.map(|done| ReleasedRow { what, done }))
+    Ok(progress.map(|done| ReleasedRow {
+        item,
+        freed_count: done,
+    }))
 }
 
 fn free_version(
     group: &mut IndexTxn<'_>,
     version: CommandId,
-    done: u32,
+    items_freed: u32,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
     let key = keys::command(version);
     let Some(ReplacedRow {
         bucket,
-        key: name,
+        key: object_key,
         manifest,
         ..
     }) = rows::get(group.table, Space::Past, &key)?
@@ -150,12 +161,12 @@ fn free_version(
         return Ok(None);
     };
     let progress = match &manifest.body {
-        Body::Extents(extents) => free_extents(group, extents, done, budget)?,
+        Body::Extents(extents) => free_extents(group, extents, items_freed, budget)?,
         Body::Parts { upload, parts } => {
             let numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
-            let progress = free_parts(group, *upload, &numbers, done, budget)?;
+            let progress = free_parts(group, *upload, &numbers, items_freed, budget)?;
             if progress.is_none() {
-                let completed = keys::upload(upload_tag::COMPLETED, bucket, &name, *upload);
+                let completed = keys::upload(upload_tag::COMPLETED, bucket, &object_key, *upload);
                 group.table.remove(Space::Uploads, &completed);
             }
             progress
@@ -171,12 +182,12 @@ fn free_version(
 fn free_extents(
     group: &mut IndexTxn<'_>,
     extents: &[Extent],
-    done: u32,
+    items_freed: u32,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    for (at, extent) in extents.iter().enumerate().skip(done as usize) {
+    for (position, extent) in extents.iter().enumerate().skip(items_freed as usize) {
         if *budget == 0 {
-            return Ok(Some(at as u32));
+            return Ok(Some(position as u32));
         }
         stripes::release_extent(group.table, extent)?;
         *budget -= 1;
@@ -188,12 +199,12 @@ fn free_parts(
     group: &mut IndexTxn<'_>,
     upload: UploadId,
     numbers: &[u32],
-    done: u32,
+    items_freed: u32,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    for (at, &number) in numbers.iter().enumerate().skip(done as usize) {
+    for (position, &number) in numbers.iter().enumerate().skip(items_freed as usize) {
         if *budget == 0 {
-            return Ok(Some(at as u32));
+            return Ok(Some(position as u32));
         }
         free_part(group, &keys::part(upload, number), budget)?;
     }
@@ -262,13 +273,13 @@ fn first_keys(
     prefix: &[u8],
     limit: usize,
 ) -> Result<Vec<Vec<u8>>, TableError> {
-    let mut found = Vec::new();
+    let mut keys_found = Vec::new();
     rows::scan_prefix(group.table, space, prefix, prefix, &mut |key, _| {
-        if found.len() == limit {
+        if keys_found.len() == limit {
             return Ok(Scan::Stop);
         }
-        found.push(key.to_vec());
+        keys_found.push(key.to_vec());
         Ok(Scan::Continue)
     })?;
-    Ok(found)
+    Ok(keys_found)
 }

@@ -26,21 +26,21 @@ const DISK_FACTOR_MAX: u64 = 3;
 const DISK_BYTES_SLACK: u64 = 16 << 10;
 
 /// Scans the next rows for repacking candidates.
-pub(super) fn find(
+pub(super) fn find_candidates(
     table: &dyn Table,
     after: Option<&[u8]>,
     limit: u32,
     bytes_max: u32,
 ) -> Result<RepackPage, TableError> {
     let start = after.map_or(Vec::new(), |after| [after, &[0]].concat());
-    let (mut small, mut rows, mut last, mut more) = (Vec::new(), 0, None, false);
+    let (mut small_objects, mut rows, mut last_key, mut has_more) = (Vec::new(), 0, None, false);
     let owned_slots = slots::ownership_filter(table)?;
     table.scan(Space::Objects, &start, &mut |row_key, value| {
-        more = rows == limit.min(ROWS_MAX);
-        if more {
+        has_more = rows == limit.min(ROWS_MAX);
+        if has_more {
             return Ok(Scan::Stop);
         }
-        (rows, last) = (rows + 1, Some(row_key.to_vec()));
+        (rows, last_key) = (rows + 1, Some(row_key.to_vec()));
         // `parse_version` skips the rows that only point to a key's null version.
         let is_owned = owned_slots
             .as_ref()
@@ -61,7 +61,7 @@ pub(super) fn find(
             {
                 let key = ObjectKey::new(&key)
                     .map_err(|_| TableError::Corrupt("invalid version key".into()))?;
-                small.push(Repackable {
+                small_objects.push(Repackable {
                     bucket,
                     key,
                     id: attributes.id,
@@ -73,9 +73,9 @@ pub(super) fn find(
     })?;
     let mut page = RepackPage {
         candidates: Vec::new(),
-        after: last.filter(|_| more),
+        after: last_key.filter(|_| has_more),
     };
-    for object in small {
+    for object in small_objects {
         let row: Option<StripeRow> =
             rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
         if row.is_some_and(|row| is_poorly_packed(&object.extent, &row)) {
@@ -89,7 +89,7 @@ pub(super) fn find(
 /// bytes) is too large.
 fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> bool {
     let shard_bytes = shard_bytes(row.data_bytes as usize);
-    let shard_of = |at: u32| at / shard_bytes as u32;
+    let shard_of = |stripe_offset: u32| stripe_offset / shard_bytes as u32;
     let shards = shard_of(offset + bytes.max(&1) - 1) - shard_of(*offset) + 1;
     let stripe_disk_bytes = (TOTAL_SHARDS * record_bytes(shard_bytes)) as u64;
     let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
@@ -107,7 +107,7 @@ pub(super) fn repack(
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    let is_unchanged = |found: &FoundVersion| matches!(&found.row.manifest.body, Body::Extents(known) if known == from);
+    let is_unchanged = |found: &FoundVersion| matches!(&found.row.manifest.body, Body::Extents(extents) if extents == from);
     let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_unchanged)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));

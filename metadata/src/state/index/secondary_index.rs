@@ -1,7 +1,7 @@
 //! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full
 //! scan.
 //!
-//! Invariant: once [`ListStripes`](tenfour_metadata_client::api::index::IndexCommand::ListStripes)
+//! Invariant: once [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::IndexStripes)
 //! has covered the whole table, the index matches the rows exactly. From the first such command on,
 //! every row change also updates the index. Before that there is no index, because an older replica
 //! would not maintain it.
@@ -38,7 +38,7 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
 
 /// Returns the backfill progress: `None` if not started, `Some(None)` if complete, otherwise the
 /// last stripe indexed.
-fn indexed_upto(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
+fn backfill_progress(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
     rows::get(
         table,
         Space::State,
@@ -48,17 +48,18 @@ fn indexed_upto(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableErro
 
 /// Whether stripes can be queried by selector.
 pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(indexed_upto(table)? == Some(None))
+    Ok(backfill_progress(table)? == Some(None))
 }
 
 /// Sets the override mark if the new row has overrides, and removes it if only the old row had any.
 fn update_override_mark(
     table: &mut dyn TableMut,
-    before: Option<&StripeRow>,
-    after: Option<&StripeRow>,
+    old_row: Option<&StripeRow>,
+    new_row: Option<&StripeRow>,
 ) -> Result<(), TableError> {
-    let [before, after] = [before, after].map(|row| row.filter(|row| !row.overrides.is_empty()));
-    match (before, after) {
+    let [old_row, new_row] =
+        [old_row, new_row].map(|row| row.filter(|row| !row.overrides.is_empty()));
+    match (old_row, new_row) {
         (_, Some(row)) => rows::put(table, Space::State, keys::overridden(row.id), &()),
         (Some(row), None) => {
             table.remove(Space::State, &keys::overridden(row.id));
@@ -71,15 +72,15 @@ fn update_override_mark(
 /// Updates the index for a stripe row that is about to be inserted, changed or removed.
 pub(super) fn update(
     table: &mut dyn TableMut,
-    before: Option<&StripeRow>,
-    after: Option<&StripeRow>,
+    old_row: Option<&StripeRow>,
+    new_row: Option<&StripeRow>,
 ) -> Result<(), TableError> {
-    update_override_mark(table, before, after)?;
-    if indexed_upto(table)?.is_none() {
+    update_override_mark(table, old_row, new_row)?;
+    if backfill_progress(table)?.is_none() {
         return Ok(());
     }
-    let [old, new] = [before, after].map(|row| row.map_or_else(Vec::new, selectors_of));
-    let Some(stripe) = before.or(after).map(|row| row.id) else {
+    let [old, new] = [old_row, new_row].map(|row| row.map_or_else(Vec::new, selectors_of));
+    let Some(stripe) = old_row.or(new_row).map(|row| row.id) else {
         return Ok(());
     };
     for selector in old.iter().filter(|selector| !new.contains(selector)) {
@@ -98,24 +99,24 @@ pub(super) fn update(
 
 /// Indexes the next batch of rows of a table that predates the index.
 pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
-    let upto = match indexed_upto(group.table)? {
+    let up_to = match backfill_progress(group.table)? {
         Some(None) => return Ok(Ok(IndexDone::Done)),
-        Some(upto) => upto,
+        Some(up_to) => up_to,
         None => None,
     };
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let found = rows::stripes(group.table, upto, limit as u32)?;
-    let upto = found
+    let batch = rows::stripes(group.table, up_to, limit as u32)?;
+    let up_to = batch
         .last()
         .map(|row| row.id)
-        .filter(|_| found.len() == limit);
+        .filter(|_| batch.len() == limit);
     rows::put(
         group.table,
         Space::State,
         keys::state(tag::STRIPE_INDEX_PROGRESS),
-        &upto,
+        &up_to,
     )?;
-    for row in &found {
+    for row in &batch {
         update(group.table, None, Some(row))?;
     }
     Ok(Ok(IndexDone::Done))
@@ -132,21 +133,21 @@ pub(super) fn rows_at(
         return Ok(None);
     }
     let StripePage {
-        items: mut found,
-        up_to: upto,
+        items: mut matches,
+        up_to,
     } = scan_range(table, selectors, (after, None), limit)?;
-    found.dedup_by_key(|(stripe, _)| *stripe);
+    matches.dedup_by_key(|(stripe, _)| *stripe);
     let row = |(stripe, _): (StripeId, StripeSelector)| {
         rows::get(table, Space::Stripes, &stripe.to_bytes())
     };
-    let found: Result<_, TableError> = found
+    let matches: Result<_, TableError> = matches
         .into_iter()
         .map(row)
         .filter_map(Result::transpose)
         .collect();
     Ok(Some(StripePage {
-        items: found?,
-        up_to: upto,
+        items: matches?,
+        up_to,
     }))
 }
 
@@ -164,16 +165,16 @@ pub(super) fn ids_of(
     let selectors: Vec<StripeSelector> =
         groups.iter().copied().map(StripeSelector::Group).collect();
     let StripePage {
-        items: found,
-        up_to: upto,
+        items: entries,
+        up_to,
     } = scan_range(table, &selectors, range, limit)?;
     let group_entry = |(stripe, selector)| match selector {
         StripeSelector::Group(group) => Some((stripe, group)),
         StripeSelector::OverrideFrom(..) | StripeSelector::OverrideOn(_) => None,
     };
     Ok(Some(StripePage {
-        items: found.into_iter().filter_map(group_entry).collect(),
-        up_to: upto,
+        items: entries.into_iter().filter_map(group_entry).collect(),
+        up_to,
     }))
 }
 
@@ -182,7 +183,7 @@ pub(super) fn ids_of(
 fn scan_range(
     table: &dyn Table,
     selectors: &[StripeSelector],
-    (after, upto): (Option<StripeId>, Option<StripeId>),
+    (after, up_to): (Option<StripeId>, Option<StripeId>),
     limit: u32,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
     let mut selectors = selectors.to_vec();
@@ -192,7 +193,7 @@ fn scan_range(
     let mut per_selector =
         (2 * limit / selectors.len().max(1)).clamp(PER_SELECTOR_MIN.min(limit), limit);
     loop {
-        let mut page = scan_selectors(table, &selectors, (after, upto), per_selector)?;
+        let mut page = scan_selectors(table, &selectors, (after, up_to), per_selector)?;
         // If most selectors are empty, a few entries each do not fill the page: retry with more.
         if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector < limit {
             per_selector = (4 * per_selector).min(limit);
@@ -214,45 +215,45 @@ fn scan_range(
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
-    (after, upto): (Option<StripeId>, Option<StripeId>),
+    (after, up_to): (Option<StripeId>, Option<StripeId>),
     per_selector: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
-    let (mut found, mut cutoff, mut at): (Vec<(StripeId, StripeSelector)>, _, _) =
+    let (mut entries, mut cutoff, mut position): (Vec<(StripeId, StripeSelector)>, _, _) =
         (Vec::new(), None, 0);
-    while let Some(selector) = selectors.get(at).copied() {
+    while let Some(selector) = selectors.get(position).copied() {
         let mut start = keys::stripe_index(selector, after);
         if after.is_some() {
             start.push(0);
         }
-        let (mut count, mut next) = (0, selectors.len());
+        let (mut count, mut next_position) = (0, selectors.len());
         table.scan(Space::State, &start, &mut |key, _| {
             let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else {
                 return Ok(Scan::Stop);
             };
             if entry_selector != selector {
                 // Skip all selectors without stripes in one step.
-                next = selectors
+                next_position = selectors
                     .partition_point(|selector| *selector < entry_selector)
-                    .max(at + 1);
+                    .max(position + 1);
                 return Ok(Scan::Stop);
             }
-            next = at + 1;
-            if cutoff.or(upto).is_some_and(|end| stripe > end) {
+            next_position = position + 1;
+            if cutoff.or(up_to).is_some_and(|end| stripe > end) {
                 return Ok(Scan::Stop);
             }
             if count == per_selector {
-                cutoff = found.last().map(|(stripe, _)| *stripe);
+                cutoff = entries.last().map(|(stripe, _)| *stripe);
                 return Ok(Scan::Stop);
             }
-            found.push((stripe, selector));
+            entries.push((stripe, selector));
             count += 1;
             Ok(Scan::Continue)
         })?;
-        at = next;
+        position = next_position;
     }
-    found.retain(|(stripe, _)| cutoff.is_none_or(|end| *stripe <= end));
+    entries.retain(|(stripe, _)| cutoff.is_none_or(|end| *stripe <= end));
     Ok(StripePage {
-        items: found,
+        items: entries,
         up_to: cutoff,
     })
 }
@@ -261,10 +262,10 @@ fn scan_selectors(
 /// stale entries.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(upto) = indexed_upto(table)? else {
+    let Some(up_to) = backfill_progress(table)? else {
         return Ok(true);
     };
-    let (mut expected, mut found) = (Vec::new(), Vec::new());
+    let (mut expected, mut actual) = (Vec::new(), Vec::new());
     table.scan(Space::Stripes, &[], &mut |_, value| {
         let row: StripeRow = rows::decode(value)?;
         expected.extend(
@@ -280,14 +281,14 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
         &[tag::STRIPE_INDEX],
         &[tag::STRIPE_INDEX],
         &mut |key, _| {
-            found.push(key.to_vec());
+            actual.push(key.to_vec());
             Ok(Scan::Continue)
         },
     )?;
     expected.sort_unstable();
-    Ok(if upto.is_none() {
-        found == expected
+    Ok(if up_to.is_none() {
+        actual == expected
     } else {
-        found.iter().all(|key| expected.contains(key))
+        actual.iter().all(|key| expected.contains(key))
     })
 }

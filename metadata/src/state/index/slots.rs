@@ -20,9 +20,9 @@ impl SlotMap {
         Ok(groups.map(|groups| Self { group, groups }))
     }
 
-    pub(super) fn new(own: MetaGroupId, groups: &[MetaGroupId]) -> Self {
+    pub(super) fn new(own_group: MetaGroupId, groups: &[MetaGroupId]) -> Self {
         Self {
-            group: own,
+            group: own_group,
             groups: groups
                 .iter()
                 .flat_map(|group| group.0.to_be_bytes())
@@ -35,8 +35,8 @@ impl SlotMap {
     }
 
     pub(super) fn owns(&self, slot: u16) -> bool {
-        let at = usize::from(slot) * 2;
-        self.groups.get(at..at + 2) == Some(&self.group.0.to_be_bytes())
+        let offset = usize::from(slot) * 2;
+        self.groups.get(offset..offset + 2) == Some(&self.group.0.to_be_bytes())
     }
 
     pub(super) fn owns_key(&self, bucket: BucketId, key: &str) -> bool {

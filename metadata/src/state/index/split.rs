@@ -69,22 +69,26 @@ pub(super) fn cancel(group: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<()
 
 /// Applies the new slot assignment. Commands for keys that this group no longer owns are rejected
 /// from now on.
-pub(super) fn divide(
+pub(super) fn apply_split(
     group: &mut IndexTxn<'_>,
     child: MetaGroupId,
     assignment: &[MetaGroupId],
     since: ConfigVersion,
 ) -> Result<(), TableError> {
     let this_group = group.head.group;
-    let (before, after) = (
+    let (old_slots, new_slots) = (
         SlotMap::load(group.table, this_group)?,
         SlotMap::new(this_group, assignment),
     );
-    let was_owned = |slot| before.as_ref().is_none_or(|before| before.owns(slot));
+    let was_owned = |slot| {
+        old_slots
+            .as_ref()
+            .is_none_or(|old_slots| old_slots.owns(slot))
+    };
     let changed: Vec<u16> = (0..KEY_SLOTS)
-        .filter(|slot| was_owned(*slot) != after.owns(*slot))
+        .filter(|slot| was_owned(*slot) != new_slots.owns(*slot))
         .collect();
-    after.save(group.table);
+    new_slots.save(group.table);
     rows::put(
         group.table,
         Space::State,
@@ -95,11 +99,11 @@ pub(super) fn divide(
     if changed.is_empty() {
         return Ok(());
     }
-    let is_as_announced = LeavingKeys::load(group.table)?
+    let matches_announced_split = LeavingKeys::load(group.table)?
         .is_some_and(|leaving| leaving.child == child && leaving.slots == changed)
         && super::usage::is_usage_counted(group.table)?
         && leaving::is_counted(group.table)?;
-    if is_as_announced {
+    if matches_announced_split {
         leaving::hand_over(group.table)?;
     } else {
         leaving::recount(group.table)?;
@@ -177,8 +181,8 @@ pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, T
         return Ok(Ok(IndexDone::Done));
     };
     let next = match progress {
-        TrimProgress::Versions(upto) => trim_versions(group, &owned_slots, &upto, limit)?,
-        TrimProgress::Uploads(upto) => trim_uploads(group, &owned_slots, &upto, limit)?,
+        TrimProgress::Versions(up_to) => trim_versions(group, &owned_slots, &up_to, limit)?,
+        TrimProgress::Uploads(up_to) => trim_uploads(group, &owned_slots, &up_to, limit)?,
     };
     match next {
         Some(next) => rows::put(group.table, Space::State, keys::state(tag::TRIM), &next)?,
@@ -197,40 +201,41 @@ type Row = (Vec<u8>, Vec<u8>);
 fn foreign_rows(
     table: &dyn Table,
     space: Space,
-    (prefix, upto): (&[u8], &[u8]),
+    (prefix, up_to): (&[u8], &[u8]),
     limit: usize,
     is_owned: impl Fn(&[u8]) -> bool,
 ) -> Result<(Vec<Row>, Option<Vec<u8>>), TableError> {
-    let start = if upto.is_empty() {
+    let start = if up_to.is_empty() {
         prefix.to_vec()
     } else {
-        [upto, &[0]].concat()
+        [up_to, &[0]].concat()
     };
-    let (mut found, mut last, mut count, mut more) = (Vec::new(), None, 0, false);
+    let (mut foreign, mut last_key, mut count, mut has_more) = (Vec::new(), None, 0, false);
     rows::scan_prefix(table, space, prefix, &start, &mut |key, value| {
-        more = count == limit;
-        if more {
+        has_more = count == limit;
+        if has_more {
             return Ok(Scan::Stop);
         }
-        (count, last) = (count + 1, Some(key.to_vec()));
+        (count, last_key) = (count + 1, Some(key.to_vec()));
         if !is_owned(key) {
-            found.push((key.to_vec(), value.to_vec()));
+            foreign.push((key.to_vec(), value.to_vec()));
         }
         Ok(Scan::Continue)
     })?;
-    Ok((found, last.filter(|_| more)))
+    Ok((foreign, last_key.filter(|_| has_more)))
 }
 
 fn trim_versions(
     group: &mut IndexTxn<'_>,
     owned_slots: &SlotMap,
-    upto: &[u8],
+    up_to: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
-    let (found, last) = foreign_rows(group.table, Space::Objects, (&[], upto), limit, |key| {
-        owned_slots.owns_row(key)
-    })?;
-    for (row_key, value) in found {
+    let (foreign, last_key) =
+        foreign_rows(group.table, Space::Objects, (&[], up_to), limit, |key| {
+            owned_slots.owns_row(key)
+        })?;
+    for (row_key, value) in foreign {
         group.table.remove(Space::Objects, &row_key);
         // Skip the rows that only point to a key's null version.
         let Some((bucket, key)) = keys::parse_version(&row_key) else {
@@ -261,7 +266,7 @@ fn trim_versions(
         rows::put(group.table, Space::Past, keys::command(version), &past)?;
         release(group, version, 0, Released::Version(version))?;
     }
-    Ok(Some(last.map_or(
+    Ok(Some(last_key.map_or(
         TrimProgress::Uploads(Vec::new()),
         TrimProgress::Versions,
     )))
@@ -270,20 +275,20 @@ fn trim_versions(
 fn trim_uploads(
     group: &mut IndexTxn<'_>,
     owned_slots: &SlotMap,
-    upto: &[u8],
+    up_to: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
-    let range = (&[upload_tag::OPEN][..], upto);
-    let (found, last) = foreign_rows(group.table, Space::Uploads, range, limit, |key| {
+    let range = (&[upload_tag::OPEN][..], up_to);
+    let (foreign, last_key) = foreign_rows(group.table, Space::Uploads, range, limit, |key| {
         owned_slots.owns_upload(key)
     })?;
-    for (row_key, _) in found {
+    for (row_key, _) in foreign {
         group.table.remove(Space::Uploads, &row_key);
         if let Some((_, upload)) = keys::parse_upload(&row_key) {
             release(group, upload.0, 0, Released::Upload(upload))?;
         }
     }
-    Ok(last.map(TrimProgress::Uploads))
+    Ok(last_key.map(TrimProgress::Uploads))
 }
 
 /// Rejects a slot assignment of the wrong length.

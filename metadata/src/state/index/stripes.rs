@@ -26,16 +26,16 @@ use tenfour_types::{
 };
 
 /// Validated stripe rows, to be written once the rest of the command has passed its checks.
-pub(super) struct Admitted(Vec<AdmittedRow>);
+pub(super) struct ValidatedStripes(Vec<ValidatedRow>);
 
-struct AdmittedRow {
+struct ValidatedRow {
     row: StripeRow,
     exists: bool,
 }
 
-impl Admitted {
+impl ValidatedStripes {
     pub(super) fn write(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        for AdmittedRow { row, exists } in &self.0 {
+        for ValidatedRow { row, exists } in &self.0 {
             secondary_index::update(table, exists.then_some(row), Some(row))?;
             rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), row)?;
         }
@@ -51,7 +51,7 @@ pub(super) fn check(
     size: u64,
     extents: &[Extent],
     stripes: &[StripeRow],
-) -> Result<Result<Admitted, IndexRejection>, TableError> {
+) -> Result<Result<ValidatedStripes, IndexRejection>, TableError> {
     let mut referenced: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
     for row in stripes {
         let data_bytes = 1..=STRIPE_DATA_BYTES_MAX as u32;
@@ -92,17 +92,18 @@ pub(super) fn check(
     for (row, live) in referenced.into_values() {
         admitted.push(reject!(admit(group, lease, row, live)?));
     }
-    Ok(Ok(Admitted(admitted)))
+    Ok(Ok(ValidatedStripes(admitted)))
 }
 
 /// Validates one stripe, and returns the row to store.
 fn admit(
     group: &IndexTxn<'_>,
     lease: &LeaseRow,
-    sent: &StripeRow,
+    submitted: &StripeRow,
     live: u64,
-) -> Result<Result<AdmittedRow, IndexRejection>, TableError> {
-    let existing: Option<StripeRow> = rows::get(group.table, Space::Stripes, &sent.id.to_bytes())?;
+) -> Result<Result<ValidatedRow, IndexRejection>, TableError> {
+    let existing: Option<StripeRow> =
+        rows::get(group.table, Space::Stripes, &submitted.id.to_bytes())?;
     let live = existing
         .as_ref()
         .map_or(0, |row| u64::from(row.live_bytes))
@@ -114,11 +115,11 @@ fn admit(
         return Ok(Err(malformed("a stripe is not referenced by any extent")));
     }
     if let Some(existing) = existing {
-        let is_same = existing.digests == sent.digests
-            && existing.data_bytes == sent.data_bytes
-            && existing.group == sent.group;
+        let is_same = existing.digests == submitted.digests
+            && existing.data_bytes == submitted.data_bytes
+            && existing.group == submitted.group;
         return Ok(if is_same {
-            Ok(AdmittedRow {
+            Ok(ValidatedRow {
                 row: StripeRow {
                     live_bytes,
                     ..existing
@@ -129,24 +130,24 @@ fn admit(
             Err(malformed("a stripe differs from its existing row"))
         });
     }
-    if sent.id.counter < lease.watermark.stripes_below {
+    if submitted.id.counter < lease.watermark.stripes_below {
         return Ok(Err(malformed("a stripe was already abandoned")));
     }
-    if sent.epoch < group.head.moves_since {
+    if submitted.epoch < group.head.moves_since {
         return Ok(Err(IndexRejection::StaleEpoch {
             oldest: group.head.moves_since,
         }));
     }
     let mut row = StripeRow {
         live_bytes,
-        ..sent.clone()
+        ..submitted.clone()
     };
     if row.epoch < group.head.moves_until && !is_planted(Bug::NoEpochCheck) {
         let moved = moved_since(group.table, &group.head, row.group, row.epoch)?;
         row.overrides.extend(
             moved
                 .into_iter()
-                .filter(|(index, _)| sent.override_for(*index).is_none())
+                .filter(|(index, _)| submitted.override_for(*index).is_none())
                 .map(|(index, target)| Override { index, target }),
         );
         row.overrides.sort_by_key(|entry| entry.index);
@@ -162,7 +163,7 @@ fn admit(
             }));
         }
     }
-    Ok(Ok(AdmittedRow { row, exists: false }))
+    Ok(Ok(ValidatedRow { row, exists: false }))
 }
 
 /// Returns the placement group's slots whose target has changed since `epoch`, each with its target
@@ -174,20 +175,20 @@ pub(super) fn moved_since(
     epoch: Epoch,
 ) -> Result<BTreeMap<ShardIndex, TargetId>, TableError> {
     let mut moved: BTreeMap<ShardIndex, (TargetId, TargetId)> = BTreeMap::new();
-    let mut at = Epoch(epoch.0 + 1);
-    while at <= head.moves_until {
+    let mut scan_epoch = Epoch(epoch.0 + 1);
+    while scan_epoch <= head.moves_until {
         // One seek per epoch: it finds the group's moves in that epoch, or else the next epoch that
         // has moves.
-        let mut next = None;
+        let mut next_epoch = None;
         table.scan(
             Space::State,
-            &keys::moves(at, Some(group), None),
+            &keys::moves(scan_epoch, Some(group), None),
             &mut |key, value| {
                 let Some((epoch, move_group, index)) = keys::parse_move(key) else {
                     return Ok(Scan::Stop);
                 };
-                if epoch != at || move_group != group {
-                    next = Some(epoch);
+                if epoch != scan_epoch || move_group != group {
+                    next_epoch = Some(epoch);
                     return Ok(Scan::Stop);
                 }
                 let (from, to): (TargetId, TargetId) = rows::decode(value)?;
@@ -195,8 +196,8 @@ pub(super) fn moved_since(
                 Ok(Scan::Continue)
             },
         )?;
-        at = match next {
-            Some(epoch) => epoch.max(Epoch(at.0 + 1)),
+        scan_epoch = match next_epoch {
+            Some(epoch) => epoch.max(Epoch(scan_epoch.0 + 1)),
             None => break,
         };
     }

@@ -46,8 +46,8 @@ impl CountProgress {
     fn covers(&self, row: UsageRow<'_>) -> bool {
         match (self, row) {
             (Self::All, _) | (Self::Uploads(_), UsageRow::Version(_)) => true,
-            (Self::Versions(upto), UsageRow::Version(key))
-            | (Self::Uploads(upto), UsageRow::Upload(key)) => key <= upto.as_slice(),
+            (Self::Versions(up_to), UsageRow::Version(key))
+            | (Self::Uploads(up_to), UsageRow::Upload(key)) => key <= up_to.as_slice(),
             (Self::Versions(_), UsageRow::Upload(_)) => false,
         }
     }
@@ -63,23 +63,23 @@ fn progress_with_tag(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>
 
 /// Returns the usage rows with this tag, by bucket.
 fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
-    let mut found = Vec::new();
+    let mut usage_rows = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
         let number = key
             .get(1..)
             .and_then(|number| number.first_chunk())
             .copied()
             .map(u64::from_be_bytes);
-        found.push((BucketId(number.unwrap_or(0)), rows::decode(value)?));
+        usage_rows.push((BucketId(number.unwrap_or(0)), rows::decode(value)?));
         Ok(Scan::Continue)
     })?;
-    Ok(found)
+    Ok(usage_rows)
 }
 
 /// Returns the number of objects counted so far in the group.
 pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
-    let all = all_usage(table, tag::USAGE)?;
-    Ok(all.iter().fold(0u64, |sum, (_, usage)| {
+    let usage_rows = all_usage(table, tag::USAGE)?;
+    Ok(usage_rows.iter().fold(0u64, |sum, (_, usage)| {
         sum.saturating_add(usage.used.objects)
     }))
 }
@@ -107,7 +107,7 @@ fn save(table: &mut dyn TableMut, bucket: BucketId, usage: &BucketUsage) -> Resu
     rows::put(table, Space::State, key, usage)
 }
 
-fn change(
+fn adjust_usage(
     table: &mut dyn TableMut,
     bucket: BucketId,
     removed: Usage,
@@ -136,10 +136,10 @@ pub(super) fn record_change(
         return Ok(());
     }
     leaving::record_change(table, bucket, row, before, after)?;
-    if !count_progress(table)?.is_some_and(|counted| counted.covers(row)) {
+    if !count_progress(table)?.is_some_and(|progress| progress.covers(row)) {
         return Ok(());
     }
-    change(table, bucket, before, after)
+    adjust_usage(table, bucket, before, after)
 }
 
 /// Records that a version moved to another row key. Usage changes only if the backfill has covered
@@ -151,12 +151,12 @@ pub(super) fn record_move(
     bytes: u64,
 ) -> Result<(), TableError> {
     leaving::record_move(table, bucket, [from, to], bytes)?;
-    let Some(counted) = count_progress(table)? else {
+    let Some(progress) = count_progress(table)? else {
         return Ok(());
     };
     let (was_counted, is_counted) = (
-        counted.covers(UsageRow::Version(from)),
-        counted.covers(UsageRow::Version(to)),
+        progress.covers(UsageRow::Version(from)),
+        progress.covers(UsageRow::Version(to)),
     );
     let usage = |counts: bool| {
         if counts {
@@ -168,7 +168,7 @@ pub(super) fn record_move(
     if was_counted == is_counted {
         Ok(())
     } else {
-        change(table, bucket, usage(was_counted), usage(is_counted))
+        adjust_usage(table, bucket, usage(was_counted), usage(is_counted))
     }
 }
 
@@ -253,24 +253,24 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let owned_slots = slots::ownership_filter(group.table)?;
     let is_owned_row = |row: UsageRow<'_>| is_owned(owned_slots.as_ref(), row);
-    let (found, upto) = match count_progress(group.table)? {
+    let (batch_usage, up_to) = match count_progress(group.table)? {
         None => count_versions(group.table, &[], limit, &is_owned_row)?,
-        Some(CountProgress::Versions(upto)) => {
-            count_versions(group.table, &successor(upto), limit, &is_owned_row)?
+        Some(CountProgress::Versions(up_to)) => {
+            count_versions(group.table, &successor(up_to), limit, &is_owned_row)?
         }
-        Some(CountProgress::Uploads(upto)) => {
-            count_uploads(group.table, &successor(upto), limit, &is_owned_row)?
+        Some(CountProgress::Uploads(up_to)) => {
+            count_uploads(group.table, &successor(up_to), limit, &is_owned_row)?
         }
         Some(CountProgress::All) => return Ok(Ok(IndexDone::Done)),
     };
-    for (bucket, usage) in found {
-        change(group.table, bucket, Usage::default(), usage)?;
+    for (bucket, usage) in batch_usage {
+        adjust_usage(group.table, bucket, Usage::default(), usage)?;
     }
     rows::put(
         group.table,
         Space::State,
         keys::state(tag::COUNT_PROGRESS),
-        &upto,
+        &up_to,
     )?;
     Ok(Ok(IndexDone::Done))
 }
@@ -290,11 +290,11 @@ fn successor(mut key: Vec<u8>) -> Vec<u8> {
     key
 }
 
-type Sums = BTreeMap<BucketId, Usage>;
+type UsageByBucket = BTreeMap<BucketId, Usage>;
 /// Selects the rows to count.
 type RowFilter<'a> = dyn Fn(UsageRow<'_>) -> bool + 'a;
 
-fn add(sums: &mut Sums, bucket: BucketId, usage: Usage) {
+fn add_usage(sums: &mut UsageByBucket, bucket: BucketId, usage: Usage) {
     let sum = sums.entry(bucket).or_default();
     *sum = sum.plus(usage);
 }
@@ -304,31 +304,32 @@ fn count_versions(
     start: &[u8],
     limit: usize,
     filter: &RowFilter<'_>,
-) -> Result<(Sums, CountProgress), TableError> {
-    let (mut sums, mut last, mut rows, mut is_end) = (Sums::new(), Vec::new(), 0, true);
+) -> Result<(UsageByBucket, CountProgress), TableError> {
+    let (mut sums, mut last_key, mut rows, mut reached_end) =
+        (UsageByBucket::new(), Vec::new(), 0, true);
     table.scan(Space::Objects, start, &mut |key, value| {
         if rows == limit {
-            is_end = false;
+            reached_end = false;
             return Ok(Scan::Stop);
         }
         if let Some(bucket) =
             keys::bucket_of_version(key).filter(|_| filter(UsageRow::Version(key)))
         {
-            add(
+            add_usage(
                 &mut sums,
                 bucket,
                 Usage::object(VersionRow::decode_head(value)?.1.size),
             );
         }
-        (last, rows) = (key.to_vec(), rows + 1);
+        (last_key, rows) = (key.to_vec(), rows + 1);
         Ok(Scan::Continue)
     })?;
     Ok((
         sums,
-        if is_end {
+        if reached_end {
             CountProgress::Uploads(Vec::new())
         } else {
-            CountProgress::Versions(last)
+            CountProgress::Versions(last_key)
         },
     ))
 }
@@ -339,14 +340,15 @@ fn count_uploads(
     start: &[u8],
     limit: usize,
     filter: &RowFilter<'_>,
-) -> Result<(Sums, CountProgress), TableError> {
-    let (mut sums, mut last, mut left, mut is_end) = (Sums::new(), Vec::new(), limit as u64, true);
+) -> Result<(UsageByBucket, CountProgress), TableError> {
+    let (mut sums, mut last_key, mut budget, mut reached_end) =
+        (UsageByBucket::new(), Vec::new(), limit as u64, true);
     table.scan(Space::Uploads, start, &mut |key, _| {
         if key.first() != Some(&upload_tag::OPEN) {
             return Ok(Scan::Stop);
         }
-        if left == 0 {
-            is_end = false;
+        if budget == 0 {
+            reached_end = false;
             return Ok(Scan::Stop);
         }
         let id = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
@@ -357,17 +359,17 @@ fn count_uploads(
         } else {
             (0, 0)
         };
-        add(&mut sums, bucket, Usage::parts(bytes));
-        left = left.saturating_sub(1 + rows);
-        last = key.to_vec();
+        add_usage(&mut sums, bucket, Usage::parts(bytes));
+        budget = budget.saturating_sub(1 + rows);
+        last_key = key.to_vec();
         Ok(Scan::Continue)
     })?;
     Ok((
         sums,
-        if is_end {
+        if reached_end {
             CountProgress::All
         } else {
-            CountProgress::Uploads(last)
+            CountProgress::Uploads(last_key)
         },
     ))
 }
@@ -375,17 +377,18 @@ fn count_uploads(
 /// Whether the stored usage matches a full scan of the rows counted so far.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(counted) = count_progress(table)? else {
+    let Some(progress) = count_progress(table)? else {
         return Ok(true);
     };
     let owned_slots = slots::ownership_filter(table)?;
-    let counts = |row: UsageRow<'_>| counted.covers(row) && is_owned(owned_slots.as_ref(), row);
-    let (mut expected, mut found) = (Sums::new(), Sums::new());
+    let is_counted =
+        |row: UsageRow<'_>| progress.covers(row) && is_owned(owned_slots.as_ref(), row);
+    let (mut expected, mut actual) = (UsageByBucket::new(), UsageByBucket::new());
     table.scan(Space::Objects, &[], &mut |key, value| {
         if let Some(bucket) =
-            keys::bucket_of_version(key).filter(|_| counts(UsageRow::Version(key)))
+            keys::bucket_of_version(key).filter(|_| is_counted(UsageRow::Version(key)))
         {
-            add(
+            add_usage(
                 &mut expected,
                 bucket,
                 Usage::object(VersionRow::decode(value)?.manifest.size),
@@ -400,8 +403,10 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
         &[],
         &mut |key, _| {
             let parsed = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
-            if let Some(((_, upload), bucket)) = parsed.filter(|_| counts(UsageRow::Upload(key))) {
-                add(
+            if let Some(((_, upload), bucket)) =
+                parsed.filter(|_| is_counted(UsageRow::Upload(key)))
+            {
+                add_usage(
                     &mut expected,
                     bucket,
                     Usage::parts(parts_bytes(table, upload)?.0),
@@ -421,15 +426,15 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
                 .and_then(|number| number.first_chunk())
                 .copied()
                 .map(u64::from_be_bytes);
-            found.insert(
+            actual.insert(
                 BucketId(number.unwrap_or(0)),
                 rows::decode::<BucketUsage>(value)?.used,
             );
             Ok(Scan::Continue)
         },
     )?;
-    for sums in [&mut expected, &mut found] {
+    for sums in [&mut expected, &mut actual] {
         sums.retain(|_, usage| *usage != Usage::default());
     }
-    Ok(found == expected)
+    Ok(actual == expected)
 }

@@ -8,7 +8,7 @@
 //! delete marker. A key has at most one null version; if that is noncurrent, a separate row points
 //! to it.
 
-use super::conditions::satisfies;
+use super::conditions::check_precondition;
 use super::events;
 use super::release::release;
 use super::usage::{self, UsageRow};
@@ -96,7 +96,7 @@ fn newest_noncurrent(
 }
 
 /// Returns the cluster time in milliseconds, as agreed by a majority of machines; 0 if never set.
-pub(super) fn time(table: &dyn Table) -> Result<u64, TableError> {
+pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::TIME))?.unwrap_or(0))
 }
 
@@ -167,7 +167,7 @@ pub(super) fn add_object(
         attributes: new.attributes.clone(),
         manifest: manifest.clone(),
     };
-    let version = add(group, id, object, prior, new, row, false)?;
+    let version = add_version(group, id, object, prior, new, row, false)?;
     if let Some(notification) = &new.notification {
         let attributes = Attributes {
             id: version,
@@ -180,7 +180,7 @@ pub(super) fn add_object(
 
 /// Makes an object or delete marker the newest version of its key. The previous version becomes
 /// noncurrent or is released, depending on the bucket's versioning state.
-fn add(
+fn add_version(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     object: ObjectPath<'_>,
@@ -264,7 +264,7 @@ pub(super) fn delete(
     conditions: &Conditions,
     marker: &NewVersion,
     deleted_ms: u64,
-    bypass: bool,
+    bypass_governance: bool,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
     // Without a version id, the request refers to the current object.
@@ -280,7 +280,7 @@ pub(super) fn delete(
                 is_marker: false,
             }));
         };
-        reject!(check_lock(group, &found.row.attributes, bypass)?);
+        reject!(check_lock(group, &found.row.attributes, bypass_governance)?);
         let attributes = &found.row.attributes;
         let deleted = (attributes.id, attributes.is_marker);
         if let Some(notification) = &marker.notification {
@@ -295,13 +295,13 @@ pub(super) fn delete(
         remove(group, id, object, found)?;
         deleted
     } else {
-        let before = reject!(prior_versions(group, object, marker.versioning)?);
+        let prior = reject!(prior_versions(group, object, marker.versioning)?);
         let manifest = marker_manifest(id, deleted_ms);
         let row = VersionRow {
             attributes: Attributes::default(),
             manifest: manifest.clone(),
         };
-        let version = add(group, id, object, before, marker, row, true)?;
+        let version = add_version(group, id, object, prior, marker, row, true)?;
         if let Some(notification) = &marker.notification {
             let kind = match notification.kind {
                 EventKind::Expired => EventKind::ExpiredMarkerCreated,
@@ -340,7 +340,7 @@ pub(super) fn change(
     notification: Option<&EventNotification>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    let missing = if version.is_some() {
+    let not_found = if version.is_some() {
         IndexRejection::NoSuchVersion
     } else {
         IndexRejection::NoSuchKey
@@ -350,13 +350,13 @@ pub(super) fn change(
         is_current,
     }) = find(group.table, object, version)?
     else {
-        return Ok(Err(missing));
+        return Ok(Err(not_found));
     };
     if row.attributes.is_marker {
         return Ok(Err(if version.is_some() {
             IndexRejection::IsMarker
         } else {
-            missing
+            not_found
         }));
     }
     match change {
@@ -374,7 +374,7 @@ pub(super) fn change(
         } => {
             if !row.attributes.can_change_retention(
                 *retention,
-                time(group.table)?,
+                cluster_time(group.table)?,
                 *bypass_governance,
             ) {
                 return Ok(Err(IndexRejection::Locked));
@@ -418,7 +418,7 @@ fn check_conditions(
     found: Option<&FoundVersion>,
 ) -> Result<Result<(), IndexRejection>, TableError> {
     let head = found.map(|found| ManifestHead::from_manifest(&found.row.manifest));
-    reject!(satisfies(head.as_ref(), &conditions.object));
+    reject!(check_precondition(head.as_ref(), &conditions.object));
     let matches = |requested: Option<u64>, matches: fn(&Manifest) -> u64| {
         // As in S3, these conditions hold for a missing object.
         requested.is_none_or(|requested| {
@@ -426,14 +426,14 @@ fn check_conditions(
         })
     };
     let has_tags = |tags: &Vec<_>| found.is_none_or(|found| found.row.attributes.tags == *tags);
-    let holds = matches(conditions.size, |manifest| manifest.size)
+    let conditions_hold = matches(conditions.size, |manifest| manifest.size)
         && conditions.tags.as_ref().is_none_or(has_tags)
         && matches(conditions.modified_s, |manifest| {
             manifest.modified_ms / 1000
         })
         && (!conditions.is_only_version || is_only_version(group.table, object)?)
         && (!conditions.is_noncurrent || is_noncurrent(group.table, object, found)?);
-    Ok(if holds {
+    Ok(if conditions_hold {
         Ok(())
     } else {
         Err(IndexRejection::PreconditionFailed)
@@ -472,12 +472,12 @@ fn is_noncurrent(
 pub(super) fn check_lock(
     group: &IndexTxn<'_>,
     attributes: &Attributes,
-    bypass: bool,
+    bypass_governance: bool,
 ) -> Result<Result<(), IndexRejection>, TableError> {
     if (attributes.retention.is_none() && !attributes.legal_hold) || is_planted(Bug::NoObjectLock) {
         return Ok(Ok(()));
     }
-    let can_delete = attributes.is_deletable(time(group.table)?, bypass);
+    let can_delete = attributes.is_deletable(cluster_time(group.table)?, bypass_governance);
     Ok(if can_delete {
         Ok(())
     } else {
@@ -538,7 +538,7 @@ fn unlink(
     } else {
         remove_noncurrent(group, object, row.attributes.id);
     }
-    retire(group, id, object, row)
+    queue_version_release(group, id, object, row)
 }
 
 fn put_noncurrent(
@@ -571,7 +571,7 @@ fn remove_noncurrent(group: &mut IndexTxn<'_>, (bucket, key): ObjectPath<'_>, id
 
 /// Queues a removed version's data for release once no reader needs it. Called at most once per
 /// command, since a key has only one null version.
-pub(super) fn retire(
+pub(super) fn queue_version_release(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     (bucket, key): ObjectPath<'_>,
@@ -584,12 +584,12 @@ pub(super) fn retire(
         return Ok(());
     }
     let version = manifest.version;
-    let past = ReplacedRow {
+    let replaced = ReplacedRow {
         replaced_at: group.at_index,
         bucket,
         key: key.as_str().to_owned(),
         manifest,
     };
-    rows::put(group.table, Space::Past, keys::command(version), &past)?;
+    rows::put(group.table, Space::Past, keys::command(version), &replaced)?;
     release(group, id, 0, Released::Version(version))
 }

@@ -95,18 +95,21 @@ fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
     }
     let superseded = group_zero.run(ClusterCommand::FinishBackup { backup: info(8) });
     assert_eq!(superseded, Err(ClusterRejection::BackupSuperseded));
-    let known = backups(&group_zero.table).unwrap();
+    let backup_list = backups(&group_zero.table).unwrap();
     assert_eq!(
-        known
+        backup_list
             .kept
             .iter()
             .map(|kept| kept.number)
             .collect::<Vec<_>>(),
         [6, 7, 9]
     );
-    assert_eq!((known.kept.len(), known.last_started), (BACKUPS_KEPT, 9));
+    assert_eq!(
+        (backup_list.kept.len(), backup_list.last_started),
+        (BACKUPS_KEPT, 9)
+    );
     let obsolete: Vec<u64> = (1..=12)
-        .filter(|number| known.is_obsolete(*number))
+        .filter(|number| backup_list.is_obsolete(*number))
         .collect();
     assert_eq!(
         obsolete,
@@ -116,7 +119,7 @@ fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
 }
 
 /// Returns the command that finishes a backup taken at log index `applied`.
-fn finished(number: u64, applied: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
+fn finish_command(number: u64, applied: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
     let applied_at = vec![(MetaGroupId(1), applied)];
     let backup = BackupInfo {
         number,
@@ -157,29 +160,31 @@ impl GroupZero {
 fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     let mut group_zero = GroupZero::new();
     let increment = group_zero.begin(false);
-    let rejected = group_zero.run(finished(increment, 1, false, 0));
+    let rejected = group_zero.run(finish_command(increment, 1, false, 0));
     assert_eq!(
         rejected,
         Err(ClusterRejection::BackupSuperseded),
         "an incremental backup needs a full one"
     );
     let first = group_zero.begin(true);
-    group_zero.run(finished(first, 10, true, 0)).unwrap();
+    group_zero.run(finish_command(first, 10, true, 0)).unwrap();
     for applied in [20, 30] {
         let number = group_zero.begin(false);
-        group_zero.run(finished(number, applied, false, 0)).unwrap();
+        group_zero
+            .run(finish_command(number, applied, false, 0))
+            .unwrap();
     }
     // Taken at log index 35, but finished after the next incremental backup.
     let second = group_zero.begin(true);
     let next = group_zero.begin(false);
-    group_zero.run(finished(next, 40, false, 0)).unwrap();
+    group_zero.run(finish_command(next, 40, false, 0)).unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert!(
         series.is_full_in_progress()
             && !series.is_obsolete(second)
             && series.is_obsolete(increment)
     );
-    group_zero.run(finished(second, 35, true, 0)).unwrap();
+    group_zero.run(finish_command(second, 35, true, 0)).unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert!(!series.is_full_in_progress());
     let newest = series.backups.newest().unwrap();
@@ -192,31 +197,31 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     // A full backup that was presumed dead and superseded.
     let (dead, third) = (group_zero.begin(true), group_zero.begin(true));
     assert_eq!(
-        group_zero.run(finished(dead, 50, true, 0)),
+        group_zero.run(finish_command(dead, 50, true, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
-    group_zero.run(finished(third, 50, true, 45)).unwrap();
+    group_zero.run(finish_command(third, 50, true, 45)).unwrap();
     assert_eq!(
         group_zero.kept(),
         [5, 6, 8],
         "restoring to 45 needs the second full backup and its successors"
     );
     // At least two full backups are kept whatever the retention, and at most `FULL_KEPT_MAX`.
-    for at in 0..10 {
+    for iteration in 0..10 {
         let number = group_zero.begin(true);
         group_zero
-            .run(finished(
+            .run(finish_command(
                 number,
-                60 + at,
+                60 + iteration,
                 true,
-                if at < 8 { 0 } else { u64::MAX },
+                if iteration < 8 { 0 } else { u64::MAX },
             ))
             .unwrap();
         let full = backup_series(&group_zero.table).unwrap().full.kept.len();
         assert_eq!(
             full,
-            if at < 8 {
-                (3 + at as usize).min(FULL_KEPT_MAX)
+            if iteration < 8 {
+                (3 + iteration as usize).min(FULL_KEPT_MAX)
             } else {
                 2
             }
@@ -236,11 +241,11 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
 fn restore_keeps_needed_backups_and_starts_new_series() {
     let mut group_zero = GroupZero::new();
     let full = group_zero.begin(true);
-    group_zero.run(finished(full, 10, true, 0)).unwrap();
-    let cut = group_zero.table.clone();
+    group_zero.run(finish_command(full, 10, true, 0)).unwrap();
+    let snapshot = group_zero.table.clone();
     // The restored state predates the second full backup, on which it depends.
     let (second, increment) = (group_zero.begin(true), group_zero.begin(false));
-    group_zero.table = cut;
+    group_zero.table = snapshot;
     let newest = BackupInfo {
         applied: vec![(MetaGroupId(1), 30)],
         ..info(increment)
@@ -259,7 +264,7 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     );
     let next = group_zero.begin(false);
     assert_eq!(
-        group_zero.run(finished(next, 40, false, 0)),
+        group_zero.run(finish_command(next, 40, false, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
 }

@@ -96,10 +96,10 @@ fn stale_config_is_rejected_without_recording_reply() {
 #[test]
 fn ended_lease_gets_recorded_replies_but_cannot_commit() {
     let mut replica = Replica::new();
-    let done = put_envelope(id(1, 1), "k", 5, etag(1));
-    assert_eq!(replica.apply(&done), Ok(IndexDone::Done));
+    let committed_put = put_envelope(id(1, 1), "k", 5, etag(1));
+    assert_eq!(replica.apply(&committed_put), Ok(IndexDone::Done));
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
-    assert_eq!(replica.apply(&done), Ok(IndexDone::Done));
+    assert_eq!(replica.apply(&committed_put), Ok(IndexDone::Done));
     assert_eq!(
         replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
@@ -116,7 +116,10 @@ fn ended_lease_gets_recorded_replies_but_cannot_commit() {
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));
     }
     replica.release_all();
-    assert_eq!(replica.apply(&done), Err(IndexRejection::LeaseEnded));
+    assert_eq!(
+        replica.apply(&committed_put),
+        Err(IndexRejection::LeaseEnded)
+    );
 }
 
 #[test]
@@ -158,7 +161,7 @@ fn watermark_prunes_replies_and_rejects_older_ids() {
 }
 
 #[test]
-fn preconditions() {
+fn put_preconditions_are_enforced() {
     let mut replica = Replica::new();
     let mut sequence = 0;
     let mut put = |replica: &mut Replica, precondition| {
@@ -253,7 +256,7 @@ fn inconsistent_commands_are_rejected() {
         }),
     ];
     let mut replica = Replica::new();
-    for (sequence, (what, mutate)) in mutations.into_iter().enumerate() {
+    for (sequence, (description, mutate)) in mutations.into_iter().enumerate() {
         let id = id(1, sequence as u64 + 1);
         let mut command = put_command(id, "k", 5, etag(1), Precondition::None);
         if let IndexCommand::PutObject {
@@ -264,7 +267,7 @@ fn inconsistent_commands_are_rejected() {
         }
         assert!(
             matches!(replica.run(id, command), Err(IndexRejection::Malformed(_))),
-            "{what}"
+            "{description}"
         );
     }
     assert_eq!(
@@ -277,10 +280,10 @@ fn inconsistent_commands_are_rejected() {
 fn objects_can_share_a_stripe() {
     let mut replica = Replica::new();
     let (row, extent) = stripe(id(1, 1), 0, 30);
-    for (at, name) in ["a", "b", "c"].into_iter().enumerate() {
-        let id = id(1, at as u64 + 1);
+    for (position, name) in ["a", "b", "c"].into_iter().enumerate() {
+        let id = id(1, position as u64 + 1);
         let extent = Extent {
-            offset: at as u32 * 10,
+            offset: position as u32 * 10,
             bytes: 10,
             ..extent
         };
@@ -296,7 +299,7 @@ fn objects_can_share_a_stripe() {
         assert_eq!(replica.run(id, put), Ok(IndexDone::Done));
     }
     assert_eq!(replica.live_bytes(), [(row.id, 30)]);
-    for (at, (name, left)) in [
+    for (position, (name, expected_live_bytes)) in [
         ("b", vec![(row.id, 20)]),
         ("a", vec![(row.id, 10)]),
         ("c", Vec::new()),
@@ -305,42 +308,42 @@ fn objects_can_share_a_stripe() {
     .enumerate()
     {
         replica
-            .run(id(1, at as u64 + 10), delete_command(name))
+            .run(id(1, position as u64 + 10), delete_command(name))
             .unwrap();
         replica.release_all();
-        assert_eq!(replica.live_bytes(), left);
+        assert_eq!(replica.live_bytes(), expected_live_bytes);
     }
 }
 
 #[test]
 fn shard_written_by_old_map_gets_override_if_slot_moved() {
     let mut replica = Replica::new();
-    let at = |index| ShardIndex::new(index).unwrap();
+    let shard = |index| ShardIndex::new(index).unwrap();
     let slot = |group, index, from, to| SlotMove {
         group: GroupId(group),
-        index: at(index),
+        index: shard(index),
         from: TargetId(from),
         to: TargetId(to),
     };
-    let moved = |replica: &mut Replica, epoch, moves| {
+    let apply_moves = |replica: &mut Replica, epoch, moves| {
         replica.fence(Fence::Moves {
             epoch: Epoch(epoch),
             moves,
         });
         replica.fence(Fence::Epoch(Epoch(epoch)));
     };
-    moved(&mut replica, 2, vec![slot(0, 3, 30, 31), slot(1, 3, 5, 6)]);
-    moved(
+    apply_moves(&mut replica, 2, vec![slot(0, 3, 30, 31), slot(1, 3, 5, 6)]);
+    apply_moves(
         &mut replica,
         5,
         vec![slot(0, 3, 31, 32), slot(0, 4, 40, 41), slot(0, 9, 90, 91)],
     );
-    moved(&mut replica, 6, vec![slot(0, 4, 41, 40), slot(2, 1, 1, 2)]);
-    let mut overrides = |sequence, epoch, own: Vec<Override>| {
+    apply_moves(&mut replica, 6, vec![slot(0, 4, 41, 40), slot(2, 1, 1, 2)]);
+    let mut overrides = |sequence, epoch, command_overrides: Vec<Override>| {
         let id = id(1, sequence);
         let mut command = put_command(id, "k", 5, etag(1), Precondition::None);
         if let IndexCommand::PutObject { stripes, .. } = &mut command {
-            (stripes[0].epoch, stripes[0].overrides) = (Epoch(epoch), own);
+            (stripes[0].epoch, stripes[0].overrides) = (Epoch(epoch), command_overrides);
         }
         replica.run(id, command).unwrap();
         let row = StripeId {
@@ -370,24 +373,24 @@ fn shard_written_by_old_map_gets_override_if_slot_moved() {
         [],
         "a newer epoch than the group's needs no overrides"
     );
-    let own = vec![
+    let command_overrides = vec![
         Override {
-            index: at(3),
+            index: shard(3),
             target: TargetId(77),
         },
         Override {
-            index: at(13),
+            index: shard(13),
             target: TargetId(78),
         },
     ];
     assert_eq!(
-        overrides(6, 1, own),
+        overrides(6, 1, command_overrides),
         [(3, 77), (9, 90), (13, 78)],
         "the command's own overrides should be kept"
     );
     // An epoch that is far too old is rejected, and the reply is not recorded.
     for epoch in 10..10 + 256 {
-        moved(&mut replica, epoch, vec![slot(7, 0, 1, 2)]);
+        apply_moves(&mut replica, epoch, vec![slot(7, 0, 1, 2)]);
     }
     let mut command = put_command(id(1, 7), "k", 5, etag(1), Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
@@ -406,10 +409,13 @@ fn fences_are_idempotent_and_gaps_are_rejected() {
     let mut replica = Replica::new();
     let before = replica.table.clone();
     let fence = |number, fence| IndexCommand::Fence { number, fence };
-    let again = replica.run(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
-    assert_eq!((again, &replica.table), (Ok(IndexDone::Done), &before));
-    let ahead = replica.run(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
-    assert!(matches!(ahead, Err(IndexRejection::Malformed(_))));
+    let duplicate_reply = replica.run(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
+    assert_eq!(
+        (duplicate_reply, &replica.table),
+        (Ok(IndexDone::Done), &before)
+    );
+    let gap_reply = replica.run(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
+    assert!(matches!(gap_reply, Err(IndexRejection::Malformed(_))));
     assert_eq!(replica.table, before);
     assert_eq!(crate::state::last_fence(&replica.table).unwrap(), 2);
 }

@@ -112,16 +112,19 @@ pub(super) fn empty_replica(group: MetaGroupId) -> Replica {
 fn cluster_is_bootstrapped_once() {
     let mut table = MemoryTable::default();
     let lease = ClusterCommand::GrantLease { holder: "x".into() };
-    let early = apply_cluster(&mut table, None, &lease).unwrap();
-    assert_eq!(early.reply, Err(ClusterRejection::Bootstrapped));
+    let before_bootstrap = apply_cluster(&mut table, None, &lease).unwrap();
+    assert_eq!(before_bootstrap.reply, Err(ClusterRejection::Bootstrapped));
     let mut group_0 = GroupZero::new();
-    let again = |cluster| ClusterCommand::Bootstrap {
+    let bootstrap = |cluster| ClusterCommand::Bootstrap {
         cluster: ClusterId([cluster; 16]),
         index_groups: 2,
         root: None,
     };
-    assert_eq!(group_0.run(again(1)), Ok(ClusterDone::Done));
-    assert_eq!(group_0.run(again(2)), Err(ClusterRejection::Bootstrapped));
+    assert_eq!(group_0.run(bootstrap(1)), Ok(ClusterDone::Done));
+    assert_eq!(
+        group_0.run(bootstrap(2)),
+        Err(ClusterRejection::Bootstrapped)
+    );
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!((config.slots.len(), config.users.len()), (1024, 1));
 }
@@ -223,22 +226,22 @@ fn access_key_length_is_limited() {
             .contains("1 to 128 bytes")
     );
     // An existing user with an overlong key, from an older release, can still be disabled.
-    let long = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
-    let key = crate::state::keys::state_text(crate::state::keys::tag::USER, &long);
-    crate::state::rows::put(&mut group_0.table, Space::State, key, &user(&long)).unwrap();
+    let overlong_key = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
+    let key = crate::state::keys::state_text(crate::state::keys::tag::USER, &overlong_key);
+    crate::state::rows::put(&mut group_0.table, Space::State, key, &user(&overlong_key)).unwrap();
     let disabled = User {
         enabled: false,
-        ..user(&long)
+        ..user(&overlong_key)
     };
     assert_eq!(
         group_0.run(ClusterCommand::PutUser { user: disabled }),
         Ok(ClusterDone::Done)
     );
-    assert!(!cluster_config(&group_0.table).unwrap().users[&long].enabled);
+    assert!(!cluster_config(&group_0.table).unwrap().users[&overlong_key].enabled);
 }
 
 #[test]
-fn removed_users_buckets_go_to_root() {
+fn removed_users_buckets_are_reassigned_to_root() {
     let mut group_0 = GroupZero::new();
     group_0
         .run(ClusterCommand::PutUser { user: user("eve") })
@@ -358,19 +361,20 @@ fn new_lease_ends_only_same_holders_leases() {
     // Index groups reject commands under the ended leases.
     group_0.apply_fences(GROUP, &mut replica);
     let version = cluster_config(&group_0.table).unwrap().version;
-    for (at, lease) in leases.into_iter().enumerate() {
+    for (index, lease) in leases.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
         put.config = version;
-        let ended =
+        let is_ended =
             replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
-        assert_eq!(ended, at == 0 || at == 3, "lease {lease}");
+        assert_eq!(is_ended, index == 0 || index == 3, "lease {lease}");
     }
 }
 
 #[test]
 fn fences_reach_all_groups_in_order_and_are_pruned() {
     let mut group_0 = GroupZero::new();
-    let (mut one, mut two) = (empty_replica(MetaGroupId(1)), empty_replica(MetaGroupId(2)));
+    let (mut replica_1, mut replica_2) =
+        (empty_replica(MetaGroupId(1)), empty_replica(MetaGroupId(2)));
     let Ok(ClusterDone::Lease(lease)) =
         group_0.run(ClusterCommand::GrantLease { holder: "g".into() })
     else {
@@ -383,7 +387,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
         query_cluster(&group_0.table).unwrap().fences_pending,
         [MetaGroupId(1), MetaGroupId(2)]
     );
-    group_0.apply_fences(MetaGroupId(1), &mut one);
+    group_0.apply_fences(MetaGroupId(1), &mut replica_1);
     assert_eq!(
         query_cluster(&group_0.table).unwrap().fences_pending,
         [MetaGroupId(2)]
@@ -393,14 +397,14 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
             .unwrap()
             .is_empty()
     );
-    group_0.apply_fences(MetaGroupId(2), &mut two);
+    group_0.apply_fences(MetaGroupId(2), &mut replica_2);
     let overview = query_cluster(&group_0.table).unwrap();
     assert_eq!(
         (overview.fences_pending, overview.last_fence),
         (Vec::new(), overview.fences_done[0].1)
     );
     let config = cluster_config(&group_0.table).unwrap();
-    for replica in [&mut one, &mut two] {
+    for replica in [&mut replica_1, &mut replica_2] {
         assert_eq!(
             GroupHead::load(&replica.table).unwrap().config,
             config.version
@@ -408,7 +412,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     }
     // The slot table assigns each key to exactly one group.
     let name = (0..)
-        .map(|at| format!("k{at}"))
+        .map(|index| format!("k{index}"))
         .find(|name| {
             config.slots[usize::from(tenfour_types::key_slot(bucket.id, name))] == MetaGroupId(1)
         })
@@ -416,17 +420,17 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     let mut put = put_envelope(CommandId { lease, sequence: 1 }, &name, 0, etag(1));
     put.config = config.version;
     assert_eq!(bucket.id, BUCKET);
-    assert!(one.apply(&put).is_ok());
-    assert!(two.apply(&put).is_err());
+    assert!(replica_1.apply(&put).is_ok());
+    assert!(replica_2.apply(&put).is_err());
     group_0.run(ClusterCommand::EndLease { lease }).unwrap();
     assert_eq!(
         group_0.run(ClusterCommand::EndLease { lease }),
         Err(ClusterRejection::NoSuchLease)
     );
-    group_0.apply_fences(MetaGroupId(1), &mut one);
+    group_0.apply_fences(MetaGroupId(1), &mut replica_1);
     put.id.sequence = 2;
     assert_eq!(
-        one.apply(&put),
+        replica_1.apply(&put),
         Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded)
     );
 }
@@ -496,8 +500,8 @@ fn each_node_change_creates_epoch_with_its_moves() {
         group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
         Err(ClusterRejection::GroupsExist)
     );
-    let built = cluster_map(&group_0.table).unwrap();
-    assert_eq!(built.groups_at_full_width(), 64);
+    let initial_map = cluster_map(&group_0.table).unwrap();
+    assert_eq!(initial_map.groups_at_full_width(), 64);
 
     // Marking a node down and up again moves nothing.
     let state = |node, state| ClusterCommand::SetNodeState {
@@ -517,7 +521,10 @@ fn each_node_change_creates_epoch_with_its_moves() {
         Ok(ClusterDone::Epoch(Epoch(16)))
     );
     assert_eq!(group_0.register(5, &[5]), Ok(ClusterDone::Epoch(Epoch(17))));
-    assert_eq!(cluster_map(&group_0.table).unwrap().groups, built.groups);
+    assert_eq!(
+        cluster_map(&group_0.table).unwrap().groups,
+        initial_map.groups
+    );
 
     // A fifteenth node awaits admission, and a poisoned target loses all its slots. Fences carry
     // the moves to the index groups.

@@ -105,10 +105,10 @@ fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
         create_buckets(&mut group_0, 66, "team"),
         create_buckets(&mut group_0, 1, "root")[0],
     );
-    let large = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
+    let large_bytes = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
     for bucket in &buckets[..64] {
         assert_eq!(
-            set_document(&mut group_0, *bucket, "lifecycle", large),
+            set_document(&mut group_0, *bucket, "lifecycle", large_bytes),
             DONE
         );
     }
@@ -152,15 +152,15 @@ fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
     // Removing a bucket or shrinking its rules frees exactly that much.
     remove_bucket(&mut group_0, buckets[0]);
     assert_eq!(
-        set_document(&mut group_0, buckets[64], "lifecycle", large + 1),
+        set_document(&mut group_0, buckets[64], "lifecycle", large_bytes + 1),
         OWNER_FULL
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[64], "lifecycle", large),
+        set_document(&mut group_0, buckets[64], "lifecycle", large_bytes),
         DONE
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[1], "lifecycle", large - 10),
+        set_document(&mut group_0, buckets[1], "lifecycle", large_bytes - 10),
         DONE
     );
     assert_eq!(
@@ -177,12 +177,15 @@ fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
         })
         .unwrap();
     assert_eq!(
-        set_document(&mut group_0, buckets[65], "lifecycle", large),
+        set_document(&mut group_0, buckets[65], "lifecycle", large_bytes),
         DONE
     );
     put_user(&mut group_0, "team").unwrap();
     let fresh = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
-    assert_eq!(set_document(&mut group_0, fresh, "lifecycle", large), DONE);
+    assert_eq!(
+        set_document(&mut group_0, fresh, "lifecycle", large_bytes),
+        DONE
+    );
 }
 
 #[test]
@@ -354,23 +357,29 @@ fn incremental_updates_reproduce_current_config() {
             1,
         ),
     ];
-    let first = cluster_config(&group_0.table).unwrap();
-    let mut known = first.clone();
+    let initial_config = cluster_config(&group_0.table).unwrap();
+    let mut updated_config = initial_config.clone();
     for (step, entries) in steps {
         step(&mut group_0);
         assert_eq!(
-            config_updates(&group_0.table, known.version)
+            config_updates(&group_0.table, updated_config.version)
                 .unwrap()
                 .unwrap()
                 .entries
                 .len(),
             entries
         );
-        known = cluster_config_after(&group_0.table, &known).unwrap();
-        assert_eq!(known, cluster_config(&group_0.table).unwrap());
-        assert_eq!(known, cluster_config_after(&group_0.table, &first).unwrap());
+        updated_config = cluster_config_after(&group_0.table, &updated_config).unwrap();
+        assert_eq!(updated_config, cluster_config(&group_0.table).unwrap());
+        assert_eq!(
+            updated_config,
+            cluster_config_after(&group_0.table, &initial_config).unwrap()
+        );
         // Both configurations share their derived indexes, so these are updated in both directions.
-        for config in [&known, &std::sync::Arc::new(Config::clone(&first))] {
+        for config in [
+            &updated_config,
+            &std::sync::Arc::new(Config::clone(&initial_config)),
+        ] {
             for id in (1..6).map(BucketId) {
                 assert_eq!(
                     config.bucket_by_id(id),
@@ -382,11 +391,11 @@ fn incremental_updates_reproduce_current_config() {
                     .buckets
                     .values()
                     .filter(|bucket| bucket.owner == owner);
-                assert_eq!(config.buckets_of(owner), owned.collect::<Vec<_>>());
+                assert_eq!(config.buckets_owned_by(owner), owned.collect::<Vec<_>>());
             }
             assert!(
                 config
-                    .buckets_with("policy")
+                    .buckets_with_document("policy")
                     .keys()
                     .eq(config.settings.keys())
             );
@@ -412,7 +421,7 @@ fn pages_and_updates_are_bounded() {
             .last()
             .filter(|_| !page.is_last)
             .map(tenfour_metadata_client::api::cluster::ConfigEntry::key);
-        (config, pages) = (config.updated(page), pages + 1);
+        (config, pages) = (config.apply_batch(page), pages + 1);
     }
     assert!(config == *current && pages == 4, "{pages} pages");
 
@@ -422,7 +431,7 @@ fn pages_and_updates_are_bounded() {
             .unwrap()
             .unwrap();
         assert_eq!(batch.is_last, batch.version == current.version);
-        (config, batches) = (config.updated(batch), batches + 1);
+        (config, batches) = (config.apply_batch(batch), batches + 1);
     }
     assert!(config == *current && batches >= 3, "{batches} batches");
 }

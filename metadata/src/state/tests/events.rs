@@ -55,7 +55,7 @@ fn page(replica: &Replica, target: &str, limit: u32) -> EventPage {
 
 fn acknowledge(replica: &mut Replica, target: &str, below: u64, error: &str, dropped: &[u64]) {
     let (target, error, dropped) = (target.into(), error.into(), dropped.to_vec());
-    let command = IndexCommand::ForgetEvents {
+    let command = IndexCommand::RemoveEvents {
         target,
         below,
         error,

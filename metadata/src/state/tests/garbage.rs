@@ -70,14 +70,14 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
             undecided
         ]
     );
-    let late = put_command(id(1, 5), "l", 5, etag(1), Precondition::None);
+    let late_put = put_command(id(1, 5), "l", 5, etag(1), Precondition::None);
     let IndexCommand::PutObject {
         bucket,
         key,
         precondition,
         mut manifest,
         mut stripes,
-    } = late
+    } = late_put
     else {
         panic!()
     };
@@ -87,7 +87,7 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         offset: 0,
         bytes: 5,
     }]);
-    let late = IndexCommand::PutObject {
+    let late_put = IndexCommand::PutObject {
         bucket,
         key,
         precondition,
@@ -95,7 +95,7 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         stripes,
     };
     assert!(
-        replica.run(id(1, 5), late).is_err(),
+        replica.run(id(1, 5), late_put).is_err(),
         "a stripe reported as garbage must never be committed"
     );
 
@@ -135,12 +135,12 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_garbage() {
             StripeState::Unknown
         ]
     );
-    let elsewhere = StripeId {
+    let other_group_stripe = StripeId {
         meta_group: MetaGroupId(2),
         ..stripe_id(1, 1)
     };
     assert_eq!(
-        stripe_states(&replica, &[elsewhere]),
+        stripe_states(&replica, &[other_group_stripe]),
         [StripeState::Unknown],
         "another group's"
     );
@@ -172,7 +172,7 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
     let mut group_0 = GroupZero::new();
     let state_mark = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().state_mark;
     assert_eq!(state_mark(&group_0), None);
-    let [first, second, all] = [(1, false), (2, false), (1, true)]
+    let [first, second, adopting_mark] = [(1, false), (2, false), (1, true)]
         .map(|(mark, adopts_all)| StateMark { mark, adopts_all });
     let mut set_mark = |replaces, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
@@ -187,7 +187,10 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
         "the first of several concurrent marks should win"
     );
     assert_eq!(set_mark(Some(9), second), Ok(ClusterDone::StateMark(first)));
-    assert_eq!(set_mark(Some(1), all), Ok(ClusterDone::StateMark(all)));
+    assert_eq!(
+        set_mark(Some(1), adopting_mark),
+        Ok(ClusterDone::StateMark(adopting_mark))
+    );
     assert_eq!(
         set_mark(Some(1), second),
         Ok(ClusterDone::StateMark(second))
@@ -210,29 +213,29 @@ fn lease_holder_sees_pending_and_releasable_rows() {
         .unwrap();
     assert_eq!(pending_release(&replica), None);
     replica.run(id(1, 2), delete_command("k")).unwrap();
-    let since = replica.index;
-    let held = Some(PendingRelease {
-        since,
+    let deleted_at = replica.index;
+    let pinned = Some(PendingRelease {
+        replaced_at_index: deleted_at,
         is_releasable: false,
     });
-    assert_eq!(pending_release(&replica), held);
-    replica.watermark(1, 0, since).unwrap();
+    assert_eq!(pending_release(&replica), pinned);
+    replica.watermark(1, 0, deleted_at).unwrap();
     assert_eq!(
         pending_release(&replica),
-        held,
+        pinned,
         "the other lease may still be reading"
     );
-    replica.watermark(2, 0, since).unwrap();
+    replica.watermark(2, 0, deleted_at).unwrap();
     let mut rounds = 0;
-    while let Some(left) = pending_release(&replica) {
+    while let Some(pending) = pending_release(&replica) {
         assert_eq!(
-            left,
+            pending,
             PendingRelease {
-                since,
+                replaced_at_index: deleted_at,
                 is_releasable: true
             }
         );
-        replica.watermark(2, 0, since).unwrap();
+        replica.watermark(2, 0, deleted_at).unwrap();
         rounds += 1;
     }
     assert!(

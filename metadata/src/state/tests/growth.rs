@@ -26,7 +26,7 @@ fn map(group_0: &GroupZero) -> Arc<ClusterMap> {
     cluster_map(&group_0.table).unwrap()
 }
 
-fn slots_of(map: &ClusterMap, node: u32) -> usize {
+fn count_slots(map: &ClusterMap, node: u32) -> usize {
     map.groups
         .iter()
         .flat_map(|row| &row.slots)
@@ -112,7 +112,7 @@ fn new_nodes_get_slots_only_after_admission() {
     group_0.run(admit(&[15, 16])).unwrap();
     let moved = rebalance(&mut group_0);
     let after = map(&group_0);
-    let share = slots_of(&after, 15) + slots_of(&after, 16);
+    let share = count_slots(&after, 15) + count_slots(&after, 16);
     assert!(
         (90..=130).contains(&share) && moved * 10 <= share * 13,
         "{moved} slots moved for a share of {share}"
@@ -187,7 +187,7 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
         group_0.run(remove.clone()),
         Err(ClusterRejection::NotDrained(NodeId(5)))
     );
-    let held = slots_of(&map(&group_0), 5);
+    let slot_count = count_slots(&map(&group_0), 5);
     group_0
         .run(ClusterCommand::DrainNode { node: NodeId(5) })
         .unwrap();
@@ -201,13 +201,13 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
         group_0.run(remove.clone()),
         Err(ClusterRejection::NodeStillNeeded {
             node: NodeId(5),
-            slots: held as u32
+            slots: slot_count as u32
         })
     );
     let moved = rebalance(&mut group_0);
     assert!(
-        moved >= held && moved * 10 <= held * 13,
-        "{moved} slots moved to drain {held}"
+        moved >= slot_count && moved * 10 <= slot_count * 13,
+        "{moved} slots moved to drain {slot_count}"
     );
     group_0.run(remove.clone()).unwrap();
     assert!(
@@ -271,13 +271,13 @@ fn replacement_takes_only_the_replaced_nodes_slots() {
     group_0.run(replace(5, 15)).unwrap();
     let after = map(&group_0);
     let moves = diff(&before.groups, &after.groups);
-    assert_eq!((moves.len(), slots_of(&after, 5)), (64, 0));
+    assert_eq!((moves.len(), count_slots(&after, 5)), (64, 0));
     assert!(
         moves
             .iter()
             .all(|step| step.from == TargetId(5) && after.node_of(step.to) == Some(NodeId(15)))
     );
-    assert_eq!((slots_of(&after, 15), slots_of(&after, 16)), (32, 32));
+    assert_eq!((count_slots(&after, 15), count_slots(&after, 16)), (32, 32));
     let remove = ClusterCommand::RemoveNode { node: NodeId(5) };
     assert!(
         matches!(
@@ -299,7 +299,7 @@ fn unrepaired_slots_return_to_readmitted_node() {
         state,
     };
     group_0.run(state(NodeState::Out)).unwrap();
-    assert_eq!(slots_of(&map(&group_0), 5), 0);
+    assert_eq!(count_slots(&map(&group_0), 5), 0);
     group_0.run(state(NodeState::Up)).unwrap();
     assert_eq!(diff(&before.groups, &map(&group_0).groups), []);
     repair_all(&mut group_0);

@@ -19,36 +19,39 @@ fn lifecycle_progress_is_monotonic() {
         }
     };
     let after = |name: &str| Some(ObjectKey::new(name).expect("a key"));
-    let started = LifecycleRound {
+    let started_round = LifecycleRound {
         midnight_ms: 5,
         bucket: BUCKET,
         after: after("b"),
         ..Default::default()
     };
-    assert_eq!(record(&started), started);
+    assert_eq!(record(&started_round), started_round);
     assert_eq!(
         record(&LifecycleRound {
             after: after("a"),
             rows: 9,
-            ..started.clone()
+            ..started_round.clone()
         }),
-        started
+        started_round
     );
-    let done = LifecycleRound {
+    let finished_round = LifecycleRound {
         is_done: true,
         after: None,
-        ..started.clone()
+        ..started_round.clone()
     };
-    assert_eq!((record(&done), record(&started)), (done.clone(), done));
-    let next = LifecycleRound {
+    assert_eq!(
+        (record(&finished_round), record(&started_round)),
+        (finished_round.clone(), finished_round)
+    );
+    let next_round = LifecycleRound {
         midnight_ms: 6,
         ..Default::default()
     };
-    assert_eq!(record(&next), next);
+    assert_eq!(record(&next_round), next_round);
 }
 
 #[test]
-fn version_that_is_current_again_is_not_expired_as_noncurrent() {
+fn promoted_version_is_not_expired_as_noncurrent() {
     let mut replica = Replica::new();
     let new = |nonce| NewVersion {
         versioning: Versioning::Enabled,

@@ -10,8 +10,8 @@ use tenfour_types::Attributes;
 
 fn table_of<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {
     let mut table = MemoryTable::default();
-    for (at, name) in keys.into_iter().enumerate() {
-        let manifest = manifest(id(1, at as u64), 3, etag(1), Body::Extents(Vec::new()));
+    for (index, name) in keys.into_iter().enumerate() {
+        let manifest = manifest(id(1, index as u64), 3, etag(1), Body::Extents(Vec::new()));
         let row = crate::state::keys::object(BUCKET, name);
         crate::state::rows::put(&mut table, Space::Objects, row, &manifest).unwrap();
     }
@@ -38,8 +38,8 @@ fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>
         } else {
             rest.find(delimiter)
         };
-        Some(common.map_or(key.clone(), |at| {
-            key[..request.prefix.len() + at + delimiter.len()].to_owned()
+        Some(common.map_or(key.clone(), |index| {
+            key[..request.prefix.len() + index + delimiter.len()].to_owned()
         }))
     };
     let entries: BTreeSet<String> = keys.iter().filter_map(roll_up).collect();
@@ -123,7 +123,7 @@ impl Table for CountingTable<'_> {
 #[test]
 fn delimited_listing_costs_one_seek_per_prefix() {
     let keys: Vec<String> = (0..100_000)
-        .map(|at| format!("p{}/{at:06}", at % 10))
+        .map(|index| format!("p{}/{index:06}", index % 10))
         .collect();
     let table = table_of(keys.iter().map(String::as_str));
     let counting = CountingTable {

@@ -86,8 +86,9 @@ pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Exte
 
 /// Builds enough stripes to hold `bytes` bytes.
 pub(super) fn stripes(id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>) {
-    let full = 10 * MIB;
-    let lengths = (0..bytes.div_ceil(full)).map(|at| (bytes - at * full).min(full) as u32);
+    let stripe_bytes = 10 * MIB;
+    let lengths = (0..bytes.div_ceil(stripe_bytes))
+        .map(|index| (bytes - index * stripe_bytes).min(stripe_bytes) as u32);
     lengths
         .enumerate()
         .map(|(number, bytes)| stripe(id, number as u64, bytes))
@@ -394,10 +395,10 @@ impl Replica {
                 return;
             }
             let index = self.index;
-            let responded: Vec<bool> = [1, 2]
+            let accepted: Vec<bool> = [1, 2]
                 .map(|lease| self.watermark(lease, 0, index).is_ok())
                 .to_vec();
-            if !responded.contains(&true) {
+            if !accepted.contains(&true) {
                 // With no live lease, any fence triggers the release.
                 self.fence(Fence::Epoch(Epoch(1)));
             }

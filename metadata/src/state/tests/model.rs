@@ -197,11 +197,11 @@ impl Model {
                             .into(),
                     ));
                 }
-                for (at, part) in parts.iter().enumerate() {
+                for (position, part) in parts.iter().enumerate() {
                     if stored.get(&part.number) != Some(&(part.version, part.bytes)) {
                         return Err(IndexRejection::InvalidPart(part.number));
                     }
-                    if at + 1 < parts.len() && part.bytes < 5 * MIB {
+                    if position + 1 < parts.len() && part.bytes < 5 * MIB {
                         return Err(IndexRejection::PartTooSmall(part.number));
                     }
                 }
@@ -227,9 +227,9 @@ impl Model {
             }
             IndexCommand::Fence { .. }
             | IndexCommand::Watermark { .. }
-            | IndexCommand::BringHome { .. }
+            | IndexCommand::ClearOverrides { .. }
             | IndexCommand::SpreadShards { .. }
-            | IndexCommand::ListStripes { .. }
+            | IndexCommand::IndexStripes { .. }
             | IndexCommand::CountUsage { .. } => panic!("not sent by clients"),
             other => panic!("unexpected command for an unversioned bucket: {other:?}"),
         }
@@ -244,7 +244,7 @@ impl Model {
 
     fn check(&self, key: &ObjectKey, precondition: &Precondition) -> Result<(), IndexRejection> {
         let stored = self.objects.get(key.as_str());
-        let (holds, requires_object) = match precondition {
+        let (is_satisfied, requires_object) = match precondition {
             Precondition::None => (true, false),
             Precondition::Absent => (stored.is_none(), false),
             Precondition::Present => (stored.is_some(), true),
@@ -255,7 +255,7 @@ impl Model {
                 (stored.is_some_and(|(known, _, _)| known == version), false)
             }
         };
-        match (holds, stored) {
+        match (is_satisfied, stored) {
             (true, _) => Ok(()),
             (false, None) if requires_object => Err(IndexRejection::NoSuchKey),
             (false, _) => Err(IndexRejection::PreconditionFailed),
@@ -297,7 +297,7 @@ struct Harness {
     model: Model,
     sent: Vec<Envelope<IndexCommand>>,
     uploads: Vec<(UploadId, &'static str)>,
-    next: u64,
+    next_sequence: u64,
 }
 
 impl Harness {
@@ -308,7 +308,7 @@ impl Harness {
                     .sent
                     .len()
                     .checked_sub(1 + index)
-                    .and_then(|at| self.sent.get(at))
+                    .and_then(|position| self.sent.get(position))
                     .cloned()
                 {
                     self.compare(&envelope);
@@ -338,15 +338,15 @@ impl Harness {
             }
             Op::List { limit } => {
                 self.replica
-                    .run(id(0, 0), IndexCommand::ListStripes { limit })
+                    .run(id(0, 0), IndexCommand::IndexStripes { limit })
                     .unwrap();
             }
             Op::Count { limit } => self.replica.count_usage(limit),
-            ref client => {
-                if let Some((id, command)) = self.command(client) {
+            ref client_op => {
+                if let Some((id, command)) = self.command(client_op) {
                     // Every seventh command uses the previous configuration version.
-                    let old = u64::from(id.sequence.is_multiple_of(7));
-                    let config = ConfigVersion(self.model.config.saturating_sub(old));
+                    let version_lag = u64::from(id.sequence.is_multiple_of(7));
+                    let config = ConfigVersion(self.model.config.saturating_sub(version_lag));
                     let envelope = Envelope {
                         id,
                         config,
@@ -364,10 +364,10 @@ impl Harness {
         let expected = self.model.apply(envelope);
         if reply != expected {
             // A completed upload is forgotten once its object has been replaced and released.
-            let forgotten = matches!(expected, Ok(IndexDone::Completed { version, .. })
+            let is_forgotten = matches!(expected, Ok(IndexDone::Completed { version, .. })
                 if self.model.objects.values().all(|(known, _, _)| *known != version));
             assert!(
-                forgotten && reply == Err(IndexRejection::NoSuchUpload),
+                is_forgotten && reply == Err(IndexRejection::NoSuchUpload),
                 "{envelope:?}: got {reply:?}, expected {expected:?}"
             );
             self.model.replies.insert(envelope.id, reply);
@@ -376,7 +376,7 @@ impl Harness {
 
     fn watermark(&mut self, lease: u64, commands: bool, reads: bool) {
         let below = if commands {
-            self.next.saturating_sub(5)
+            self.next_sequence.saturating_sub(5)
         } else {
             0
         };
@@ -394,8 +394,8 @@ impl Harness {
     }
 
     fn command(&mut self, op: &Op) -> Option<(CommandId, IndexCommand)> {
-        self.next += 1;
-        let sequence = self.next;
+        self.next_sequence += 1;
+        let sequence = self.next_sequence;
         let precondition = |name: usize, tag, index| match index {
             1 => Precondition::Absent,
             2 => Precondition::Present,
@@ -501,7 +501,7 @@ impl Harness {
         self.uploads
             .len()
             .checked_sub(1 + age)
-            .and_then(|at| self.uploads.get(at))
+            .and_then(|position| self.uploads.get(position))
             .copied()
     }
 
@@ -556,7 +556,7 @@ pub(super) fn replay(ops: &[Op]) -> Replica {
         model,
         sent: Vec::new(),
         uploads: Vec::new(),
-        next: 0,
+        next_sequence: 0,
     };
     for op in ops {
         harness.step(op);

@@ -63,9 +63,9 @@ fn watermark_cannot_run_ahead_of_log() {
 #[test]
 fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
     let mut replica = Replica::new();
-    let huge = 4000 * 10 * MIB;
+    let huge_size = 4000 * 10 * MIB;
     replica
-        .apply(&put_envelope(id(1, 1), "huge", huge, etag(1)))
+        .apply(&put_envelope(id(1, 1), "huge", huge_size, etag(1)))
         .unwrap();
     replica.run(id(1, 2), delete_command("huge")).unwrap();
     let index = replica.index;
@@ -76,10 +76,10 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
         None,
         "a partly released version should be unreadable"
     );
-    let left = replica.rows(Space::Stripes);
-    assert_eq!(left, 4000 - 256, "one round");
+    let stripes_left = replica.rows(Space::Stripes);
+    assert_eq!(stripes_left, 4000 - 256, "one round");
     replica.watermark(1, 0, index).unwrap();
-    assert_eq!(replica.rows(Space::Stripes), left - 256);
+    assert_eq!(replica.rows(Space::Stripes), stripes_left - 256);
     replica.release_all();
     assert_eq!(
         (replica.live_bytes().len(), replica.rows(Space::Past)),
@@ -137,8 +137,8 @@ fn complete_upload_is_atomic() {
         ),
         (vec![part(7, 4, 4)], IndexRejection::InvalidPart(7)),
     ];
-    for (at, (parts, error)) in rejections.into_iter().enumerate() {
-        let id = id(1, 10 + at as u64);
+    for (offset, (parts, error)) in rejections.into_iter().enumerate() {
+        let id = id(1, 10 + offset as u64);
         assert_eq!(
             replica.run(id, complete_command(id, "k", upload, &parts)),
             Err(error)
@@ -320,10 +320,10 @@ fn uploads_and_parts_are_listed_in_pages() {
             after,
             limit,
         };
-        let IndexResponse::Uploads(found) = replica.query(&query) else {
+        let IndexResponse::Uploads(upload_views) = replica.query(&query) else {
             panic!()
         };
-        found
+        upload_views
             .into_iter()
             .map(|view| (view.key, view.upload))
             .collect::<Vec<_>>()
@@ -407,11 +407,11 @@ fn upload_listing_keeps_only_storage_class_and_acl() {
         after: None,
         limit: 9,
     };
-    let IndexResponse::Uploads(found) = replica.query(&query) else {
+    let IndexResponse::Uploads(upload_views) = replica.query(&query) else {
         panic!()
     };
     assert_eq!(
-        found
+        upload_views
             .into_iter()
             .map(|view| view.headers)
             .collect::<Vec<_>>(),

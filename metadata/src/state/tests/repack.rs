@@ -8,7 +8,7 @@ const IMAGE_BYTES: u32 = 100 << 10;
 
 /// Returns the keys of all repack candidates, scanning `rows` rows per query.
 fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let (mut keys, mut after) = (Vec::new(), None);
     loop {
         let query = IndexQuery::Repackable {
             after,
@@ -22,20 +22,20 @@ fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
             candidates,
             after: next,
         } = page;
-        found.extend(
+        keys.extend(
             candidates
                 .into_iter()
                 .map(|object| object.key.as_str().to_owned()),
         );
         if next.is_none() {
-            return found;
+            return keys;
         }
         after = next;
     }
 }
 
 /// Stores ten images in one stripe, one per shard.
-fn put_ten(replica: &mut Replica) {
+fn put_ten_images(replica: &mut Replica) {
     for number in 0..10 {
         let id = id(1, 100 + number);
         let (row, extent) = stripe(super::id(1, 100), 0, 10 * IMAGE_BYTES);
@@ -65,7 +65,7 @@ fn put_ten(replica: &mut Replica) {
 #[test]
 fn scattered_and_space_pinning_objects_are_found() {
     let mut replica = Replica::new();
-    put_ten(&mut replica);
+    put_ten_images(&mut replica);
     for (sequence, (name, bytes)) in (1..).zip([
         ("alone", IMAGE_BYTES),
         ("empty", 0),
@@ -169,7 +169,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     replica
         .apply(&put_envelope(id(1, 1), "k", image, etag(1)))
         .unwrap();
-    let (repack, late) = (
+    let (repack, stale_repack) = (
         repack_command(&replica, id(1, 2), "k"),
         repack_command(&replica, id(2, 3), "k"),
     );
@@ -185,7 +185,7 @@ fn repack_preserves_object_and_releases_old_extents() {
         "the old stripe should stay for readers"
     );
     assert_eq!(
-        replica.run(id(2, 3), late),
+        replica.run(id(2, 3), stale_repack),
         Err(IndexRejection::PreconditionFailed),
         "a repack from the old extents should fail"
     );

@@ -51,7 +51,7 @@ fn moving_slots(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)
         |slot: &tenfour_placement::Slot| slot.target == target && !slot.sources.is_empty();
     slots
         .filter(|(_, slot)| is_moving(slot))
-        .map(|(at, _)| at)
+        .map(|(position, _)| position)
         .collect()
 }
 
@@ -130,24 +130,27 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     let mut group_0 = fourteen_nodes();
     let replacement = replace_target(&mut group_0, 5, 5);
     group_0.register(5, &[replacement.0]).unwrap();
-    let moved = map(&group_0);
-    let slots = moving_slots(&moved, replacement);
+    let map_after_move = map(&group_0);
+    let slots = moving_slots(&map_after_move, replacement);
     let repaired = |epoch, target, slots: &[(GroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
         target,
         epoch,
         slots: slots.to_vec(),
     };
-    let early = Epoch(moved.epoch.0 - 1);
+    let earlier_epoch = Epoch(map_after_move.epoch.0 - 1);
     for no_op in [
-        repaired(early, replacement, &slots),
-        repaired(moved.epoch, TargetId(6), &slots),
+        repaired(earlier_epoch, replacement, &slots),
+        repaired(map_after_move.epoch, TargetId(6), &slots),
         repaired(
-            moved.epoch,
+            map_after_move.epoch,
             replacement,
             &[(GroupId(99), ShardIndex::new(0).unwrap())],
         ),
     ] {
-        assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(moved.epoch)));
+        assert_eq!(
+            group_0.run(no_op),
+            Ok(ClusterDone::Epoch(map_after_move.epoch))
+        );
     }
     let state = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
@@ -155,22 +158,22 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     };
     group_0.run(state(9, NodeState::Down)).unwrap();
     group_0
-        .run(repaired(moved.epoch, replacement, &slots[..10]))
+        .run(repaired(map_after_move.epoch, replacement, &slots[..10]))
         .unwrap();
     assert_eq!(moving_slots(&map(&group_0), replacement), slots[10..]);
 
     // The remaining slots move away and back, so the earlier repair report no longer applies.
     group_0.run(state(5, NodeState::Out)).unwrap();
     group_0.run(state(5, NodeState::Up)).unwrap();
-    let back = map(&group_0);
-    let again = moving_slots(&back, replacement);
-    assert!(!again.is_empty());
+    let map_after_return = map(&group_0);
+    let still_moving = moving_slots(&map_after_return, replacement);
+    assert!(!still_moving.is_empty());
     group_0
-        .run(repaired(moved.epoch, replacement, &slots))
+        .run(repaired(map_after_move.epoch, replacement, &slots))
         .unwrap();
-    assert_eq!(moving_slots(&map(&group_0), replacement), again);
+    assert_eq!(moving_slots(&map(&group_0), replacement), still_moving);
     group_0
-        .run(repaired(back.epoch, replacement, &again))
+        .run(repaired(map_after_return.epoch, replacement, &still_moving))
         .unwrap();
     assert_eq!(moving_slots(&map(&group_0), replacement), []);
 }
@@ -181,13 +184,13 @@ fn repaired_slots_create_epoch_without_moves() {
     let mut replica = empty_replica(GROUP);
     let replacement = replace_target(&mut group_0, 5, 5);
     group_0.register(5, &[replacement.0]).unwrap();
-    let moved = map(&group_0);
+    let map_after_move = map(&group_0);
     group_0.apply_fences(GROUP, &mut replica);
-    let slots = moving_slots(&moved, replacement);
+    let slots = moving_slots(&map_after_move, replacement);
     group_0
         .run(ClusterCommand::SlotsRepaired {
             target: replacement,
-            epoch: moved.epoch,
+            epoch: map_after_move.epoch,
             slots,
         })
         .unwrap();
@@ -197,7 +200,7 @@ fn repaired_slots_create_epoch_without_moves() {
         .into_iter()
         .map(|(_, fences)| fences)
         .collect();
-    assert_eq!(fences, [Fence::Epoch(Epoch(moved.epoch.0 + 1))]);
+    assert_eq!(fences, [Fence::Epoch(Epoch(map_after_move.epoch.0 + 1))]);
 }
 
 /// Creates an index group at epoch 5, in which slot 4 of placement group 0 moved, with stripes that
@@ -278,21 +281,24 @@ fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCom
         index: ShardIndex::new(index).unwrap(),
         target: TargetId(target),
     };
-    IndexCommand::BringHome {
+    IndexCommand::ClearOverrides {
         epoch: Epoch(epoch),
         shards: shards.iter().map(shard).collect(),
     }
 }
 
 #[test]
-fn override_is_cleared_only_if_it_and_home_are_unchanged() {
+fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     let mut replica = replica_with_overrides();
-    let both = [(stripe_of(1), vec![3, 4]), (stripe_of(2), vec![3, 4])];
-    assert_eq!(stripes_with_overrides(&replica, None, 9), both);
-    assert_eq!(stripes_with_overrides(&replica, None, 1), both[..1]);
+    let initial_overrides = [(stripe_of(1), vec![3, 4]), (stripe_of(2), vec![3, 4])];
+    assert_eq!(stripes_with_overrides(&replica, None, 9), initial_overrides);
+    assert_eq!(
+        stripes_with_overrides(&replica, None, 1),
+        initial_overrides[..1]
+    );
     assert_eq!(
         stripes_with_overrides(&replica, Some(stripe_of(1)), 9),
-        both[1..]
+        initial_overrides[1..]
     );
     let mut send = |command| replica.run(id(0, 0), command);
     // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
@@ -315,7 +321,7 @@ fn override_is_cleared_only_if_it_and_home_are_unchanged() {
         ),
         "an epoch newer than the group's should be rejected"
     );
-    assert_eq!(stripes_with_overrides(&replica, None, 9), both);
+    assert_eq!(stripes_with_overrides(&replica, None, 9), initial_overrides);
 
     let mut send = |command| replica.run(id(0, 0), command);
     assert_eq!(

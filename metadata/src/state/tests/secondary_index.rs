@@ -32,7 +32,7 @@ fn put(replica: &mut Replica, sequence: u64) {
 
 fn backfill(replica: &mut Replica, limit: u32) {
     replica
-        .run(id(0, 0), IndexCommand::ListStripes { limit })
+        .run(id(0, 0), IndexCommand::IndexStripes { limit })
         .unwrap();
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
@@ -53,7 +53,7 @@ fn stripes_at(
     selectors: &[StripeSelector],
     limit: u32,
 ) -> Option<Vec<StripeId>> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let (mut matched, mut after) = (Vec::new(), None);
     loop {
         let query = IndexQuery::StripesAt {
             selectors: selectors.to_vec(),
@@ -64,10 +64,10 @@ fn stripes_at(
             panic!()
         };
         let page: StripePage<StripeRow> = page?;
-        found.extend(page.items.iter().map(|row| row.id));
+        matched.extend(page.items.iter().map(|row| row.id));
         after = page.up_to;
         if after.is_none() {
-            return Some(found);
+            return Some(matched);
         }
     }
 }
@@ -104,7 +104,7 @@ fn index_is_backfilled_during_concurrent_changes() {
                 index: row.overrides[0].index,
                 target: row.overrides[0].target,
             });
-        let clear_overrides = IndexCommand::BringHome {
+        let clear_overrides = IndexCommand::ClearOverrides {
             epoch: Epoch(0),
             shards: overridden.into_iter().collect(),
         };
@@ -130,15 +130,15 @@ fn index_is_backfilled_during_concurrent_changes() {
     let slots = groups.clone().flat_map(|group| {
         (0..14).map(move |index| StripeSelector::OverrideFrom(group, shard(index)))
     });
-    let all: Vec<StripeSelector> = groups
+    let all_selectors: Vec<StripeSelector> = groups
         .map(StripeSelector::Group)
         .chain(slots)
         .chain((0..3).map(TargetId).map(StripeSelector::OverrideOn))
         .collect();
-    for selectors in all
+    for selectors in all_selectors
         .chunks(7)
-        .chain(all.chunks(100))
-        .chain([all.as_slice(), &[]])
+        .chain(all_selectors.chunks(100))
+        .chain([all_selectors.as_slice(), &[]])
     {
         let expected: Vec<StripeId> = rows
             .iter()
@@ -167,7 +167,7 @@ fn id_range_query_does_not_read_rows() {
     let rows = rows(&replica);
     let groups = vec![GroupId(1), GroupId(4), GroupId(99)];
     let (from, to) = (rows[20].id, rows[170].id);
-    let (mut found, mut after) = (Vec::new(), Some(from));
+    let (mut matched, mut after) = (Vec::new(), Some(from));
     while after.is_some() {
         let query = IndexQuery::StripeIds {
             groups: groups.clone(),
@@ -178,14 +178,14 @@ fn id_range_query_does_not_read_rows() {
         let IndexResponse::StripeIds(Some(page)) = replica.query(&query) else {
             panic!()
         };
-        found.extend(page.items);
+        matched.extend(page.items);
         after = page.up_to;
     }
     let expected = rows[21..=170]
         .iter()
         .filter(|row| groups.contains(&row.group));
     assert_eq!(
-        found,
+        matched,
         expected.map(|row| (row.id, row.group)).collect::<Vec<_>>()
     );
 }
@@ -228,23 +228,23 @@ fn disk_query_reads_only_that_disks_rows() {
             rows,
             seeks,
         };
-        let found = stripes_at(&counting, selectors, 512).unwrap().len() as u64;
-        (found, counting.rows.get(), counting.seeks.get())
+        let matched = stripes_at(&counting, selectors, 512).unwrap().len() as u64;
+        (matched, counting.rows.get(), counting.seeks.get())
     };
-    let (found, rows, seeks) = read(&[StripeSelector::Group(GroupId(3))]);
-    assert_eq!(found, 500);
+    let (matched, rows, seeks) = read(&[StripeSelector::Group(GroupId(3))]);
+    assert_eq!(matched, 500);
     assert!(
-        rows < 3 * found && seeks < 5,
-        "{rows} rows and {seeks} seeks for {found} stripes"
+        rows < 3 * matched && seeks < 5,
+        "{rows} rows and {seeks} seeks for {matched} stripes"
     );
 
     // The query that a node repeats while none of its shards is displaced.
     let slots: BTreeSet<StripeSelector> = (100..700)
         .map(|group| StripeSelector::OverrideFrom(GroupId(group), shard(group as usize % 14)))
         .collect();
-    let (found, rows, seeks) = read(&slots.into_iter().collect::<Vec<_>>());
+    let (matched, rows, seeks) = read(&slots.into_iter().collect::<Vec<_>>());
     assert!(
-        (found, seeks) == (0, 1) && rows < 10,
+        (matched, seeks) == (0, 1) && rows < 10,
         "{rows} rows and {seeks} seeks for an empty result"
     );
 }

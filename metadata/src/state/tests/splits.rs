@@ -81,7 +81,7 @@ fn assert_consistent(replica: &Replica) {
 
 /// Starts a split, counts the leaving usage while `meanwhile` writes, and divides the group.
 /// Returns the child.
-fn split(parent: &mut Replica, meanwhile: impl FnOnce(&mut Replica)) -> Replica {
+fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> Replica {
     parent.fence(Fence::SplitStarted {
         parent: GROUP,
         child: CHILD,
@@ -90,7 +90,7 @@ fn split(parent: &mut Replica, meanwhile: impl FnOnce(&mut Replica)) -> Replica 
     parent
         .run(id(0, 0), IndexCommand::CountLeaving { limit: 3 })
         .unwrap();
-    meanwhile(parent);
+    concurrent_writes(parent);
     while !is_leaving_counted(&parent.table, CHILD).unwrap() {
         parent
             .run(id(0, 0), IndexCommand::CountLeaving { limit: 3 })
@@ -137,16 +137,16 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     let mut parent = Replica::new();
     parent.fence(Fence::Slots(vec![GROUP; usize::from(KEY_SLOTS)]));
     parent
-        .run(id(0, 0), IndexCommand::ListStripes { limit: 9 })
+        .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
         .unwrap();
     parent.count_usage(u32::MAX);
-    let (stay, leave) = (names(9, false), names(9, true));
+    let (parent_keys, child_keys) = (names(9, false), names(9, true));
     let mut sequence = 0;
     let mut next = || {
         sequence += 1;
         id(1, sequence)
     };
-    for name in stay.iter().chain(&leave) {
+    for name in parent_keys.iter().chain(&child_keys) {
         let put = next();
         parent
             .run(put, put_command(put, name, 7, etag(1), Precondition::None))
@@ -154,7 +154,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     }
     // Two objects in one stripe, one from each half.
     let (row, _) = stripe(id(1, 500), 0, 100);
-    for (name, offset) in [(&stay[0], 0), (&leave[0], 40)] {
+    for (name, offset) in [(&parent_keys[0], 0), (&child_keys[0], 40)] {
         let put = next();
         let extent = Extent {
             stripe: row.id,
@@ -173,7 +173,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         parent.run(put, command).unwrap();
     }
     // One completed multipart object, and two uploads in progress.
-    let uploads: Vec<UploadId> = [&leave[1], &leave[2], &stay[2]]
+    let uploads: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
         .map(|name| {
             let (create, part) = (next(), next());
             parent.run(create, create_command(name)).unwrap();
@@ -181,7 +181,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             parent
                 .run(part, part_command(part, name, upload, 1, 11 * MIB))
                 .unwrap();
-            if *name == leave[1] {
+            if *name == child_keys[1] {
                 let complete = next();
                 let parts = [(1, part, 11 * MIB)];
                 parent
@@ -192,23 +192,29 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         })
         .into();
 
-    let later = next();
+    let concurrent_put = next();
     let mut child = split(&mut parent, |parent| {
         parent
             .run(
-                later,
-                put_command(later, &leave[3], 9, etag(3), Precondition::None),
+                concurrent_put,
+                put_command(
+                    concurrent_put,
+                    &child_keys[3],
+                    9,
+                    etag(3),
+                    Precondition::None,
+                ),
             )
             .unwrap();
     });
-    let mut whole = Replica {
+    let mut unsplit = Replica {
         table: parent.table.clone(),
         index: parent.index,
         fences: parent.fences,
         changes: Vec::new(),
     };
-    whole.release_all();
-    let all = total_live_bytes(&[&whole]);
+    unsplit.release_all();
+    let expected_live_bytes = total_live_bytes(&[&unsplit]);
     for replica in [&parent, &child] {
         assert_consistent(replica);
     }
@@ -219,9 +225,9 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     for _ in 0..2 {
         assert_eq!(
             (list_keys(&parent), list_keys(&child)),
-            (stay.clone(), leave.clone())
+            (parent_keys.clone(), child_keys.clone())
         );
-        assert_eq!(child.object(&leave[3]), Some((later, 9)));
+        assert_eq!(child.object(&child_keys[3]), Some((concurrent_put, 9)));
         trim(&mut parent);
         trim(&mut child);
     }
@@ -231,7 +237,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     }
     assert_eq!(
         total_live_bytes(&[&parent, &child]),
-        all,
+        expected_live_bytes,
         "every extent should be counted in exactly one group"
     );
     assert_eq!(
@@ -245,13 +251,13 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 
     // The upload continues in its key's new group, even with stripe ids that name the parent.
     let part = next();
-    let command = part_command(part, &leave[2], uploads[1], 2, 5);
+    let command = part_command(part, &child_keys[2], uploads[1], 2, 5);
     child.run(part, command.clone()).unwrap();
     let rejected = next();
-    let again = part_command(rejected, &leave[2], uploads[1], 2, 5);
+    let resent_command = part_command(rejected, &child_keys[2], uploads[1], 2, 5);
     // The rejection is not recorded, so that the same command can be resent to the right group.
     for _ in 0..2 {
-        let error = parent.run(rejected, again.clone()).unwrap_err();
+        let error = parent.run(rejected, resent_command.clone()).unwrap_err();
         assert!(
             matches!(error, IndexRejection::Malformed(_) | IndexRejection::Moved),
             "{error}"
@@ -266,11 +272,11 @@ fn replies_survive_split_and_child_accepts_new_commands() {
     let name = &names(1, true)[0];
     let (first, second) = (id(1, 1), id(1, 2));
     let put = put_command(first, name, 7, etag(1), Precondition::Absent);
-    let done = parent.run(first, put.clone());
+    let original_reply = parent.run(first, put.clone());
     let mut child = split(&mut parent, |_| {});
     assert_eq!(
         [parent.run(first, put.clone()), child.run(first, put)],
-        [done.clone(), done]
+        [original_reply.clone(), original_reply]
     );
     child.run(second, delete_command(name)).unwrap();
     assert_eq!(child.object(name), None);
@@ -280,21 +286,21 @@ fn replies_survive_split_and_child_accepts_new_commands() {
         "a read that started in the parent should be able to continue"
     );
     let stripes = vec![stripe(first, 0, 7).0.id];
-    let outcomes = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
+    let stripe_states = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
         stripes: stripes.clone(),
     }) {
-        IndexResponse::StripeStates(outcomes) => outcomes,
+        IndexResponse::StripeStates(stripe_states) => stripe_states,
         other => panic!("{other:?}"),
     };
     assert!(matches!(
-        outcomes(&child)[..],
+        stripe_states(&child)[..],
         [StripeState::Referenced { .. }]
     ));
     for replica in [&mut parent, &mut child] {
         trim(replica);
         replica.release_all();
         replica.watermark(1, 3, 0).unwrap();
-        assert_eq!(outcomes(replica), [StripeState::Garbage]);
+        assert_eq!(stripe_states(replica), [StripeState::Garbage]);
     }
 }
 

@@ -27,13 +27,13 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
         fence(2, Fence::Config(ConfigVersion(0))),
     ]);
     for round in 0..40u64 {
-        let puts = (0..8).map(|at| {
-            let id = id(1, round * 8 + at + 1);
+        let puts = (0..8).map(|offset| {
+            let id = id(1, round * 8 + offset + 1);
             put_envelope(
                 id,
-                &format!("key-{}", (round * 5 + at * 3) % 50),
-                1 + at * 4 * MIB,
-                etag(at),
+                &format!("key-{}", (round * 5 + offset * 3) % 50),
+                1 + offset * 4 * MIB,
+                etag(offset),
             )
         });
         batch(puts.collect());
@@ -102,14 +102,14 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     assert!(snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled));
 
     let expected = memory.read(|table| digest(table)).unwrap();
-    for (name, into) in [
+    for (name, store) in [
         ("memory", &MemoryStore::new() as &dyn SnapshotTarget),
         ("fjall", &fjall),
         ("sled", &sled),
     ] {
-        let summary = into.install_snapshot(&mut snapshot.as_slice());
+        let summary = store.install_snapshot(&mut snapshot.as_slice());
         assert_eq!(summary, expected, "{name}");
-        assert_eq!(into.digest(), expected, "{name}");
+        assert_eq!(store.digest(), expected, "{name}");
     }
     drop((fjall, sled));
     let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();

@@ -161,9 +161,9 @@ fn usage_is_backfilled_during_concurrent_changes() {
         .run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000))
         .unwrap();
     assert_eq!(replica.usage(), None);
-    let mut changes_meanwhile = 0;
+    let mut concurrent_changes = 0;
     for sequence in 43..=82 {
-        changes_meanwhile += u64::from(replica.usage().is_none());
+        concurrent_changes += u64::from(replica.usage().is_none());
         replica.count_usage(1);
         put(
             &mut replica,
@@ -186,7 +186,7 @@ fn usage_is_backfilled_during_concurrent_changes() {
             .unwrap();
         assert!(is_usage_consistent(&replica.table).unwrap());
     }
-    assert!(changes_meanwhile > 9, "{changes_meanwhile}");
+    assert!(concurrent_changes > 9, "{concurrent_changes}");
     replica.count_usage(u32::MAX);
     assert!(
         replica
@@ -276,13 +276,13 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     );
     group_0.apply_fences(GROUP, &mut replica);
     replica.count_usage(u32::MAX);
-    let known = |replica: &Replica| match replica.query(&IndexQuery::Usage {
+    let quota_state = |replica: &Replica| match replica.query(&IndexQuery::Usage {
         buckets: vec![bucket],
     }) {
         IndexResponse::Usage(Some(usage)) => (usage[0].revision, usage[0].share.bytes),
         other => panic!("{other:?}"),
     };
-    assert_eq!(known(&replica), (2, Some(6)));
+    assert_eq!(quota_state(&replica), (2, Some(6)));
 
     let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
@@ -296,7 +296,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
         })
         .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert_eq!(known(&replica), (0, None));
+    assert_eq!(quota_state(&replica), (0, None));
 }
 
 #[test]

@@ -59,23 +59,23 @@ fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
         .delimiter
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty())?;
-    let at = key.strip_prefix(&request.prefix)?.find(delimiter)?;
-    Some(key[..request.prefix.len() + at + delimiter.len()].to_owned())
+    let offset = key.strip_prefix(&request.prefix)?.find(delimiter)?;
+    Some(key[..request.prefix.len() + offset + delimiter.len()].to_owned())
 }
 
 /// Computes a page as S3 defines it, from the ordered list of all versions.
 fn naive_listing(
-    all: &[VersionListEntry],
+    all_versions: &[VersionListEntry],
     request: &VersionsRequest,
 ) -> (Vec<VersionListEntry>, bool) {
     let is_after = |key: &str, id: VersionId| {
         let Some((after, version)) = &request.after else {
             return true;
         };
-        if let Some(passed) = common_prefix(after, request) {
-            return !key.starts_with(&passed) && key > after.as_str();
+        if let Some(marker_prefix) = common_prefix(after, request) {
+            return !key.starts_with(&marker_prefix) && key > after.as_str();
         }
-        let null = all.iter().find_map(|entry| match entry {
+        let null = all_versions.iter().find_map(|entry| match entry {
             VersionListEntry::Version(entry)
                 if entry.key == *after && entry.attributes.id.is_null() =>
             {
@@ -83,16 +83,17 @@ fn naive_listing(
             }
             _ => None,
         });
-        let upto = match version {
+        let marker_order = match version {
             None => None,
-            Some(VersionRef::Id(upto)) => Some(upto.order),
+            Some(VersionRef::Id(marker_order)) => Some(marker_order.order),
             // If the null version is gone, all versions of the key are listed again.
             Some(VersionRef::Null) => Some(null.map_or(u64::MAX, |null| null.order)),
         };
-        key > after.as_str() || (key == after && upto.is_some_and(|upto| id.order < upto))
+        key > after.as_str()
+            || (key == after && marker_order.is_some_and(|marker_order| id.order < marker_order))
     };
     let mut entries = Vec::new();
-    for entry in all {
+    for entry in all_versions {
         let VersionListEntry::Version(version) = entry else {
             panic!("the full listing should have no common prefixes")
         };
@@ -108,9 +109,9 @@ fn naive_listing(
         }
     }
     let limit = request.limit as usize;
-    let more = limit > 0 && entries.len() > limit;
+    let has_more = limit > 0 && entries.len() > limit;
     entries.truncate(limit);
-    (entries, more)
+    (entries, has_more)
 }
 
 fn steps() -> impl Strategy<Value = Vec<(String, u8)>> {
@@ -176,12 +177,12 @@ proptest! {
 #[test]
 fn rows_under_common_prefix_or_marker_are_skipped() {
     let mut table = MemoryTable::default();
-    for at in 0..20_000u64 {
-        let (name, version) = (format!("p{}/{at:05}", at % 10), id(1, at));
+    for offset in 0..20_000u64 {
+        let (name, version) = (format!("p{}/{offset:05}", offset % 10), id(1, offset));
         let manifest = manifest(version, 0, etag(1), Body::Extents(Vec::new()));
         let attributes = Attributes {
             id: VersionId {
-                order: at + 1,
+                order: offset + 1,
                 nonce: 5,
             },
             is_marker: true,

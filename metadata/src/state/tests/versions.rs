@@ -27,13 +27,13 @@ enum Op {
     },
     Delete {
         name: usize,
-        which: usize,
+        choice: usize,
         condition: usize,
         bypass: bool,
     },
     Change {
         name: usize,
-        which: usize,
+        choice: usize,
         change: usize,
         bypass: bool,
     },
@@ -50,7 +50,7 @@ enum Op {
         kind: usize,
     },
     Repeat {
-        which: usize,
+        choice: usize,
     },
     Watermark {
         lease: u64,
@@ -68,19 +68,19 @@ enum Op {
 }
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
-    let (name, which, upload) = (0..NAMES.len(), 0..6usize, 0..3usize);
+    let (name, choice, upload) = (0..NAMES.len(), 0..6usize, 0..3usize);
     let op = prop_oneof![
         10 => (name.clone(), 0..9usize, 0..9usize)
             .prop_map(|(name, kind, precondition)| Op::Put { name, kind, precondition }),
-        8 => (name.clone(), which.clone(), 0..12usize, any::<bool>())
-            .prop_map(|(name, which, condition, bypass)| Op::Delete { name, which, condition, bypass }),
-        4 => (name.clone(), which, 0..7usize, any::<bool>())
-            .prop_map(|(name, which, change, bypass)| Op::Change { name, which, change, bypass }),
+        8 => (name.clone(), choice.clone(), 0..12usize, any::<bool>())
+            .prop_map(|(name, choice, condition, bypass)| Op::Delete { name, choice, condition, bypass }),
+        4 => (name.clone(), choice, 0..7usize, any::<bool>())
+            .prop_map(|(name, choice, change, bypass)| Op::Change { name, choice, change, bypass }),
         2 => name.prop_map(|name| Op::Create { name }),
         3 => (upload.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
             .prop_map(|(upload, number, bytes)| Op::Part { upload, number, bytes }),
         3 => (upload, 0..9usize).prop_map(|(upload, kind)| Op::Complete { upload, kind }),
-        5 => (0..64usize).prop_map(|which| Op::Repeat { which }),
+        5 => (0..64usize).prop_map(|choice| Op::Repeat { choice }),
         4 => (1..3u64).prop_map(|lease| Op::Watermark { lease }),
         3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::Versioning { is_enabled }),
         2 => Just(Op::AdvanceTime),
@@ -171,7 +171,7 @@ impl Model {
         index: u64,
     ) -> IndexReply {
         // Acknowledging events is idempotent, so the reply is not recorded.
-        if matches!(envelope.command, IndexCommand::ForgetEvents { .. }) {
+        if matches!(envelope.command, IndexCommand::RemoveEvents { .. }) {
             return self.run(envelope, assigned_id);
         }
         if let Some(reply) = self.replies.get(&envelope.id) {
@@ -199,7 +199,7 @@ impl Model {
                 manifest,
                 ..
             } => {
-                satisfies(self.current(key.as_str()), precondition)?;
+                check_precondition(self.current(key.as_str()), precondition)?;
                 self.add(
                     key.as_str(),
                     Version::from_manifest(manifest, Attributes::default()),
@@ -215,7 +215,7 @@ impl Model {
                 new,
                 ..
             } => {
-                satisfies(self.current(key.as_str()), precondition)?;
+                check_precondition(self.current(key.as_str()), precondition)?;
                 let attributes = Attributes {
                     id: assigned_id,
                     ..new.attributes.clone()
@@ -235,7 +235,7 @@ impl Model {
             IndexCommand::DeleteObject {
                 key, precondition, ..
             } => {
-                satisfies(self.current(key.as_str()), precondition)?;
+                check_precondition(self.current(key.as_str()), precondition)?;
                 let existed = self.current(key.as_str()).is_some();
                 if existed {
                     self.remove(key.as_str(), 0, false)?;
@@ -252,13 +252,14 @@ impl Model {
                 ..
             } => {
                 let name = key.as_str();
-                let at = self.position(name, *version);
-                let at =
-                    at.filter(|at| version.is_some() || !self.keys[name][*at].attributes.is_marker);
-                let found = at.map(|at| &self.keys[name][at]);
-                satisfies(found, &conditions.object)?;
+                let position = self.position(name, *version);
+                let position = position.filter(|position| {
+                    version.is_some() || !self.keys[name][*position].attributes.is_marker
+                });
+                let existing = position.map(|position| &self.keys[name][position]);
+                check_precondition(existing, &conditions.object)?;
                 let matches_condition = |requested: Option<u64>, value: fn(&Version) -> u64| {
-                    requested.is_none() || found.is_none() || requested == found.map(value)
+                    requested.is_none() || existing.is_none() || requested == existing.map(value)
                 };
                 let is_only_version = self
                     .keys
@@ -269,9 +270,9 @@ impl Model {
                         version.modified_ms / 1000
                     })
                     || (conditions.is_only_version && !is_only_version)
-                    || (conditions.is_noncurrent && at.is_none_or(|at| at == 0))
+                    || (conditions.is_noncurrent && position.is_none_or(|position| position == 0))
                     || conditions.tags.as_ref().is_some_and(|tags| {
-                        found.is_some_and(|version| version.attributes.tags != *tags)
+                        existing.is_some_and(|version| version.attributes.tags != *tags)
                     })
                 {
                     return Err(IndexRejection::PreconditionFailed);
@@ -293,14 +294,14 @@ impl Model {
                         is_marker: true,
                     });
                 }
-                let Some(at) = at else {
+                let Some(position) = position else {
                     return Ok(IndexDone::VersionDeleted {
                         id: None,
                         is_marker: false,
                     });
                 };
-                let Attributes { id, is_marker, .. } = self.keys[name][at].attributes;
-                self.remove(name, at, *bypass_governance)?;
+                let Attributes { id, is_marker, .. } = self.keys[name][position].attributes;
+                self.remove(name, position, *bypass_governance)?;
                 self.events
                     .extend(kind.map(|kind| (name.to_owned(), id, kind)));
                 Ok(IndexDone::VersionDeleted {
@@ -321,10 +322,10 @@ impl Model {
                 } else {
                     IndexRejection::NoSuchKey
                 };
-                let at = self
+                let position = self
                     .position(key.as_str(), *version)
                     .ok_or(missing.clone())?;
-                let attributes = &mut self.keys.get_mut(key.as_str()).unwrap()[at].attributes;
+                let attributes = &mut self.keys.get_mut(key.as_str()).unwrap()[position].attributes;
                 if attributes.is_marker {
                     return Err(if version.is_some() {
                         IndexRejection::IsMarker
@@ -418,7 +419,7 @@ impl Model {
                     id: assigned_id,
                 })
             }
-            IndexCommand::ForgetEvents { below, .. } => {
+            IndexCommand::RemoveEvents { below, .. } => {
                 self.acknowledged = self
                     .acknowledged
                     .max((*below as usize).min(self.events.len()));
@@ -481,8 +482,8 @@ impl Model {
         let null = self
             .position(name, Some(VersionRef::Null))
             .filter(|_| !is_enabled);
-        if let Some(at) = null {
-            self.check_lock(&self.keys[name][at], false)?;
+        if let Some(position) = null {
+            self.check_lock(&self.keys[name][position], false)?;
         }
         let versions = self.keys.entry(name.to_owned()).or_default();
         if id != VersionId::default() {
@@ -490,15 +491,15 @@ impl Model {
             assert!(
                 versions
                     .iter()
-                    .all(|known| known.attributes.id.order < id.order),
+                    .all(|candidate| candidate.attributes.id.order < id.order),
                 "{id:?} must be the newest"
             );
         }
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = version.modified_ms;
         }
-        if let Some(at) = null {
-            let removed = versions.remove(at);
+        if let Some(position) = null {
+            let removed = versions.remove(position);
             self.removed.push(RemovedVersion {
                 name: name.to_owned(),
                 version: removed,
@@ -512,10 +513,10 @@ impl Model {
     }
 
     /// Permanently deletes a version.
-    fn remove(&mut self, name: &str, at: usize, bypass: bool) -> Result<(), IndexRejection> {
-        self.check_lock(&self.keys[name][at], bypass)?;
+    fn remove(&mut self, name: &str, position: usize, bypass: bool) -> Result<(), IndexRejection> {
+        self.check_lock(&self.keys[name][position], bypass)?;
         let versions = self.keys.get_mut(name).unwrap();
-        let removed = versions.remove(at);
+        let removed = versions.remove(position);
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = 0;
         }
@@ -546,10 +547,10 @@ impl Model {
 
     fn position(&self, name: &str, version: Option<VersionRef>) -> Option<usize> {
         let versions = self.keys.get(name)?;
-        versions.iter().position(|known| match version {
+        versions.iter().position(|candidate| match version {
             None => true,
-            Some(VersionRef::Null) => known.attributes.id.is_null(),
-            Some(VersionRef::Id(id)) => known.attributes.id == id,
+            Some(VersionRef::Null) => candidate.attributes.id.is_null(),
+            Some(VersionRef::Id(id)) => candidate.attributes.id == id,
         })
     }
 
@@ -570,13 +571,13 @@ impl Model {
     /// Returns all versions as a listing would.
     fn entries(&self) -> Vec<VersionListEntry> {
         let key_entries = |(name, versions): (&String, &Vec<Version>)| {
-            let entry = |(at, version): (usize, &Version)| {
+            let entry = |(position, version): (usize, &Version)| {
                 // Listings omit grants.
                 let mut attributes = version.attributes.clone();
                 attributes.set_access(attributes.owner().map(str::to_owned), None);
                 VersionListEntry::Version(VersionEntry {
                     key: name.clone(),
-                    is_latest: at == 0,
+                    is_latest: position == 0,
                     size: version.size,
                     etag: version.etag,
                     modified_ms: version.modified_ms,
@@ -591,11 +592,11 @@ impl Model {
     }
 }
 
-fn satisfies(
+fn check_precondition(
     existing: Option<&Version>,
     precondition: &Precondition,
 ) -> Result<(), IndexRejection> {
-    let (holds, requires_object) = match precondition {
+    let (is_satisfied, requires_object) = match precondition {
         Precondition::None => (true, false),
         Precondition::Absent => (existing.is_none(), false),
         Precondition::Present => (existing.is_some(), true),
@@ -608,7 +609,7 @@ fn satisfies(
             false,
         ),
     };
-    match (holds, existing) {
+    match (is_satisfied, existing) {
         (true, _) => Ok(()),
         (false, None) if requires_object => Err(IndexRejection::NoSuchKey),
         (false, _) => Err(IndexRejection::PreconditionFailed),
@@ -623,7 +624,7 @@ struct Harness {
     sent: Vec<Envelope<IndexCommand>>,
     uploads: Vec<(UploadId, &'static str)>,
     reads_below: [u64; 2],
-    next: u64,
+    next_sequence: u64,
 }
 
 impl Harness {
@@ -644,20 +645,20 @@ impl Harness {
             sent,
             uploads,
             reads_below: [0; 2],
-            next: 0,
+            next_sequence: 0,
         }
     }
 
     fn step(&mut self, op: &Op) {
         match *op {
-            Op::Repeat { which } => {
-                let again = self
+            Op::Repeat { choice } => {
+                let repeated = self
                     .sent
                     .len()
-                    .checked_sub(1 + which)
-                    .and_then(|at| self.sent.get(at))
+                    .checked_sub(1 + choice)
+                    .and_then(|position| self.sent.get(position))
                     .cloned();
-                again.iter().for_each(|envelope| self.compare(envelope));
+                repeated.iter().for_each(|envelope| self.compare(envelope));
             }
             Op::Watermark { lease } => {
                 let index = self.replica.index;
@@ -677,10 +678,10 @@ impl Harness {
                 self.replica.fence(Fence::Time(self.model.now_ms));
                 self.replica.fence(Fence::Time(self.model.now_ms - 1));
             }
-            ref client => {
-                self.next += 1;
-                let id = id(1 + self.next % 2, self.next);
-                if let Some(command) = self.command(id, client) {
+            ref client_op => {
+                self.next_sequence += 1;
+                let id = id(1 + self.next_sequence % 2, self.next_sequence);
+                if let Some(command) = self.command(id, client_op) {
                     let envelope = envelope(id, into_shared_stripe(id, command));
                     self.sent.push(envelope.clone());
                     self.compare(&envelope);
@@ -758,11 +759,11 @@ impl Harness {
             }
             Op::Delete {
                 name,
-                which,
+                choice,
                 condition,
                 bypass,
             } => {
-                let version = self.pick_version(NAMES[name], which);
+                let version = self.pick_version(NAMES[name], choice);
                 let marker = self.new_version(id, 0, EventKind::Deleted);
                 if self.versioning == Versioning::Off
                     && version.is_none()
@@ -770,22 +771,22 @@ impl Harness {
                 {
                     return Some(delete_command(NAMES[name]));
                 }
-                let at = self.model.position(NAMES[name], version);
-                let found = at.map(|at| &self.model.keys[NAMES[name]][at]);
+                let position = self.model.position(NAMES[name], version);
+                let existing = position.map(|position| &self.model.keys[NAMES[name]][position]);
                 let conditions = Conditions {
-                    object: self.precondition(found, condition),
+                    object: self.precondition(existing, condition),
                     modified_s: (condition == 6).then_some(id.sequence % 2),
                     size: (condition == 7).then(|| {
-                        found.map_or(0, |found| {
-                            found.size + u64::from(id.sequence.is_multiple_of(3))
+                        existing.map_or(0, |existing| {
+                            existing.size + u64::from(id.sequence.is_multiple_of(3))
                         })
                     }),
                     is_only_version: condition == 8,
                     is_noncurrent: condition == 9,
                     tags: (condition == 10).then(|| {
-                        let found = found.filter(|_| !id.sequence.is_multiple_of(3));
-                        found
-                            .map(|found| found.attributes.tags.clone())
+                        let existing = existing.filter(|_| !id.sequence.is_multiple_of(3));
+                        existing
+                            .map(|existing| existing.attributes.tags.clone())
                             .unwrap_or_default()
                     }),
                 };
@@ -801,7 +802,7 @@ impl Harness {
             }
             Op::Change {
                 name,
-                which,
+                choice,
                 change,
                 bypass,
             } => {
@@ -823,7 +824,7 @@ impl Harness {
                     },
                 };
                 let notice = notification(id, EventKind::TagsPut);
-                let version = self.pick_version(NAMES[name], which);
+                let version = self.pick_version(NAMES[name], choice);
                 IndexCommand::ChangeAttributes {
                     bucket,
                     key: key(NAMES[name]),
@@ -875,7 +876,7 @@ impl Harness {
                     complete => complete,
                 }
             }
-            Op::AcknowledgeEvents { upto } => IndexCommand::ForgetEvents {
+            Op::AcknowledgeEvents { upto } => IndexCommand::RemoveEvents {
                 target: TARGET.into(),
                 below: upto + 1,
                 error: String::new(),
@@ -926,8 +927,8 @@ impl Harness {
         }
     }
 
-    fn precondition(&self, existing: Option<&Version>, which: usize) -> Precondition {
-        match which {
+    fn precondition(&self, existing: Option<&Version>, choice: usize) -> Precondition {
+        match choice {
             1 => Precondition::Absent,
             2 => Precondition::Present,
             3 => Precondition::Match(vec![etag(1)]),
@@ -938,9 +939,9 @@ impl Harness {
     }
 
     /// Picks no version, the null version, one of the two newest, or a removed one.
-    fn pick_version(&self, name: &str, which: usize) -> Option<VersionRef> {
+    fn pick_version(&self, name: &str, choice: usize) -> Option<VersionRef> {
         let version_ref = |version: &Version| VersionRef::Id(version.attributes.id);
-        match which {
+        match choice {
             0 | 1 => None,
             2 => Some(VersionRef::Null),
             3 => Some(
@@ -953,7 +954,7 @@ impl Harness {
                 .model
                 .keys
                 .get(name)
-                .and_then(|versions| versions.get(which - 4))
+                .and_then(|versions| versions.get(choice - 4))
                 .map(version_ref),
         }
     }
@@ -963,7 +964,7 @@ impl Harness {
         self.uploads
             .len()
             .checked_sub(1 + age)
-            .and_then(|at| self.uploads.get(at))
+            .and_then(|position| self.uploads.get(position))
             .copied()
     }
 
@@ -1021,10 +1022,10 @@ impl Harness {
         for RemovedVersion {
             name,
             version,
-            removed_at: at,
+            removed_at: position,
         } in &self.model.removed
         {
-            let is_readable = *at > floor && !version.attributes.is_marker;
+            let is_readable = *position > floor && !version.attributes.is_marker;
             assert_eq!(
                 self.readable(name, version),
                 is_readable.then_some(version.size),
@@ -1094,8 +1095,8 @@ impl Harness {
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         assert_eq!(self.replica.rows(Space::Past), 0);
         // A null version that is noncurrent or a delete marker has an extra row that points to it.
-        let is_noncurrent_null = |(at, version): &(usize, &Version)| {
-            version.attributes.id.is_null() && (*at > 0 || version.attributes.is_marker)
+        let is_noncurrent_null = |(position, version): &(usize, &Version)| {
+            version.attributes.id.is_null() && (*position > 0 || version.attributes.is_marker)
         };
         let count = |versions: &Vec<Version>| {
             versions.len()
@@ -1380,7 +1381,7 @@ fn reserved_bucket_ids_are_empty() {
 #[test]
 fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     let mut replica = Replica::new();
-    let (row, whole) = stripe(id(1, 900), 0, 100);
+    let (row, full_extent) = stripe(id(1, 900), 0, 100);
     let put = |sequence: u64, name| {
         let mut put = put_version(
             id(1, sequence),
@@ -1396,15 +1397,15 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
             manifest.body = Body::Extents(vec![Extent {
                 offset: sequence as u32,
                 bytes: 5,
-                ..whole
+                ..full_extent
             }]);
         }
         put
     };
     // Queue a large object for release ahead of the one in the shared stripe, so that the
     // watermarks do not get to the latter, and the later PUTs release it instead.
-    let long = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
-    replica.run(id(1, 1), long).unwrap();
+    let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
+    replica.run(id(1, 1), large_put).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();
     replica.run(id(1, 3), delete_command("long")).unwrap();
     replica.run(id(1, 4), delete_command("a")).unwrap();

@@ -57,16 +57,16 @@ struct Shared {
 
 #[derive(Default)]
 struct Writer {
-    open: Option<OpenSegment>,
+    open_segment: Option<OpenSegment>,
     /// Index of the next expected entry.
-    next: Option<u64>,
+    next_index: Option<u64>,
     paused_until: Option<Instant>,
 }
 
 /// The segment being written.
 struct OpenSegment {
     file: File,
-    first: u64,
+    first_index: u64,
     bytes: u64,
 }
 
@@ -102,9 +102,9 @@ impl GroupArchive {
             // The failed write leaves a gap, so report no coverage until the archive restarts.
             shared.begin.store(u64::MAX, Ordering::Release);
             *writer = Writer {
-                next: Some(0),
+                next_index: Some(0),
                 paused_until: Some(Instant::now() + FAILURE_BACKOFF),
-                open: None,
+                open_segment: None,
             };
         }
     }
@@ -118,7 +118,9 @@ impl GroupArchive {
             ..
         } = &*self.0;
         begin.load(Ordering::Acquire) <= from
-            && segments.first(*group).is_some_and(|first| first <= from)
+            && segments
+                .first_index(*group)
+                .is_some_and(|first| first <= from)
     }
 
     /// Pins the entries starting at `from` for a replica that cannot be served yet. Pinned entries
@@ -142,37 +144,37 @@ impl Shared {
         let mut records = Vec::new();
         for entry in entries {
             let index = entry.log_id.index;
-            let is_gap = writer.next.is_some_and(|next| next != index);
+            let is_gap = writer.next_index.is_some_and(|next| next != index);
             let is_full = writer
-                .open
+                .open_segment
                 .as_ref()
                 .is_none_or(|open| open.bytes + records.len() as u64 >= SEGMENT_BYTES);
             if is_gap || is_full {
                 self.write_records(writer, &mut records)?;
                 let file = self.segments.create(self.group, index, is_gap)?;
-                writer.open = Some(OpenSegment {
+                writer.open_segment = Some(OpenSegment {
                     file,
-                    first: index,
+                    first_index: index,
                     bytes: 0,
                 });
-                if is_gap || writer.next.is_none() {
+                if is_gap || writer.next_index.is_none() {
                     self.begin.store(index, Ordering::Release);
                 }
             }
             push_record(&mut records, self.group, entry)?;
-            writer.next = Some(index + 1);
+            writer.next_index = Some(index + 1);
         }
         self.write_records(writer, &mut records)
     }
 
     fn write_records(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
-        let (Some(open), Some(next)) = (&mut writer.open, writer.next) else {
+        let (Some(open), Some(next)) = (&mut writer.open_segment, writer.next_index) else {
             return Ok(());
         };
         open.file.write_all(records)?;
         open.bytes += records.len() as u64;
         self.segments
-            .record_write(self.group, open.first, records.len() as u64)?;
+            .record_write(self.group, open.first_index, records.len() as u64)?;
         self.end.store(next, Ordering::Release);
         records.clear();
         Ok(())
@@ -228,7 +230,7 @@ mod tests {
             if entries.is_empty() {
                 return read;
             }
-            read.extend(entries.iter().map(|found| found.log_id.index));
+            read.extend(entries.iter().map(|entry| entry.log_id.index));
         }
     }
 
@@ -313,8 +315,8 @@ mod tests {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         std::fs::write(&path, bytes).unwrap();
-        let found = read(&archive, 0, 10);
-        assert!((4..=5).contains(&found.len()), "{found:?}");
+        let indexes = read(&archive, 0, 10);
+        assert!((4..=5).contains(&indexes.len()), "{indexes:?}");
     }
 
     #[test]
@@ -355,14 +357,18 @@ mod tests {
         // Simulate a disk filling up.
         segments.set_limit(400_000);
         assert_eq!(segments.bytes(), 0);
-        let held = archives[0]
+        let open_file_bytes = archives[0]
             .0
             .writer
             .lock()
-            .open
+            .open_segment
             .as_ref()
             .map(|open| open.file.metadata().unwrap().len());
-        assert_eq!(held, Some(0), "an open handle must not hold disk space");
+        assert_eq!(
+            open_file_bytes,
+            Some(0),
+            "an open handle must not hold disk space"
+        );
         archives[0].append(&[entry(8, 10)]);
         assert!(!archives[0].covers(8) && read(&archives[0], 7, 9).is_empty());
         assert_eq!(

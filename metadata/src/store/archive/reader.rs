@@ -14,14 +14,14 @@ const ENTRY_BYTES_MAX: usize = 2 * RAFT_ENTRY_BYTES_MAX;
 /// Keeps its position between calls, so that sequential reads need no search.
 pub(crate) struct ArchiveReader {
     archive: GroupArchive,
-    open: Option<OpenSegment>,
+    open_segment: Option<OpenSegment>,
 }
 
-/// An open segment, positioned at entry `next`.
+/// An open segment, positioned at entry `next_index`.
 struct OpenSegment {
     file: BufReader<File>,
-    first: u64,
-    next: u64,
+    first_index: u64,
+    next_index: u64,
     /// First index of the following segment, if one existed when this one was opened.
     next_segment: Option<u64>,
 }
@@ -30,7 +30,7 @@ impl ArchiveReader {
     pub(super) fn new(archive: GroupArchive) -> Self {
         Self {
             archive,
-            open: None,
+            open_segment: None,
         }
     }
 
@@ -43,14 +43,14 @@ impl ArchiveReader {
             if bytes >= bytes_max {
                 break;
             }
-            match self.entry(index) {
+            match self.read_entry(index) {
                 Ok((entry, length)) => {
                     entries.push(entry);
                     bytes += length;
                 }
                 Err(error) => {
                     tracing::debug!(index, %error, "entry not found in the log archive");
-                    self.open = None;
+                    self.open_segment = None;
                     break;
                 }
             }
@@ -58,24 +58,24 @@ impl ArchiveReader {
         entries
     }
 
-    fn entry(&mut self, index: u64) -> io::Result<(Entry, usize)> {
+    fn read_entry(&mut self, index: u64) -> io::Result<(Entry, usize)> {
         let is_sequential = self
-            .open
+            .open_segment
             .as_ref()
-            .is_some_and(|open| open.next == index && open.next_segment != Some(index));
+            .is_some_and(|open| open.next_index == index && open.next_segment != Some(index));
         if !is_sequential {
-            self.open = Some(self.find(index)?);
+            self.open_segment = Some(self.seek_to(index)?);
         }
         let group = self.archive.0.group;
-        let open = self.open.as_mut().ok_or(ErrorKind::NotFound)?;
+        let open = self.open_segment.as_mut().ok_or(ErrorKind::NotFound)?;
         match open.read_record(group, index) {
             // This was the last segment when it was opened, but it may have filled up since.
             Err(error)
                 if error.kind() == ErrorKind::UnexpectedEof && open.next_segment.is_none() =>
             {
-                let found = self.find(index)?;
-                let open = self.open.insert(found);
-                if open.first == index {
+                let segment = self.seek_to(index)?;
+                let open = self.open_segment.insert(segment);
+                if open.first_index == index {
                     open.read_record(group, index)
                 } else {
                     Err(error)
@@ -85,7 +85,7 @@ impl ArchiveReader {
         }
     }
 
-    fn find(&self, index: u64) -> io::Result<OpenSegment> {
+    fn seek_to(&self, index: u64) -> io::Result<OpenSegment> {
         let shared = &*self.archive.0;
         let (first, next_segment) = shared
             .segments
@@ -94,14 +94,14 @@ impl ArchiveReader {
         let file = File::open(shared.segments.path((shared.group, first)))?;
         let mut open = OpenSegment {
             file: BufReader::with_capacity(BUFFER_BYTES, file),
-            first,
-            next: first,
+            first_index: first,
+            next_index: first,
             next_segment,
         };
-        while open.next < index {
+        while open.next_index < index {
             let (length, _) = open.read_header()?;
             open.file.seek_relative(length as i64)?;
-            open.next += 1;
+            open.next_index += 1;
         }
         Ok(open)
     }
@@ -125,7 +125,7 @@ impl OpenSegment {
         let (length, crc) = self.read_header()?;
         let mut bytes = vec![0; length];
         self.file.read_exact(&mut bytes)?;
-        self.next += 1;
+        self.next_index += 1;
         if crc != checksum(&key(group, index), &bytes) {
             return Err(ErrorKind::InvalidData.into());
         }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 const DIR: &str = "archive";
 const EXTENSION: &str = ".entries";
 /// The archive is limited to `1 / DISK_SHARE` of the disk space that would be free without it.
-const DISK_SHARE: u64 = 16;
+const FREE_SPACE_DIVISOR: u64 = 16;
 /// Interval between free space checks while the archive is not growing.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -75,8 +75,9 @@ impl Segments {
         self.bytes_max.store(bytes_max, Ordering::Relaxed);
         let mut inventory = self.inventory.lock();
         if bytes_max == 0 {
-            let all: Vec<SegmentId> = inventory.segments.keys().copied().collect();
-            all.into_iter()
+            let segment_ids: Vec<SegmentId> = inventory.segments.keys().copied().collect();
+            segment_ids
+                .into_iter()
                 .for_each(|name| self.remove(&mut inventory, name));
         }
         self.trim(&mut inventory);
@@ -86,7 +87,7 @@ impl Segments {
         self.bytes_max.load(Ordering::Relaxed) > 0
     }
 
-    /// Creates a segment. Removes the group's segments that start at or after `first`, whose
+    /// Creates a segment. Removes the group's segments that start at or after `first_index`, whose
     /// entries are being reapplied after a restart. With `is_gap`, removes all of the group's
     /// segments.
     pub(super) fn create(&self, group: u16, first: u64, is_gap: bool) -> io::Result<File> {
@@ -95,11 +96,11 @@ impl Segments {
         let outdated: Vec<SegmentId> = inventory
             .segments
             .range((group, from)..=(group, u64::MAX))
-            .map(|(name, _)| *name)
+            .map(|(id, _)| *id)
             .collect();
         outdated
             .into_iter()
-            .for_each(|name| self.remove(&mut inventory, name));
+            .for_each(|id| self.remove(&mut inventory, id));
         match fs::create_dir(&self.dir) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -144,7 +145,7 @@ impl Segments {
     }
 
     /// Returns the index of a group's oldest archived entry.
-    pub(super) fn first(&self, group: u16) -> Option<u64> {
+    pub(super) fn first_index(&self, group: u16) -> Option<u64> {
         let inventory = self.inventory.lock();
         inventory
             .segments
@@ -173,8 +174,8 @@ impl Segments {
         self.dir.join(format!("{group}-{first}{EXTENSION}"))
     }
 
-    fn remove(&self, inventory: &mut SegmentIndex, name: SegmentId) {
-        if let Err(error) = fs::remove_file(self.path(name))
+    fn remove(&self, inventory: &mut SegmentIndex, id: SegmentId) {
+        if let Err(error) = fs::remove_file(self.path(id))
             && error.kind() != ErrorKind::NotFound
         {
             tracing::warn!(
@@ -184,7 +185,7 @@ impl Segments {
         }
         inventory.bytes -= inventory
             .segments
-            .remove(&name)
+            .remove(&id)
             .map_or(0, |segment| segment.bytes);
     }
 
@@ -194,7 +195,9 @@ impl Segments {
         inventory.last_space_check = Some(Instant::now());
         let free =
             rustix::fs::statvfs(&self.dir).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        let disk_limit = free.map_or(u64::MAX, |free| (free + inventory.bytes) / DISK_SHARE);
+        let disk_limit = free.map_or(u64::MAX, |free| {
+            (free + inventory.bytes) / FREE_SPACE_DIVISOR
+        });
         let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit);
         while inventory.bytes > bytes_max {
             let is_far_over_limit = inventory.bytes > bytes_max.saturating_mul(2);
@@ -203,14 +206,14 @@ impl Segments {
                 self.remove(inventory, oldest);
                 continue;
             }
-            let Some(last) = inventory.oldest_open().filter(|_| is_far_over_limit) else {
+            let Some(open_segment) = inventory.oldest_open().filter(|_| is_far_over_limit) else {
                 return;
             };
             // The writer may keep the file open for a long time, so truncate it to free the space
             // now.
             let truncated = File::options()
                 .write(true)
-                .open(self.path(last))
+                .open(self.path(open_segment))
                 .and_then(|file| file.set_len(0));
             if let Err(error) = truncated {
                 tracing::debug!(
@@ -218,7 +221,7 @@ impl Segments {
                     "failed to truncate a log archive segment; its space is freed when it is closed"
                 );
             }
-            self.remove(inventory, last);
+            self.remove(inventory, open_segment);
         }
     }
 

@@ -22,14 +22,14 @@ const CHILD: &str = "TENFOUR_POWER_CUT_FOLDER";
 const GROUPS: u16 = 2;
 
 /// Builds a deterministic batch of 1 B to 1 MiB, usually small, whose content identifies its entry.
-fn batch_of(group: u16, index: u64) -> BatchBuilder {
+fn build_batch(group: u16, index: u64) -> BatchBuilder {
     let sizes = [
         1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000,
     ];
     let size: usize = sizes[(index as usize * 7 + usize::from(group)) % sizes.len()];
     let mut batch = BatchBuilder::new();
     let bytes: Vec<u8> = (0..size)
-        .map(|at| (at as u64 ^ index ^ u64::from(group) << 3) as u8)
+        .map(|offset| (offset as u64 ^ index ^ u64::from(group) << 3) as u8)
         .collect();
     assert!(batch.push(&bytes));
     batch
@@ -39,7 +39,7 @@ fn entry(group: u16, index: u64) -> Entry {
     let log_id = LogId::new(openraft::CommittedLeaderId::new(1, 1), index);
     Entry {
         log_id,
-        payload: EntryPayload::Normal(batch_of(group, index).build()),
+        payload: EntryPayload::Normal(build_batch(group, index).build()),
     }
 }
 
@@ -97,9 +97,9 @@ fn child_that_appends() {
     });
 }
 
-struct Mounted<'a>(&'a Path);
+struct MountGuard<'a>(&'a Path);
 
-impl<'a> Mounted<'a> {
+impl<'a> MountGuard<'a> {
     fn new(image: &Path, mount_point: &'a Path) -> Option<Self> {
         std::fs::create_dir_all(mount_point).unwrap();
         run(
@@ -110,7 +110,7 @@ impl<'a> Mounted<'a> {
     }
 }
 
-impl Drop for Mounted<'_> {
+impl Drop for MountGuard<'_> {
     fn drop(&mut self) {
         if !run("umount", &[path(self.0)]) {
             run("umount", &["-l", path(self.0)]);
@@ -141,7 +141,7 @@ impl Drop for KillOnDrop {
 }
 
 #[test]
-fn every_acknowledged_entry_survives_a_power_cut() {
+fn acknowledged_entries_survive_power_cut() {
     let dir = tempfile::tempdir().unwrap();
     let (image, copy) = (dir.path().join("disk"), dir.path().join("copy"));
     std::fs::File::create(&image)
@@ -151,13 +151,16 @@ fn every_acknowledged_entry_survives_a_power_cut() {
     let mount_point = dir.path().join("mounted");
     let formatted = run("mkfs.ext4", &["-q", "-F", path(&image)]);
     let Some(mounted) = formatted
-        .then(|| Mounted::new(&image, &mount_point))
+        .then(|| MountGuard::new(&image, &mount_point))
         .flatten()
     else {
-        let needs =
+        let skip_reason =
             "the power-cut test needs root, mkfs.ext4 and loop devices; run it where they are";
-        assert!(std::env::var_os("TENFOUR_MUST_RUN").is_none(), "{needs}");
-        eprintln!("SKIPPED: {needs}");
+        assert!(
+            std::env::var_os("TENFOUR_MUST_RUN").is_none(),
+            "{skip_reason}"
+        );
+        eprintln!("SKIPPED: {skip_reason}");
         return;
     };
     let mut child = Command::new(std::env::current_exe().unwrap())
@@ -172,7 +175,7 @@ fn every_acknowledged_entry_survives_a_power_cut() {
         .map(KillOnDrop)
         .unwrap();
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
-    let until = Instant::now() + Duration::from_millis(2500);
+    let deadline = Instant::now() + Duration::from_millis(2500);
     let (mut acked, mut count) = ([None; GROUPS as usize], 0);
     for line in lines.by_ref() {
         let line = line.unwrap();
@@ -188,7 +191,7 @@ fn every_acknowledged_entry_survives_a_power_cut() {
         };
         acked[group] = Some(index);
         count += 1;
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             break;
         }
     }
@@ -199,13 +202,13 @@ fn every_acknowledged_entry_survives_a_power_cut() {
     drop(child);
     drop(mounted);
 
-    let copied = dir.path().join("after");
-    let _mounted = Mounted::new(&copy, &copied).expect("the copy cannot be mounted");
+    let copy_mount_point = dir.path().join("after");
+    let _mounted = MountGuard::new(&copy, &copy_mount_point).expect("the copy cannot be mounted");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
-    for (group, mut store) in open(&copied.join("log")).into_iter().enumerate() {
+    for (group, mut store) in open(&copy_mount_point.join("log")).into_iter().enumerate() {
         runtime.block_on(async {
             let last = acked[group].expect("nothing was acknowledged");
             assert_eq!(
@@ -220,9 +223,9 @@ fn every_acknowledged_entry_survives_a_power_cut() {
                  {last}"
             );
             for index in first..=last {
-                let found = store.try_get_log_entries(index..index + 1).await.unwrap();
+                let entries = store.try_get_log_entries(index..index + 1).await.unwrap();
                 assert_eq!(
-                    found,
+                    entries,
                     [entry(group as u16, index)],
                     "group {group}: entry {index} of {last} is lost"
                 );

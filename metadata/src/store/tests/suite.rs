@@ -20,7 +20,7 @@ pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
     let loaded = database.load().unwrap().remove(&group).unwrap_or_default();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let tables = if group == 0 {
-        let (sled, sync) = database.shared();
+        let (sled, sync) = database.shared_handle();
         Tables::Cluster(SledStore::open(sled, "cluster", sync).unwrap())
     } else {
         Tables::Index(FjallStore::open(&dir.join("tables")).unwrap())
@@ -119,8 +119,8 @@ mod reopened {
                 .map(|index| entry(index, 40_000))
                 .collect::<Vec<_>>()
         );
-        let some = log.limited_get_log_entries(5, 15).await.unwrap();
-        assert!(!some.is_empty() && some.len() <= 10);
+        let limited_entries = log.limited_get_log_entries(5, 15).await.unwrap();
+        assert!(!limited_entries.is_empty() && limited_entries.len() <= 10);
     }
 
     #[tokio::test]

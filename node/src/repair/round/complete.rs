@@ -53,11 +53,11 @@ impl DeferredSlots {
         let mut waiting = self.0.lock();
         waiting.retain(|slot, _| weakened.contains_key(slot));
         let is_deferred = |(slot, stripes): (&(GroupId, ShardIndex), &usize)| {
-            let (fewest, since) = waiting.entry(*slot).or_insert((*stripes, now));
+            let (fewest, improved_at) = waiting.entry(*slot).or_insert((*stripes, now));
             if *stripes < *fewest {
-                (*fewest, *since) = (*stripes, now);
+                (*fewest, *improved_at) = (*stripes, now);
             }
-            (now.duration_since(*since) < STUCK_AFTER.scaled()).then_some(*slot)
+            (now.duration_since(*improved_at) < STUCK_AFTER.scaled()).then_some(*slot)
         };
         weakened.iter().filter_map(is_deferred).collect()
     }
@@ -77,7 +77,7 @@ impl Round<'_> {
             .iter()
             .filter(|(slot, _)| !unfinished.contains(slot));
         let mut remaining: Slots = finished.map(|(slot, target)| (*slot, *target)).collect();
-        let end = Instant::now() + MISPLACED_TIMEOUT.scaled();
+        let deadline = Instant::now() + MISPLACED_TIMEOUT.scaled();
         while !remaining.is_empty() {
             let weakened = self.weakened_stripes(&remaining, full).await?;
             let deferred = self
@@ -100,7 +100,9 @@ impl Round<'_> {
             if remaining.is_empty() {
                 break;
             }
-            if Instant::now() >= end || assignment.misses_losses_in(&self.worker.metadata.map()) {
+            if Instant::now() >= deadline
+                || assignment.has_uncovered_losses(&self.worker.metadata.map())
+            {
                 tracing::info!(
                     slots = remaining.len(),
                     "waiting for misplaced shards to return to their home disks before marking \

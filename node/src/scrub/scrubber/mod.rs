@@ -62,7 +62,7 @@ pub(super) struct Scrubber {
     /// Remaining time that this cycle may wait for repair without progress.
     repair_wait_budget: Duration,
     /// When the scrubber started, and the target's earlier uptime in seconds.
-    since: (Instant, u64),
+    uptime_base: (Instant, u64),
     last_saved: Instant,
     /// Bytes of the target's copies.
     used_bytes: u64,
@@ -87,7 +87,7 @@ impl Scrubber {
             safe_state: state,
             table: None,
             repair_wait_budget: REPAIR_WAIT_MAX,
-            since: (now, 0),
+            uptime_base: (now, 0),
             last_saved: now,
             used_bytes: 0,
         }
@@ -105,7 +105,7 @@ impl Scrubber {
             .and_then(|bytes| ScrubState::from_bytes(&bytes))
             .unwrap_or_default();
         self.safe_state = self.state;
-        self.since = (Instant::now(), self.state.uptime_s);
+        self.uptime_base = (Instant::now(), self.state.uptime_s);
         while !self.target.is_poisoned() {
             self.publish_progress();
             if self.target.rebuild_progress().is_some() {
@@ -139,14 +139,14 @@ impl Scrubber {
                     self.state.phase = Phase::Copies(None);
                 }
             }
-            Phase::Copies(after) => self.read(after).await?,
+            Phase::Copies(after) => self.verify_next_page(after).await?,
             Phase::Idle => drop(timeout(POLL_INTERVAL, self.requested.changed()).await),
         }
         Ok(())
     }
 
     /// Verifies the next page of copies.
-    async fn read(&mut self, after: Option<ShardKey>) -> Result<(), ScrubError> {
+    async fn verify_next_page(&mut self, after: Option<ShardKey>) -> Result<(), ScrubError> {
         self.used_bytes = self.target.status().used_bytes;
         self.wait_for_repair().await;
         let listing = self
@@ -169,7 +169,7 @@ impl Scrubber {
             }
             let started = Instant::now();
             self.verify(key).await?;
-            self.state.read += record_bytes;
+            self.state.bytes_read += record_bytes;
             self.state.phase = Phase::Copies(Some(key));
             self.publish_progress();
             if self.target.requests() != requests {
@@ -213,8 +213,8 @@ impl Scrubber {
             target_id,
             ScrubState {
                 uptime_s,
-                started,
-                read,
+                started_s: started,
+                bytes_read: read,
                 ..
             },
         ) = (self.target.id(), self.state);
@@ -236,16 +236,16 @@ impl Scrubber {
     /// Waits for repair to catch up, since findings are kept in memory. The wait is bounded, so
     /// that unrepairable shards cannot block a cycle.
     async fn wait_for_repair(&mut self) {
-        let mut before = usize::MAX;
+        let mut previous_pending = usize::MAX;
         loop {
             let pending = self.target.damaged().len();
             if pending <= PENDING_REPAIRS_MAX || self.repair_wait_budget.is_zero() {
                 return;
             }
-            if pending >= before {
+            if pending >= previous_pending {
                 self.repair_wait_budget = self.repair_wait_budget.saturating_sub(RETRY_INTERVAL);
             }
-            before = pending;
+            previous_pending = pending;
             sleep(RETRY_INTERVAL.scaled()).await;
         }
     }
@@ -262,7 +262,7 @@ impl Scrubber {
     }
 
     fn publish_progress(&mut self) {
-        self.state.uptime_s = self.since.1 + self.since.0.elapsed().as_secs();
+        self.state.uptime_s = self.uptime_base.1 + self.uptime_base.0.elapsed().as_secs();
         self.counters
             .set_state(self.target.id(), self.state, self.used_bytes);
     }

@@ -114,7 +114,7 @@ fn selectors(map: &ClusterMap, target: TargetId) -> Vec<StripeSelector> {
 /// Returns the shards of a stripe that must be on the target.
 fn expected_shards(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<ShardKey> {
     let is_local = |index: &ShardIndex| match row.override_for(*index) {
-        Some(elsewhere) => elsewhere == target,
+        Some(override_disk) => override_disk == target,
         None => map
             .row(row.group)
             .map(|group| group.slot(*index))
@@ -165,21 +165,21 @@ mod tests {
             digests,
             overrides,
         };
-        let on = |map: &ClusterMap, target| {
+        let shards_on = |map: &ClusterMap, target| {
             expected_shards(map, &row, TargetId(target))
                 .iter()
                 .map(|key| (key.index.get(), key.digest.0[0]))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(on(&map, 4), [(3, 3), (4, 4)]);
-        assert_eq!(on(&map, 3), []);
+        assert_eq!(shards_on(&map, 4), [(3, 3), (4, 4)]);
+        assert_eq!(shards_on(&map, 3), []);
         map.groups[0].slots[4].sources = vec![TargetId(14)];
         assert_eq!(
-            on(&map, 4),
+            shards_on(&map, 4),
             [(3, 3)],
             "the other shard's slot is still moving"
         );
-        assert_eq!(on(&map, 14), []);
+        assert_eq!(shards_on(&map, 14), []);
         let group = StripeSelector::Group(GroupId(0));
         assert_eq!(
             selectors(&map, TargetId(4)),

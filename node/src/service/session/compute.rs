@@ -25,8 +25,9 @@ impl Session {
         let bytes = row.shard_bytes();
         let is_low_on_memory =
             self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + bytes;
-        let is_overloaded =
-            is_low_on_memory || !self.waiting.is_empty() || self.fetching >= FETCHES_MAX;
+        let is_overloaded = is_low_on_memory
+            || !self.waiting_fetches.is_empty()
+            || self.fetches_in_flight >= FETCHES_MAX;
         let rejection = |error| FromNode::Fetched {
             request,
             result: Err(error),
@@ -39,11 +40,11 @@ impl Session {
         } else {
             self.pool.try_lease(fetch_buffer_bytes(bytes))
         };
-        let (Some(helper), Some(memory)) = (self.inner.helper(), memory) else {
+        let (Some(helper), Some(memory)) = (self.node_state.helper(), memory) else {
             return self.send(&rejection(ShardError::Overloaded)).await;
         };
         let pending = self.pending();
-        self.fetching += 1;
+        self.fetches_in_flight += 1;
         // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
             let result = helper.compute(row, index, memory).await;
@@ -62,7 +63,7 @@ impl Session {
         into: Remote,
         result: Result<Fetched<Buffer>, ShardError>,
     ) -> Result<(), SessionError> {
-        self.fetching = self.fetching.saturating_sub(1);
+        self.fetches_in_flight = self.fetches_in_flight.saturating_sub(1);
         match result {
             Ok(fetched) => self.send_shard(request, into, fetched).await,
             Err(error) => {

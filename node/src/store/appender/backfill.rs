@@ -25,7 +25,7 @@ pub(in crate::store) struct BackfillBatch {
     pub(in crate::store) remaining_gap: Option<Gap>,
     /// Segment number.
     pub(in crate::store) segment: u32,
-    pub(in crate::store) found: Vec<ScannedRecord>,
+    pub(in crate::store) records: Vec<ScannedRecord>,
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -41,7 +41,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             generation,
             remaining_gap,
             segment,
-            found,
+            records: found,
         } = batch;
         let Shared { index, space, .. } = &*self.shared;
         if space.lock().gap != Some(gap) || index.generation() != generation {
@@ -51,7 +51,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for found in &found {
             // Outside the lock, since this may block on index I/O.
             let redo = Redo::new(index, segment, found)
-                .map_err(|error| self.shared.index_failed(&error))?;
+                .map_err(|error| self.shared.handle_index_error(&error))?;
             let mut state = space.lock();
             if let Some((key, newest)) = redo.newest
                 && newest.sequence > found.sequence
@@ -60,7 +60,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 let segment_generation = state
                     .segments
                     .get(&segment)
-                    .map_or(0, |segment| segment.header.generation);
+                    .map_or(0, |segment| segment.header.generation_id);
                 superseded.push(Tombstone {
                     key,
                     generation: segment_generation,

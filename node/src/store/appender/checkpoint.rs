@@ -60,7 +60,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .shared
             .index
             .freeze(position, || state.checkpoint_meta());
-        self.shared.space.work.notify_one();
+        self.shared.space.maintenance_wakeup.notify_one();
         state.checkpoint.is_some()
     }
 
@@ -74,7 +74,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             }
             self.shared
                 .space
-                .ready
+                .space_ready
                 .wait_for(&mut state, CHECKPOINT_POLL);
         }
     }
@@ -96,16 +96,16 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.wait_until(|_| self.shared.index.recent_rows() < ROWS_IN_MEMORY_MAX);
     }
 
-    fn wait_until(&self, done: impl Fn(&State<D::File>) -> bool) {
+    fn wait_until(&self, condition: impl Fn(&State<D::File>) -> bool) {
         loop {
             self.checkpoint();
             let mut state = self.shared.space.lock();
-            if done(&state) || !self.can_checkpoint(&state) {
+            if condition(&state) || !self.can_checkpoint(&state) {
                 return;
             }
             self.shared
                 .space
-                .ready
+                .space_ready
                 .wait_for(&mut state, CHECKPOINT_POLL);
         }
     }
@@ -143,7 +143,11 @@ mod tests {
             &Progress::default(),
             usize::MAX,
         );
-        let Recovered { index, space, torn } = recovered.unwrap();
+        let Recovered {
+            index,
+            space,
+            torn_offsets: torn,
+        } = recovered.unwrap();
         let health = Arc::new(Health::new(target, dir.path().to_owned(), Arc::new(|_| {})));
         let shared = Arc::new(Shared {
             disk,

@@ -244,7 +244,7 @@ pub(in crate::store) fn write_durably<D: Disk>(
     shared: &Shared<D>,
     position: &BatchPosition<D::File>,
     records: &[&[u8]],
-    what: &str,
+    operation: &str,
 ) -> Result<Durable, ShardError> {
     let timing = &shared.health.timing;
     let written = timing
@@ -254,7 +254,7 @@ pub(in crate::store) fn write_durably<D: Disk>(
         .count_errors(written)
         .and_then(|()| flush_counted(engine, position.file.as_ref(), shared))
     {
-        shared.health.poison(what, &error);
+        shared.health.poison(operation, &error);
     }
     if let Err(reason) = shared.check_dir() {
         shared

@@ -37,7 +37,7 @@ const BATCH_JOBS_MAX: usize = 256;
 /// Size at which a batch is committed.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The batch (possibly a new one), and the allocated segment, offset and stamp.
-type Placed<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
+type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
     Store(Verified<M>, StoreCallback<M>),
@@ -73,7 +73,7 @@ pub(super) struct Appender<D: Disk, M> {
     queue: Arc<Queue<AppendJob<M>>>,
     pub(super) next_sequence: u64,
     /// Offsets of the torn records that recovery found in the active segment.
-    torn: Vec<u32>,
+    torn_offsets: Vec<u32>,
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -88,7 +88,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             engine,
             queue,
             next_sequence,
-            torn,
+            torn_offsets: torn,
         })
     }
 
@@ -183,9 +183,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let replaces = located.ok();
         let length = record.header().record_bytes() as u32;
-        let (batch, placed) = self.allocate(batch, length, Purpose::Shard);
-        let (segment, offset, stamp) = match placed {
-            Ok(placed) => placed,
+        let (batch, allocation) = self.allocate(batch, length, Purpose::Shard);
+        let (segment, offset, stamp) = match allocation {
+            Ok(allocation) => allocation,
             Err(error) => {
                 if is_marked {
                     self.shared.index.mark_damaged(key);
@@ -222,7 +222,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         mut batch: Batch<D::File, M>,
         length: u32,
         purpose: Purpose,
-    ) -> Placed<D::File, M> {
+    ) -> AllocationResult<D::File, M> {
         if length > self.shared.space.segment_bytes - FIRST_RECORD {
             return (batch, Err(ShardError::TargetFull));
         }
@@ -241,7 +241,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 return (batch, Err(ShardError::TargetFull));
             }
             match self.shared.space.allocate(length, purpose) {
-                Allocation::At {
+                Allocation::Allocated {
                     number,
                     generation,
                     offset,
@@ -271,7 +271,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     batch = Batch::new();
                     self.shared.space.roll_segment();
                 }
-                Allocation::NotYet => {
+                Allocation::Pending => {
                     self.commit(batch);
                     batch = Batch::new();
                     let Shared { health, space, .. } = &*self.shared;
@@ -360,7 +360,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// supersedes the good one, and then delete it. After a crash during this step, the segment is
     /// still the last one, so the torn records are found again.
     fn erase_torn(&mut self) -> std::io::Result<()> {
-        let torn = std::mem::take(&mut self.torn);
+        let torn = std::mem::take(&mut self.torn_offsets);
         let file = self
             .shared
             .space
@@ -384,7 +384,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             state
                 .segments
                 .get(&row.segment)
-                .map_or(0, |segment| segment.header.generation)
+                .map_or(0, |segment| segment.header.generation_id)
         };
         tombstoned
             .iter()
@@ -407,8 +407,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .map(write_tombstones)
             .collect();
         let bytes = (records.len() * BLOCK_BYTES) as u32;
-        let (batch, placed) = self.allocate(Batch::new(), bytes, purpose);
-        let (segment, _, first) = placed?;
+        let (batch, allocation) = self.allocate(Batch::new(), bytes, purpose);
+        let (segment, _, first) = allocation?;
         let position = batch.position.ok_or(ShardError::TargetOut)?;
         let offsets = (first.offset..).step_by(BLOCK_BYTES);
         for ((sequence, offset), record) in (first.sequence..).zip(offsets).zip(&mut records) {
@@ -441,7 +441,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         state.next_sequence = self.next_sequence;
         index.apply(rows.iter().map(|(key, _)| (*key, None)));
-        space.work.notify_one();
+        space.maintenance_wakeup.notify_one();
         Ok(durable)
     }
 }

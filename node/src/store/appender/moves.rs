@@ -52,26 +52,29 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     fn move_records(&mut self, candidates: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
         let mut records = Vec::with_capacity(candidates.len());
-        for moving in candidates {
+        for candidate in candidates {
             // Skip records that were deleted or stored again since they were read.
-            if self.shared.find(&moving.record.key())? == Some(moving.row) {
-                records.push(moving);
+            if self.shared.find(&candidate.record.key())? == Some(candidate.row) {
+                records.push(candidate);
             }
         }
         let bytes = records
             .iter()
-            .map(|moving| moving.record.bytes().len() as u32)
+            .map(|candidate| candidate.record.bytes().len() as u32)
             .sum();
         if records.is_empty() {
             return Ok(Vec::new());
         }
-        let (batch, placed) = self.allocate(Batch::new(), bytes, Purpose::Move);
-        let (segment, mut offset, first) = placed?;
+        let (batch, allocation) = self.allocate(Batch::new(), bytes, Purpose::Move);
+        let (segment, mut offset, first) = allocation?;
         let position = batch.position.ok_or(ShardError::TargetOut)?;
-        let mut moved = Vec::with_capacity(records.len());
-        for (sequence, moving) in (first.sequence..).zip(&mut records) {
-            let (key, record_bytes) = (moving.record.key(), moving.record.bytes().len() as u32);
-            if !moving.record.stamp(Stamp {
+        let mut updates = Vec::with_capacity(records.len());
+        for (sequence, candidate) in (first.sequence..).zip(&mut records) {
+            let (key, record_bytes) = (
+                candidate.record.key(),
+                candidate.record.bytes().len() as u32,
+            );
+            if !candidate.record.stamp(Stamp {
                 sequence,
                 record_bytes,
                 offset,
@@ -83,17 +86,20 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 segment,
                 offset,
                 sequence,
-                ..moving.row
+                ..candidate.row
             };
-            moved.push(IndexUpdate {
+            updates.push(IndexUpdate {
                 key,
                 row,
-                replaces: Some(moving.row),
+                replaces: Some(candidate.row),
             });
             offset += record_bytes;
         }
-        self.next_sequence = first.sequence + moved.len() as u64;
-        let parts: Vec<&[u8]> = records.iter().map(|moving| moving.record.bytes()).collect();
+        self.next_sequence = first.sequence + updates.len() as u64;
+        let parts: Vec<&[u8]> = records
+            .iter()
+            .map(|candidate| candidate.record.bytes())
+            .collect();
         write_durably(
             &mut self.engine,
             &self.shared,
@@ -103,10 +109,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         )?;
         let old: Vec<_> = records
             .iter()
-            .map(|moving| (moving.record.key(), moving.row))
+            .map(|candidate| (candidate.record.key(), candidate.row))
             .collect();
         let old_copies = self.tombstones(&old);
-        self.update_index(&moved);
+        self.update_index(&updates);
         self.shared
             .space
             .moved_bytes

@@ -52,11 +52,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn read_gap(&mut self) -> Result<(), ShardError> {
         // Returns only once the appender has erased the torn records.
         submit(&self.queue, None)?;
-        let (unread, generation) = {
+        let (unindexed, generation) = {
             let state = self.shared.space.lock();
             (state.unindexed_segments(), self.shared.index.generation())
         };
-        let Some((gap, segments)) = unread else {
+        let Some((gap, segments)) = unindexed else {
             return Ok(());
         };
         self.shared.rebuild_progress.begin(segments.len());
@@ -87,7 +87,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     .poison("rebuilding the index", &"too many segments are unreadable");
                 return Err(ShardError::TargetOut);
             }
-            self.shared.rebuild_progress.segment_read();
+            self.shared.rebuild_progress.record_segment_scanned();
         }
         if let Some(gap) = remaining_gap {
             // The gap's last segments do not exist.
@@ -96,7 +96,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 generation,
                 remaining_gap: None,
                 segment: 0,
-                found: Vec::new(),
+                records: Vec::new(),
             };
             submit(&self.queue, Some(empty_batch))?;
         }
@@ -147,7 +147,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     shared
                         .index
                         .get(&key)
-                        .map_err(|error| shared.index_failed(&error))?;
+                        .map_err(|error| shared.handle_index_error(&error))?;
                     shards += 1;
                 }
                 found.push(record);
@@ -165,7 +165,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 generation,
                 remaining_gap,
                 segment: header.number,
-                found,
+                records: found,
             };
             let superseded = submit(queue, Some(batch))?;
             pending_tombstones.extend(
@@ -211,10 +211,10 @@ impl Throttle {
 
     /// Pauses at the end of a time slice if there were requests during it.
     fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
-        let took = self.started.elapsed();
-        if took >= TIME_SLICE {
+        let elapsed = self.started.elapsed();
+        if elapsed >= TIME_SLICE {
             if shared.health.requests.load(Ordering::Relaxed) != self.requests {
-                pause(shared, (took * IDLE_FACTOR).min(IDLE_MAX));
+                pause(shared, (elapsed * IDLE_FACTOR).min(IDLE_MAX));
             }
             *self = Self::new(shared);
         }
@@ -222,8 +222,8 @@ impl Throttle {
 }
 
 /// Returns the shard keys that a record refers to.
-fn keys(found: &ScannedRecord) -> Vec<ShardKey> {
-    match &found.entry {
+fn keys(record: &ScannedRecord) -> Vec<ShardKey> {
+    match &record.entry {
         Entry::Shard(shard) => vec![ShardKey::from(shard)],
         Entry::Tombstones(entries) => entries.iter().map(|entry| entry.key).collect(),
         Entry::Torn(_) => Vec::new(),
@@ -245,6 +245,6 @@ fn submit<M: RecordMemory>(
 fn pause<D: Disk>(shared: &Shared<D>, time: Duration) {
     let mut state = shared.space.lock();
     if !state.stopping {
-        shared.space.idle.wait_for(&mut state, time);
+        shared.space.compactor_wakeup.wait_for(&mut state, time);
     }
 }

@@ -51,8 +51,8 @@ impl OpenDatabase {
 
 /// Runs a fjall operation, converting a panic into an error.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
-    let done = catch_unwind(AssertUnwindSafe(work));
-    done.unwrap_or_else(|_| Err(io::Error::other("panicked while reading it").into()))
+    let result = catch_unwind(AssertUnwindSafe(work));
+    result.unwrap_or_else(|_| Err(io::Error::other("panicked while reading it").into()))
 }
 
 impl Drop for IndexFiles {
@@ -137,18 +137,18 @@ impl IndexFiles {
             start.push(0);
         }
         self.with_database(|open| {
-            let mut found = Vec::new();
+            let mut rows = Vec::new();
             for row in open.rows.range(start..) {
                 let (key, value) = row.into_inner()?;
                 // Skip the checkpoint row.
                 if let Some(key) = ShardKey::from_bytes(&key) {
-                    found.push((key, value.to_vec()));
+                    rows.push((key, value.to_vec()));
                 }
-                if found.len() >= limit {
+                if rows.len() >= limit {
                     break;
                 }
             }
-            Ok(found)
+            Ok(rows)
         })
     }
 

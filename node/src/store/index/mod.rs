@@ -70,7 +70,7 @@ struct Layers {
     /// Number of checkpoints written.
     checkpoints: u64,
     /// The log position up to which rows are known to be written.
-    written: Option<Position>,
+    checkpointed_position: Option<Position>,
 }
 
 /// Rows waiting to be written, with their checkpoint data.
@@ -111,8 +111,8 @@ impl Index {
         dir: &Path,
         target_generation: u64,
     ) -> Result<Result<Self, RebuildReason>, fjall::Error> {
-        let opened =
-            Self::open_once(dir, target_generation).and_then(|index| Ok((index.is_ours()?, index)));
+        let opened = Self::open_once(dir, target_generation)
+            .and_then(|index| Ok((index.matches_target()?, index)));
         match opened {
             Ok((true, index)) => Ok(Ok(index)),
             Ok((false, _)) => Ok(Err(RebuildReason::Mismatch)),
@@ -139,7 +139,7 @@ impl Index {
         let written = checkpoint.map(|checkpoint| checkpoint.position);
         let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
         let layers = RwLock::new(Layers {
-            written,
+            checkpointed_position: written,
             ..Layers::default()
         });
         let (files, is_broken, damaged) = (
@@ -176,7 +176,9 @@ impl Index {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
         files.read_all()?;
-        if files.checkpoint()?.map(|checkpoint| checkpoint.position) < self.layers.read().written {
+        if files.checkpoint()?.map(|checkpoint| checkpoint.position)
+            < self.layers.read().checkpointed_position
+        {
             return Err(fjall::Error::Unrecoverable);
         }
         *self.files.write() = Some(files);
@@ -251,7 +253,7 @@ impl Index {
         self.is_broken.store(false, Ordering::Release);
     }
 
-    fn is_ours(&self) -> Result<bool, fjall::Error> {
+    fn matches_target(&self) -> Result<bool, fjall::Error> {
         let files = self.files()?;
         let is_ours = files
             .checkpoint()?
@@ -338,7 +340,7 @@ impl Index {
         let mut layers = self.layers.write();
         layers.frozen = None;
         layers.checkpoints += 1;
-        layers.written = Some(frozen.position);
+        layers.checkpointed_position = Some(frozen.position);
         drop(layers);
         if frozen.meta.gap.is_none() && self.is_partial() {
             self.generation.fetch_add(1, Ordering::AcqRel);
@@ -422,13 +424,13 @@ fn discard(dir: &Path) -> io::Result<()> {
         name.push(format!(".damaged-{number}"));
         PathBuf::from(name)
     });
-    let mut free = None;
-    for aside in names {
-        match remove(&aside) {
-            Ok(()) => free = free.or(Some(aside)),
+    let mut free_path = None;
+    for discard_path in names {
+        match remove(&discard_path) {
+            Ok(()) => free_path = free_path.or(Some(discard_path)),
             Err(error) => {
                 tracing::warn!(
-                    folder = %aside.display(),
+                    folder = %discard_path.display(),
                     %error,
                     "failed to remove a damaged index"
                 );
@@ -438,12 +440,12 @@ fn discard(dir: &Path) -> io::Result<()> {
     if !dir.try_exists()? {
         return Ok(());
     }
-    let aside =
-        free.ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
-    fs::rename(dir, &aside)?;
-    if let Err(error) = remove(&aside) {
+    let discard_path = free_path
+        .ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
+    fs::rename(dir, &discard_path)?;
+    if let Err(error) = remove(&discard_path) {
         tracing::info!(
-            folder = %aside.display(),
+            folder = %discard_path.display(),
             %error,
             "failed to remove a damaged index; will retry"
         );

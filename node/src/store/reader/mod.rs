@@ -119,18 +119,18 @@ struct PendingFetch<F, M> {
     /// Position of the requested payload bytes in `memory`.
     range: Range<usize>,
     /// Disk offset and memory range of the second read; `None` if one read covers everything.
-    second: Option<(u64, Range<usize>)>,
-    first_bytes: usize,
+    second_read: Option<(u64, Range<usize>)>,
+    first_read_bytes: usize,
     result: io::Result<()>,
 }
 
 impl<D: Disk, M: RecordMemory> Reader<D, M> {
     pub(super) fn run(mut self) {
-        let (mut jobs, mut verifies) = (Vec::new(), VecDeque::new());
+        let (mut jobs, mut pending_verifications) = (Vec::new(), VecDeque::new());
         let mut scratch = None;
         loop {
             let limit = self.batch_size();
-            if !verifies.is_empty() {
+            if !pending_verifications.is_empty() {
                 self.queue.try_take(&mut jobs, limit);
             } else if !self.queue.take(&mut jobs, limit) {
                 return;
@@ -147,10 +147,10 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                         Ok(plan) => fetches.push(plan.into_pending(unverified, memory, callback)),
                         Err(error) => callback(Err((memory, error))),
                     },
-                    Job::Verify(_, callback) if verifies.len() >= VERIFIES_MAX => {
+                    Job::Verify(_, callback) if pending_verifications.len() >= VERIFIES_MAX => {
                         callback(Err(ShardError::Overloaded));
                     }
-                    Job::Verify(key, callback) => verifies.push_back((key, callback)),
+                    Job::Verify(key, callback) => pending_verifications.push_back((key, callback)),
                 }
             }
             self.read(&mut fetches);
@@ -159,7 +159,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             }
             // Verifications come from scrub and repair. Do one per batch, so that a fetch waits for
             // at most one.
-            if let Some((key, callback)) = verifies.pop_front() {
+            if let Some((key, callback)) = pending_verifications.pop_front() {
                 let scratch =
                     scratch.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
                 callback(self.verify(&key, scratch));
@@ -202,20 +202,20 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             let offset = u64::from(fetch.row.offset);
             let (first, rest) = fetch
                 .memory
-                .split_at_mut_checked(fetch.first_bytes)
+                .split_at_mut_checked(fetch.first_read_bytes)
                 .unwrap_or_default();
             reads.push(Read {
                 file: &*fetch.file,
                 offset,
-                into: first,
+                buffer: first,
                 result: Ok(()),
             });
-            if let Some((offset, range)) = &fetch.second {
+            if let Some((offset, range)) = &fetch.second_read {
                 let into = rest.get_mut(..range.len()).unwrap_or_default();
                 reads.push(Read {
                     file: &*fetch.file,
                     offset: *offset,
-                    into,
+                    buffer: into,
                     result: Ok(()),
                 });
             }
@@ -231,7 +231,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             .collect::<Vec<_>>()
             .into_iter();
         for fetch in fetches {
-            let count = if fetch.second.is_some() { 2 } else { 1 };
+            let count = if fetch.second_read.is_some() { 2 } else { 1 };
             fetch.result = results.by_ref().take(count).fold(Ok(()), io::Result::and);
         }
     }
@@ -305,7 +305,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let before = self.shared.locate(key);
         match self.verify_once(key, scratch) {
             Err(_) if self.shared.locate(key) != before => self.verify_once(key, scratch),
-            verified => verified,
+            result => result,
         }
     }
 
@@ -318,23 +318,23 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::TargetOut);
         }
-        let located = self.shared.locate(key);
-        let mut checked = self.read_record(key, located, scratch);
+        let location = self.shared.locate(key);
+        let mut result = self.read_record(key, location, scratch);
         for _ in 1..READ_ATTEMPTS {
-            if checked == Err(ShardError::Disk) {
-                checked = self.read_record(key, located, scratch);
+            if result == Err(ShardError::Disk) {
+                result = self.read_record(key, location, scratch);
             }
         }
-        match checked {
+        match result {
             // Any earlier failure was a transient I/O fault, or has been repaired.
             Ok(()) => {
                 self.shared.index.take_damaged(key);
             }
             Err(error @ (ShardError::Damaged | ShardError::Disk))
-                if self.shared.locate(key) == located =>
+                if self.shared.locate(key) == location =>
             {
                 self.shared.index.mark_damaged(*key);
-                if let (Ok(row), ShardError::Disk) = (located, error)
+                if let (Ok(row), ShardError::Disk) = (location, error)
                     && self.unreadable.record_and_check(&row, Instant::now())
                 {
                     self.shared
@@ -344,16 +344,16 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             }
             Err(_) => {}
         }
-        checked
+        result
     }
 
     fn read_record(
         &mut self,
         key: &ShardKey,
-        located: Result<IndexRow, ShardError>,
+        location: Result<IndexRow, ShardError>,
         scratch: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
-        let row = located?;
+        let row = location?;
         let (file, generation) = self.open(row.segment)?;
         let request = FetchRange {
             key: *key,
@@ -362,7 +362,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         };
         let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Damaged)?;
         let into = scratch
-            .get_mut(..plan.first_bytes)
+            .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
         let (timing, engine) = (&self.shared.health.timing, &mut self.engine);
         let read = timing
@@ -387,8 +387,8 @@ struct ReadPlan<F> {
     file: Arc<F>,
     generation: u64,
     range: Range<usize>,
-    second: Option<(u64, Range<usize>)>,
-    first_bytes: usize,
+    second_read: Option<(u64, Range<usize>)>,
+    first_read_bytes: usize,
 }
 
 impl<F> ReadPlan<F> {
@@ -411,19 +411,19 @@ impl<F> ReadPlan<F> {
             .min(record_bytes(payload));
         let disk_start = start / BLOCK_BYTES * BLOCK_BYTES;
         if disk_start <= BLOCK_BYTES {
-            let (range, second, first_bytes) = (start..start + bytes, None, disk_end);
+            let (range, second_read, first_read_bytes) = (start..start + bytes, None, disk_end);
             return Some(Self {
                 request,
                 row,
                 file,
                 generation,
                 range,
-                second,
-                first_bytes,
+                second_read,
+                first_read_bytes,
             });
         }
         let into = BLOCK_BYTES + start - disk_start;
-        let second = Some((
+        let second_read = Some((
             u64::from(row.offset) + disk_start as u64,
             BLOCK_BYTES..BLOCK_BYTES + disk_end - disk_start,
         ));
@@ -433,15 +433,15 @@ impl<F> ReadPlan<F> {
             file,
             generation,
             range: into..into + bytes,
-            second,
-            first_bytes: BLOCK_BYTES,
+            second_read,
+            first_read_bytes: BLOCK_BYTES,
         })
     }
 
     fn memory_bytes(&self) -> usize {
-        self.second
+        self.second_read
             .as_ref()
-            .map_or(self.first_bytes, |(_, range)| range.end)
+            .map_or(self.first_read_bytes, |(_, range)| range.end)
     }
 
     fn into_pending<M>(
@@ -456,8 +456,8 @@ impl<F> ReadPlan<F> {
             file,
             generation,
             range,
-            second,
-            first_bytes,
+            second_read,
+            first_read_bytes,
         } = self;
         let result = Ok(());
         PendingFetch {
@@ -469,8 +469,8 @@ impl<F> ReadPlan<F> {
             file,
             generation,
             range,
-            second,
-            first_bytes,
+            second_read,
+            first_read_bytes,
             result,
         }
     }

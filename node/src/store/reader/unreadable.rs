@@ -20,7 +20,7 @@ impl ReadFailures {
     /// Records an unreadable copy, and returns whether to take the disk out of service.
     pub(in crate::store) fn record_and_check(&mut self, copy: &IndexRow, now: Instant) -> bool {
         self.0
-            .retain(|(.., noticed)| now.saturating_duration_since(*noticed) < WINDOW);
+            .retain(|(.., detected_at)| now.saturating_duration_since(*detected_at) < WINDOW);
         if self
             .0
             .iter()
@@ -39,18 +39,18 @@ mod tests {
     #[test]
     fn only_distinct_failures_within_a_day_fail_the_disk() {
         let (started, hour) = (Instant::now(), Duration::from_secs(3600));
-        let at = |offset| IndexRow {
+        let row_at = |offset| IndexRow {
             segment: 1,
             offset,
             payload_bytes: 1,
             sequence: 1,
         };
         let mut unreadable = ReadFailures::default();
-        assert!((0..100).all(|_| !unreadable.record_and_check(&at(0), started)));
-        assert!((1..8).all(|offset| !unreadable.record_and_check(&at(offset), started + hour)));
-        assert!(unreadable.record_and_check(&at(8), started + 2 * hour));
+        assert!((0..100).all(|_| !unreadable.record_and_check(&row_at(0), started)));
+        assert!((1..8).all(|offset| !unreadable.record_and_check(&row_at(offset), started + hour)));
+        assert!(unreadable.record_and_check(&row_at(8), started + 2 * hour));
         assert!(
-            !unreadable.record_and_check(&at(9), started + 25 * hour),
+            !unreadable.record_and_check(&row_at(9), started + 25 * hour),
             "the earlier failures have expired"
         );
     }

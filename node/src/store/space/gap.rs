@@ -60,7 +60,7 @@ impl<F> State<F> {
             .values_mut()
             .for_each(|segment| *segment = Segment::new(segment.header));
         self.totals = (0, 0);
-        self.dead = self.segments.keys().copied().collect();
+        self.dead_segments = self.segments.keys().copied().collect();
         self.dirty = self.segments.keys().copied().collect();
         (self.checkpoint, self.is_checkpoint_blocked) = (None, false);
         (self.checkpointed_order, self.checkpointed_gap) = (0, None);
@@ -94,7 +94,7 @@ mod tests {
             let order = u64::from(number) + 1;
             let (min_sequence, target_generation, segment_bytes) = (0, 0, 8 << 20);
             state.start_generation(SegmentHeader {
-                generation: order,
+                generation_id: order,
                 order,
                 min_sequence,
                 target_generation,

@@ -21,11 +21,11 @@ use std::sync::atomic::AtomicU64;
 pub(super) struct Space<F> {
     state: Mutex<State<F>>,
     /// Signalled when maintenance has work.
-    pub(super) work: Condvar,
+    pub(super) maintenance_wakeup: Condvar,
     /// Signalled when space is ready, or is known to have run out.
-    pub(super) ready: Condvar,
+    pub(super) space_ready: Condvar,
     /// The compactor sleeps on this.
-    pub(super) idle: Condvar,
+    pub(super) compactor_wakeup: Condvar,
     pub(super) segment_bytes: u32,
     pub(super) capacity_bytes: u64,
     /// Compaction rate limit in bytes per second; 0 means unlimited.
@@ -50,7 +50,7 @@ pub(super) enum Purpose {
 
 /// The result of an allocation.
 pub(super) enum Allocation<F> {
-    At {
+    Allocated {
         number: u32,
         generation: u64,
         offset: u32,
@@ -59,7 +59,7 @@ pub(super) enum Allocation<F> {
     /// The segment is full and the next one is ready: flush, roll over and retry.
     NextSegment,
     /// The space is being zeroed: flush, wait and retry.
-    NotYet,
+    Pending,
     Full,
 }
 
@@ -67,9 +67,9 @@ impl<F> Space<F> {
     pub(super) fn new(segment_bytes: u32, capacity_bytes: u64, state: State<F>) -> Self {
         let space = Self {
             state: Mutex::new(state),
-            work: Condvar::new(),
-            ready: Condvar::new(),
-            idle: Condvar::new(),
+            maintenance_wakeup: Condvar::new(),
+            space_ready: Condvar::new(),
+            compactor_wakeup: Condvar::new(),
             segment_bytes,
             capacity_bytes,
             compaction_rate: AtomicU64::new(MOVED_BYTES_PER_SECOND_DEFAULT),
@@ -98,10 +98,10 @@ impl<F> Space<F> {
             Placement::Here => {}
             Placement::Next => return Allocation::NextSegment,
             Placement::Full => return Allocation::Full,
-            later @ (Placement::Later | Placement::Spare) => {
-                state.needs_spare |= matches!(later, Placement::Spare);
-                self.work.notify_one();
-                return Allocation::NotYet;
+            placement @ (Placement::Later | Placement::Spare) => {
+                state.needs_spare |= matches!(placement, Placement::Spare);
+                self.maintenance_wakeup.notify_one();
+                return Allocation::Pending;
             }
         }
         let runs_low = state.runs_low(bytes);
@@ -109,17 +109,17 @@ impl<F> Space<F> {
             active, segments, ..
         } = &mut *state;
         let Some(head) = active else {
-            return Allocation::NotYet;
+            return Allocation::Pending;
         };
         let (number, offset, file) = (head.number, head.end, Arc::clone(&head.file));
         head.end += bytes;
         if runs_low {
-            self.work.notify_one();
+            self.maintenance_wakeup.notify_one();
         }
         let generation = segments
             .get(&number)
-            .map_or(0, |segment| segment.header.generation);
-        Allocation::At {
+            .map_or(0, |segment| segment.header.generation_id);
+        Allocation::Allocated {
             number,
             generation,
             offset,
@@ -127,7 +127,7 @@ impl<F> Space<F> {
         }
     }
 
-    /// Waits until [`Space::allocate`] no longer returns `NotYet`.
+    /// Waits until [`Space::allocate`] no longer returns `Pending`.
     pub(super) fn wait(&self, bytes: u32, purpose: Purpose) {
         let mut state = self.lock();
         while !state.stopping {
@@ -136,8 +136,8 @@ impl<F> Space<F> {
                 Placement::Spare => state.needs_spare = true,
                 Placement::Here | Placement::Next | Placement::Full => return,
             }
-            self.work.notify_one();
-            self.ready.wait(&mut state);
+            self.maintenance_wakeup.notify_one();
+            self.space_ready.wait(&mut state);
         }
     }
 
@@ -146,8 +146,8 @@ impl<F> Space<F> {
         let mut state = self.lock();
         if let Some(next) = state.next.take() {
             state.active = Some(next);
-            self.work.notify_one();
-            self.idle.notify_one();
+            self.maintenance_wakeup.notify_one();
+            self.compactor_wakeup.notify_one();
         }
     }
 

@@ -29,15 +29,15 @@ pub(in crate::store) struct State<F> {
     /// The current generations of all segments.
     pub(in crate::store) generations: HashSet<u64>,
     /// Segments without live records.
-    pub(super) dead: BTreeSet<u32>,
+    pub(super) dead_segments: BTreeSet<u32>,
     /// Live records and live bytes over all segments.
     pub(super) totals: (u64, u64),
     pub(in crate::store) active: Option<WriteHead<F>>,
     pub(in crate::store) next: Option<WriteHead<F>>,
     /// No segment is available for shards.
-    pub(in crate::store) full: bool,
+    pub(in crate::store) is_full: bool,
     /// No segment is available for moved records or tombstones either.
-    pub(in crate::store) completely_full: bool,
+    pub(in crate::store) is_completely_full: bool,
     /// Number of free segments as of the last allocation, raised if more have been found since.
     pub(in crate::store) free: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
@@ -72,7 +72,7 @@ pub(in crate::store) struct State<F> {
     /// Whether checkpoints include the segment headers.
     pub(in crate::store) checkpoints_headers: bool,
     pub(super) files: HashMap<u32, Arc<F>>,
-    pub(super) opened: VecDeque<u32>,
+    pub(super) open_order: VecDeque<u32>,
 }
 
 /// A segment's current generation and its live data.
@@ -119,8 +119,8 @@ impl<F> WriteHead<F> {
     /// Whether the next segment should be prepared once `bytes` more are placed. Triggers before
     /// any writer has to stop at the reserve.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
-        let left = self.limit.saturating_sub(self.end.saturating_add(bytes));
-        left < ZERO_AHEAD_BYTES_MAX.max(self.reserve() + MOVE_BATCH_BYTES_MAX)
+        let remaining = self.limit.saturating_sub(self.end.saturating_add(bytes));
+        remaining < ZERO_AHEAD_BYTES_MAX.max(self.reserve() + MOVE_BATCH_BYTES_MAX)
     }
 }
 
@@ -145,23 +145,26 @@ impl<F> State<F> {
         Self {
             generations: segments
                 .values()
-                .map(|segment| segment.header.generation)
+                .map(|segment| segment.header.generation_id)
                 .collect(),
-            dead: segments
+            dead_segments: segments
                 .iter()
                 .filter(is_dead)
                 .map(|(number, _)| *number)
                 .collect(),
             dirty: segments.keys().copied().collect(),
             checkpoints_headers: false,
-            totals: segments.values().fold((0, 0), |all, segment| {
-                (all.0 + segment.live.records, all.1 + segment.live.bytes)
+            totals: segments.values().fold((0, 0), |totals, segment| {
+                (
+                    totals.0 + segment.live.records,
+                    totals.1 + segment.live.bytes,
+                )
             }),
             segments,
             active: None,
             next: None,
-            full: false,
-            completely_full: false,
+            is_full: false,
+            is_completely_full: false,
             free: 0,
             files_left: u64::MAX,
             full_index_bytes: None,
@@ -177,7 +180,7 @@ impl<F> State<F> {
             next_sequence,
             next_order,
             files: HashMap::new(),
-            opened: VecDeque::new(),
+            open_order: VecDeque::new(),
         }
     }
 
@@ -204,8 +207,8 @@ impl<F> State<F> {
             (_, Some(_)) => Placement::Next,
             (Some(head), None) if is_tombstone && fits(head, 0) => placement_in(head),
             (Some(head), None) if fits(head, head.reserve()) => placement_in(head),
-            (_, None) if purpose != Purpose::Shard && !self.completely_full => Placement::Spare,
-            (_, None) if self.full => Placement::Full,
+            (_, None) if purpose != Purpose::Shard && !self.is_completely_full => Placement::Spare,
+            (_, None) if self.is_full => Placement::Full,
             (_, None) => Placement::Later,
         }
     }
@@ -231,7 +234,7 @@ impl<F> State<F> {
 
     /// Whether placing `bytes` more requires maintenance: zeroing, or preparing the next segment.
     pub(super) fn runs_low(&self, bytes: u32) -> bool {
-        let (no_next, full) = (self.next.is_none(), self.full);
+        let (no_next, full) = (self.next.is_none(), self.is_full);
         self.active.as_ref().is_none_or(|head| {
             let end = head.end.saturating_add(bytes);
             let needs_zeroing = head.zeroed.saturating_sub(end) < self.zero_ahead_bytes()
@@ -243,16 +246,16 @@ impl<F> State<F> {
     /// Whether a dead segment needs only a checkpoint before it can be recycled.
     pub(in crate::store) fn awaits_checkpoint(&self) -> bool {
         let current = self.position().order;
-        let waits = |segment: &Segment| {
+        let needs_checkpoint = |segment: &Segment| {
             let order = segment.header.order;
             (self.checkpointed_order..current).contains(&order) && !self.is_unindexed(order)
         };
         !self.is_checkpoint_blocked
             && self
-                .dead
+                .dead_segments
                 .iter()
                 .filter_map(|number| self.segments.get(number))
-                .any(waits)
+                .any(needs_checkpoint)
     }
 
     /// Starts a new generation of a segment, ending the previous one. Returns whether there was a
@@ -260,14 +263,14 @@ impl<F> State<F> {
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let previous = self.segments.insert(header.number, Segment::new(header));
         if let Some(previous) = &previous {
-            self.generations.remove(&previous.header.generation);
+            self.generations.remove(&previous.header.generation_id);
             self.totals = (
                 self.totals.0 - previous.live.records,
                 self.totals.1 - previous.live.bytes,
             );
         }
-        self.generations.insert(header.generation);
-        self.dead.insert(header.number);
+        self.generations.insert(header.generation_id);
+        self.dead_segments.insert(header.number);
         self.dirty.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
         previous.is_some()
@@ -306,7 +309,7 @@ impl<F> State<F> {
     pub(in crate::store) fn clear_tombstone_refs(&mut self, header: &SegmentHeader) {
         let segment = self.segments.get_mut(&header.number);
         if let Some(segment) =
-            segment.filter(|segment| segment.header.generation == header.generation)
+            segment.filter(|segment| segment.header.generation_id == header.generation_id)
         {
             segment.tombstoned_generations.clear();
             self.dirty.insert(header.number);
@@ -315,10 +318,10 @@ impl<F> State<F> {
 
     pub(in crate::store) fn cache_file(&mut self, number: u32, file: Arc<F>) {
         if self.files.insert(number, file).is_none() {
-            self.opened.push_back(number);
+            self.open_order.push_back(number);
         }
-        while self.opened.len() > OPEN_FILES_MAX {
-            if let Some(oldest) = self.opened.pop_front() {
+        while self.open_order.len() > OPEN_FILES_MAX {
+            if let Some(oldest) = self.open_order.pop_front() {
                 self.files.remove(&oldest);
             }
         }
@@ -338,14 +341,14 @@ impl<F> State<F> {
                 live.records += 1;
                 live.bytes += record_bytes;
                 self.totals = (self.totals.0 + 1, self.totals.1 + record_bytes);
-                self.dead.remove(&copy.segment);
+                self.dead_segments.remove(&copy.segment);
             } else {
                 let (records, bytes) = (live.records.min(1), live.bytes.min(record_bytes));
                 live.records -= records;
                 live.bytes -= bytes;
                 self.totals = (self.totals.0 - records, self.totals.1 - bytes);
                 if live.records == 0 {
-                    self.dead.insert(copy.segment);
+                    self.dead_segments.insert(copy.segment);
                     self.clear_full();
                 }
             }
@@ -354,7 +357,7 @@ impl<F> State<F> {
 
     /// Clears the full flags, because a segment may have become free.
     pub(in crate::store) fn clear_full(&mut self) {
-        (self.full, self.completely_full) = (false, false);
+        (self.is_full, self.is_completely_full) = (false, false);
     }
 
     /// Returns the summaries of the segments that changed since the last checkpoint. References to
@@ -415,11 +418,11 @@ impl<F> State<F> {
                 && (segment.header.order < self.checkpointed_order
                     || segment.header.order > current)
                 && segment.tombstoned_generations.iter().all(|generation| {
-                    *generation == segment.header.generation
+                    *generation == segment.header.generation_id
                         || !self.generations.contains(generation)
                 })
         };
-        self.dead
+        self.dead_segments
             .iter()
             .copied()
             .filter(|number| self.segments.get(number).is_some_and(is_free))
@@ -435,7 +438,7 @@ mod tests {
     fn totals_equal_sum_of_segments() {
         let mut state = State::<()>::new(BTreeMap::new(), 0);
         let header = |number, generation| SegmentHeader {
-            generation,
+            generation_id: generation,
             order: generation,
             min_sequence: 0,
             target_generation: 0,
@@ -475,7 +478,7 @@ mod tests {
     #[test]
     fn checkpoint_includes_only_changed_segments() {
         let header = |number, order| SegmentHeader {
-            generation: 100 + order,
+            generation_id: 100 + order,
             order,
             min_sequence: 0,
             target_generation: 0,

@@ -66,7 +66,7 @@ impl<F> State<F> {
             } = segment;
             live.bytes <= live_bytes_max
                 && (live.records > 0 || !tombstoned_generations.is_empty())
-                && is_eligible(header.generation, live.records)
+                && is_eligible(header.generation_id, live.records)
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
         candidates.sort_unstable_by_key(|segment| segment.live.bytes);
@@ -110,9 +110,9 @@ impl<F> State<F> {
 /// Upper bound on the size of a segment's longest record, given that every other takes at least one
 /// block.
 fn longest_record(live: LiveStats) -> u64 {
-    let others = live.records.saturating_sub(1) * BLOCK_BYTES as u64;
+    let other_records_bytes = live.records.saturating_sub(1) * BLOCK_BYTES as u64;
     live.bytes
-        .saturating_sub(others)
+        .saturating_sub(other_records_bytes)
         .min(RECORD_BYTES_MAX as u64)
 }
 
@@ -141,7 +141,7 @@ mod tests {
             generation: 1,
             segment_bytes: 1 << 20,
         };
-        let held = superblock::create(&disk, superblock).unwrap();
+        let superblock_file = superblock::create(&disk, superblock).unwrap();
         let Recovered { index, space, .. } = recover(
             &disk,
             &superblock,
@@ -153,7 +153,7 @@ mod tests {
         let health = Arc::new(Health::new(target, disk.dir(), Arc::new(|_| {})));
         let shared = Arc::new(Shared {
             disk,
-            superblock_file: held,
+            superblock_file,
             index,
             space,
             health,

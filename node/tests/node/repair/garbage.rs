@@ -19,7 +19,7 @@ impl Cluster {
 
     /// All copies on all disks.
     fn copies(&self) -> Copies {
-        let mut found = Copies::new();
+        let mut stored_copies = Copies::new();
         for status in self
             .nodes
             .values()
@@ -29,13 +29,13 @@ impl Cluster {
             let target = self.nodes[&node.0].node.target(status.target).unwrap();
             let page = target.copies(None, 1 << 20).unwrap();
             assert_eq!(page.next, None);
-            found.extend(
+            stored_copies.extend(
                 page.copies
                     .into_iter()
                     .map(|copy| (status.target, copy.key)),
             );
         }
-        found
+        stored_copies
     }
 
     /// Returns the copies that the stripe table references.
@@ -72,8 +72,8 @@ impl Cluster {
         let started = Instant::now();
         loop {
             let before = self.metadata.refresh_map().await.unwrap();
-            let (found, referenced) = (self.copies(), self.referenced().await);
-            if found == referenced {
+            let (stored_copies, referenced) = (self.copies(), self.referenced().await);
+            if stored_copies == referenced {
                 return;
             }
             // A shard may not be at home yet while its slot is moving, and the balancer moves slots
@@ -83,7 +83,7 @@ impl Cluster {
                 .iter()
                 .flat_map(|row| &row.slots)
                 .all(|slot| slot.sources.is_empty());
-            let lost: Vec<_> = referenced.difference(&found).collect();
+            let lost: Vec<_> = referenced.difference(&stored_copies).collect();
             let is_stable = is_repaired && self.metadata.map().epoch == before.epoch;
             assert!(
                 lost.is_empty() || !is_stable,
@@ -92,7 +92,7 @@ impl Cluster {
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT,
                 "unreferenced copies remain: {:?}",
-                found.difference(&referenced)
+                stored_copies.difference(&referenced)
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -117,7 +117,7 @@ impl Cluster {
             .await
             .unwrap()
             .unwrap();
-        command.decided();
+        command.mark_decided();
     }
 
     /// Stores a shard that no commit references.
@@ -143,13 +143,13 @@ fn progress_of(collectors: &[Collector]) -> Vec<GcProgress> {
 }
 
 /// Waits until every node has completed `more` further rounds.
-async fn wait_for_rounds(collectors: &[Collector], more: u64) {
+async fn wait_for_rounds(collectors: &[Collector], extra_rounds: u64) {
     let before = progress_of(collectors);
     let started = Instant::now();
     while progress_of(collectors)
         .iter()
         .zip(&before)
-        .any(|(current, before)| current.rounds < before.rounds + more)
+        .any(|(current, before)| current.rounds < before.rounds + extra_rounds)
     {
         assert!(
             started.elapsed() < REPAIR_TIMEOUT,
@@ -164,7 +164,7 @@ async fn wait_for_rounds(collectors: &[Collector], more: u64) {
 fn garbage_is_collected_and_open_stripes_are_kept() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         let collectors = cluster.collectors();
@@ -211,9 +211,9 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         assert_eq!(tombstoned, 10 * 14 + 2);
 
         // A late record arrives long after its lease has ended.
-        let late = cluster.metadata.lease("gone").await.unwrap();
-        let stripe = late.stripe(tenfour_types::MetaGroupId(2)).id();
-        late.end().await.unwrap();
+        let ended_lease = cluster.metadata.lease("gone").await.unwrap();
+        let stripe = ended_lease.stripe(tenfour_types::MetaGroupId(2)).id();
+        ended_lease.end().await.unwrap();
         cluster.store_orphan(stripe, 7).await;
         cluster.wait_until_collected().await;
         drop(collectors);
@@ -227,7 +227,7 @@ fn shards_moved_home_leave_no_copies_and_lose_nothing() {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.collectors();
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
@@ -263,7 +263,7 @@ fn unknown_metadata_state_deletes_nothing() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.collectors();
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         cluster.wait_until_collected().await;

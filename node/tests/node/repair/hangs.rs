@@ -39,13 +39,13 @@ async fn start_on_two_disks(dir: &Path) -> (Node, [(TargetId, FaultyDisk); 2]) {
 fn hung_disk_does_not_block_repair_of_other_disks() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         // Add a node with two disks, with automatic rebalancing paused.
         let (node, disks) = start_on_two_disks(cluster.dir.path()).await;
         let targets = disks.each_ref().map(|(id, _)| *id);
-        let advertised = |at: &Endpoint| Advertised::local(at.clone()).to_string();
+        let advertised = |at: &Endpoint| AdvertisedEndpoint::local(at.clone()).to_string();
         let register = ClusterCommand::RegisterNode {
             node: NodeId(15),
             endpoints: node.endpoints().iter().map(advertised).collect(),

@@ -22,7 +22,7 @@ pub(super) async fn replace_disk(cluster: &mut Cluster) {
 fn lost_target_is_rebuilt_across_repair_restart() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         replace_disk(&mut cluster).await;
@@ -36,19 +36,19 @@ fn lost_target_is_rebuilt_across_repair_restart() {
         // The first repair task is stopped early; the second must finish the work.
         let first = cluster.nodes[&5].node.repair(cluster.metadata.clone());
         tokio::time::sleep(Duration::from_millis(60)).await;
-        let before = first.progress().shards_rebuilt;
+        let rebuilt_before_restart = first.progress().shards_rebuilt;
         drop(first);
         let repair = cluster.nodes[&5].node.repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
-        let after = repair.progress();
+        let progress = repair.progress();
         // A shard being stored when the first task was dropped may be counted by neither.
         assert!(
-            before + after.shards_rebuilt <= 20 && after.shards_left == 0,
-            "{before} and {after:?}"
+            rebuilt_before_restart + progress.shards_rebuilt <= 20 && progress.shards_left == 0,
+            "{rebuilt_before_restart} and {progress:?}"
         );
         assert!(
-            after.bytes_read >= 9 * after.bytes_rebuilt,
-            "a shard is computed from ten: {after:?}"
+            progress.bytes_read >= 9 * progress.bytes_rebuilt,
+            "a shard is computed from ten: {progress:?}"
         );
         drop(repair);
         cluster.shut_down().await;
@@ -59,7 +59,7 @@ fn lost_target_is_rebuilt_across_repair_restart() {
 fn nothing_is_read_while_too_many_nodes_are_down() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         for node in 1..=4 {
@@ -157,7 +157,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
 fn poisoned_disks_are_read_as_last_resort() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         for target in 1..=5 {
@@ -239,7 +239,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         // Two nodes are down during the writes, so their shards go to targets that already hold
         // one.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         assert!(
@@ -277,11 +277,14 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         cluster.metadata.cluster(out).await.unwrap().unwrap();
         let running = repairs(&cluster);
         cluster.wait_until_repaired().await;
-        let busy = running
+        let participating_nodes = running
             .iter()
             .filter(|repair| repair.progress().shards_rebuilt > 0)
             .count();
-        assert!(busy > 3, "only {busy} nodes took part");
+        assert!(
+            participating_nodes > 3,
+            "only {participating_nodes} nodes took part"
+        );
         drop(running);
         cluster.shut_down().await;
     });
@@ -373,7 +376,7 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
 /// Flips a bit in each occurrence of `bytes` in a target's segments, and returns the number of
 /// occurrences.
 fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
-    let mut found = 0;
+    let mut occurrences = 0;
     for entry in std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -388,24 +391,24 @@ fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
         }
         let segment = std::fs::read(&entry).unwrap();
         let file = std::fs::File::options().write(true).open(&entry).unwrap();
-        for (at, _) in segment
+        for (offset, _) in segment
             .chunks(64)
             .enumerate()
             .filter(|(_, chunk)| *chunk == bytes)
         {
-            file.write_all_at(&[bytes[7] ^ 1], at as u64 * 64 + 7)
+            file.write_all_at(&[bytes[7] ^ 1], offset as u64 * 64 + 7)
                 .unwrap();
-            found += 1;
+            occurrences += 1;
         }
     }
-    found
+    occurrences
 }
 
 #[test]
 fn damaged_copy_is_rebuilt_in_place() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
@@ -473,11 +476,11 @@ fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let [missing, rotten] = [0, 4].map(|index| ShardIndex::new(index).unwrap());
-        let (mut lost, mut rotted) = (Vec::new(), 0);
+        let (mut lost, mut corrupted_count) = (Vec::new(), 0);
         for row in cluster.rows().await {
             let [home, other] = [missing, rotten].map(|index| map.home(&row, index).unwrap());
             let dir = cluster.target_dir(map.node_of(other).unwrap().0);
-            rotted += (0..STRIPES)
+            corrupted_count += (0..STRIPES)
                 .map(|number| corrupt(&dir, &payload(number * 100 + 4, 40_000)[..64]))
                 .sum::<usize>();
             let target = cluster.nodes[&map.node_of(home).unwrap().0]
@@ -493,7 +496,10 @@ fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
             target.mark_missing(key);
             lost.push((target, key));
         }
-        assert_eq!((lost.len(), rotted), (STRIPES as usize, STRIPES as usize));
+        assert_eq!(
+            (lost.len(), corrupted_count),
+            (STRIPES as usize, STRIPES as usize)
+        );
         let repairs: Vec<_> = cluster
             .nodes
             .values()

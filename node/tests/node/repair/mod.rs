@@ -27,8 +27,8 @@ use tenfour_node::store::ShardKey;
 use tenfour_node::{Node, NodeConfig, ScrubConfig, TargetConfig};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{
-    Advertised, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider,
-    Received,
+    AdvertisedEndpoint, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Endpoint,
+    Provider, Received,
 };
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
@@ -128,11 +128,11 @@ impl Cluster {
         let lease = metadata.lease("test").await.unwrap();
         let domain = Domain::open(DomainConfig::new(provider, "writer", key(), 64 << 20)).unwrap();
         let (nodes, live_nodes) = (BTreeMap::new(), Arc::<Mutex<BTreeSet<u32>>>::default());
-        let full = Arc::<Mutex<BTreeSet<u32>>>::default();
+        let full_nodes = Arc::<Mutex<BTreeSet<u32>>>::default();
         let heartbeat_task = tokio::spawn(send_heartbeats(
             metadata.clone(),
             Arc::clone(&live_nodes),
-            Arc::clone(&full),
+            Arc::clone(&full_nodes),
         ));
         let scrub = ScrubConfig::default();
         let mut cluster = Self {
@@ -145,7 +145,7 @@ impl Cluster {
             domain,
             nodes,
             live_nodes,
-            full_nodes: full,
+            full_nodes,
             heartbeat_task,
             scrub,
         };
@@ -192,7 +192,7 @@ impl Cluster {
         let register = ClusterCommand::RegisterNode {
             node: NodeId(number),
             endpoints: endpoints
-                .map(|at| Advertised::local(at.clone()).to_string())
+                .map(|at| AdvertisedEndpoint::local(at.clone()).to_string())
                 .collect(),
             rack: "r".to_owned(),
             targets: vec![(id, 1)],
@@ -364,8 +364,8 @@ impl Cluster {
             .await
             .unwrap()
             .unwrap();
-        command.decided();
-        ticket.committed();
+        command.mark_decided();
+        ticket.mark_committed();
     }
 
     async fn store(&mut self, header: &ShardHeader, sums: &[u64], shard: &[u8], node: u32) {
@@ -380,11 +380,11 @@ impl Cluster {
         record[start..start + shard.len()].copy_from_slice(shard);
         let source = record.freeze().slice(0..start + shard.len()).unwrap();
         let running = self.nodes.get_mut(&node).unwrap();
-        let to = running.slots[0].sub(0, source.len() as u32).unwrap();
+        let destination = running.slots[0].sub(0, source.len() as u32).unwrap();
         drop(
             running
                 .connection
-                .post_write(source, to, Some(0))
+                .post_write(source, destination, Some(0))
                 .await
                 .unwrap(),
         );
@@ -429,7 +429,7 @@ impl Cluster {
                 .flat_map(|row| &row.slots)
                 .all(|slot| slot.sources.is_empty());
             if is_repaired && rows.iter().all(|row| map.redundancy(row).is_full()) {
-                let missing = self.missing(&map, &rows).await;
+                let missing = self.find_missing_shard(&map, &rows).await;
                 if missing.is_none() {
                     return;
                 }
@@ -448,7 +448,7 @@ impl Cluster {
     }
 
     /// Returns a shard that is missing or damaged at its home, if any.
-    async fn missing(
+    async fn find_missing_shard(
         &self,
         map: &ClusterMap,
         rows: &[StripeRow],
@@ -484,12 +484,12 @@ impl Cluster {
 async fn send_heartbeats(
     metadata: Metadata,
     live_nodes: Arc<Mutex<BTreeSet<u32>>>,
-    full: Arc<Mutex<BTreeSet<u32>>>,
+    full_nodes: Arc<Mutex<BTreeSet<u32>>>,
 ) {
     loop {
         let nodes = live_nodes.lock().unwrap().clone();
         for node in nodes {
-            let used_bytes = if full.lock().unwrap().contains(&node) {
+            let used_bytes = if full_nodes.lock().unwrap().contains(&node) {
                 CAPACITY_BYTES
             } else {
                 0
@@ -547,7 +547,7 @@ fn run_on<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) ->
 }
 
 /// Returns the numbers and shard sizes of the test objects.
-fn sizes() -> impl Iterator<Item = (u64, usize)> {
+fn object_sizes() -> impl Iterator<Item = (u64, usize)> {
     (0..20).map(|number| {
         (
             number,

@@ -10,7 +10,7 @@ use tenfour_types::record::Stamp;
 
 struct Record {
     file: PathBuf,
-    at: u64,
+    file_offset: u64,
     header: ShardHeader,
     bytes: usize,
 }
@@ -21,7 +21,8 @@ impl Record {
     }
     fn write(&self, at: usize, bytes: &[u8]) {
         let file = File::options().write(true).open(&self.file).unwrap();
-        file.write_all_at(bytes, self.at + at as u64).unwrap();
+        file.write_all_at(bytes, self.file_offset + at as u64)
+            .unwrap();
     }
 }
 
@@ -46,14 +47,14 @@ fn records(dir: &Path) -> Vec<Record> {
                 let (file, at, bytes) = (file.clone(), number as u64 * 4096, header.record_bytes());
                 found.push(Record {
                     file,
-                    at,
+                    file_offset: at,
                     header,
                     bytes,
                 });
             }
         }
     }
-    found.sort_by_key(|record| record.at);
+    found.sort_by_key(|record| record.file_offset);
     found
 }
 
@@ -61,36 +62,41 @@ fn records(dir: &Path) -> Vec<Record> {
 /// Returns the number damaged per node.
 async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let records_of = |node: u32| records(&cluster.target_dir(node));
-    let mut bad = BTreeMap::new();
+    let mut damaged_per_node = BTreeMap::new();
 
     let rotten: Vec<Record> = records_of(1).into_iter().step_by(3).collect();
     for (bit, record) in rotten.iter().enumerate() {
         let at = header_bytes(record.header.payload_bytes as usize) + bit;
-        let byte = std::fs::read(&record.file).unwrap()[record.at as usize + at];
+        let byte = std::fs::read(&record.file).unwrap()[record.file_offset as usize + at];
         record.write(at, &[byte ^ (1 << (bit % 8))]);
     }
-    bad.insert(1, rotten.len() as u64);
+    damaged_per_node.insert(1, rotten.len() as u64);
 
     // A misdirected write, and a lost write that leaves the old sector contents.
-    let all = records_of(2);
-    let misdirected = std::fs::read(&all[0].file).unwrap()[all[0].at as usize..][..4096].to_vec();
-    all[1].write(0, &misdirected);
-    let long = all
+    let node_records = records_of(2);
+    let misdirected = std::fs::read(&node_records[0].file).unwrap()
+        [node_records[0].file_offset as usize..][..4096]
+        .to_vec();
+    node_records[1].write(0, &misdirected);
+    let large_record = node_records
         .iter()
         .skip(2)
         .find(|record| record.bytes > 8192)
         .unwrap();
-    long.write(long.bytes - 8192, &[0; 4096]);
-    bad.insert(2, 2);
+    large_record.write(large_record.bytes - 8192, &[0; 4096]);
+    damaged_per_node.insert(2, 2);
 
     // A torn write, and a missing shard that its stripe row still references.
-    let all = records_of(3);
-    let torn = all.iter().find(|record| record.bytes > 8192).unwrap();
+    let node_records = records_of(3);
+    let torn = node_records
+        .iter()
+        .find(|record| record.bytes > 8192)
+        .unwrap();
     torn.write(
         torn.bytes / 8192 * 4096,
         &vec![0; torn.bytes - torn.bytes / 8192 * 4096],
     );
-    let lost = all
+    let lost = node_records
         .iter()
         .find(|record| record.key() != torn.key())
         .unwrap()
@@ -102,28 +108,31 @@ async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
         .delete_async(vec![lost])
         .await
         .unwrap();
-    bad.insert(3, 2);
+    damaged_per_node.insert(3, 2);
 
-    let all = records_of(4);
+    let node_records = records_of(4);
     File::options()
         .write(true)
-        .open(&all[0].file)
+        .open(&node_records[0].file)
         .unwrap()
         .set_len(FIRST_RECORD.into())
         .unwrap();
-    bad.insert(4, all.len() as u64);
-    bad
+    damaged_per_node.insert(4, node_records.len() as u64);
+    damaged_per_node
 }
 
 #[test]
 fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
-        let bad = damage(&cluster).await;
-        assert!(bad[&1] >= 6 && bad[&4] == 20, "{bad:?}");
+        let damaged_per_node = damage(&cluster).await;
+        assert!(
+            damaged_per_node[&1] >= 6 && damaged_per_node[&4] == 20,
+            "{damaged_per_node:?}"
+        );
         let start = |running: &RunningNode| {
             let metadata = &cluster.metadata;
             (
@@ -140,7 +149,7 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
             .values()
             .for_each(|(_, scrub)| scrub.request_cycle(1));
         let started = Instant::now();
-        let expected = |node: &u32| bad.get(node).copied().unwrap_or(0);
+        let expected = |node: &u32| damaged_per_node.get(node).copied().unwrap_or(0);
         while !running.iter().all(|(node, (repair, scrub))| {
             let scrubbed = scrub.progress();
             // The counter is updated shortly after the shard is stored.
@@ -152,16 +161,16 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub)) in &running {
-            let (found, expected) = (scrub.progress(), expected(node));
+            let (progress, expected) = (scrub.progress(), expected(node));
             assert_eq!(
-                found.damaged + found.missing,
+                progress.damaged + progress.missing,
                 expected,
-                "node {node}: {found:?}"
+                "node {node}: {progress:?}"
             );
             assert_eq!(
-                found.missing,
+                progress.missing,
                 u64::from(*node == 3),
-                "node {node}: {found:?}"
+                "node {node}: {progress:?}"
             );
             assert_eq!(repair.progress().shards_rebuilt, expected, "node {node}");
         }
@@ -175,7 +184,7 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
 fn cycle_ends_when_writes_outpace_scrub() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         let bytes_per_second = cluster.nodes[&1].node.targets()[0].used_bytes;
@@ -212,7 +221,7 @@ fn cycle_ends_when_writes_outpace_scrub() {
 fn index_rebuild_causes_no_false_missing_repair_or_gc() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         cluster.stop_node(5).await;
@@ -247,9 +256,9 @@ fn index_rebuild_causes_no_false_missing_repair_or_gc() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub, collector)) in &running {
-            let found = scrub.progress();
+            let progress = scrub.progress();
             assert_eq!(
-                (found.damaged, found.unreadable, found.missing),
+                (progress.damaged, progress.unreadable, progress.missing),
                 (0, 0, 0),
                 "node {node}"
             );

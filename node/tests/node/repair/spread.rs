@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 
 impl Cluster {
-    async fn change(&self, command: ClusterCommand) {
+    async fn commit_cluster_command(&self, command: ClusterCommand) {
         self.metadata.cluster(command).await.unwrap().unwrap();
     }
 
@@ -41,7 +41,7 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
         let mut cluster = Cluster::start(provider).await;
         // The shards of the down nodes go to targets that already hold one.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in sizes() {
+        for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
@@ -60,7 +60,7 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
 
         // Add two nodes, with automatic rebalancing paused.
         cluster
-            .change(ClusterCommand::SetRebalanceRate {
+            .commit_cluster_command(ClusterCommand::SetRebalanceRate {
                 rate: RebalanceRate {
                     slots: Some(0),
                     bytes_per_second: None,
@@ -71,7 +71,7 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
             cluster.start_node(number, number).await;
         }
         cluster
-            .change(ClusterCommand::AdmitNodes {
+            .commit_cluster_command(ClusterCommand::AdmitNodes {
                 nodes: vec![NodeId(15), NodeId(16)],
             })
             .await;
@@ -134,7 +134,7 @@ fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
             .find(|index| !others.contains(&map.home(&row, *index)))
             .unwrap();
         let from = map.home(&row, index).unwrap();
-        let step = SlotMove {
+        let slot_move = SlotMove {
             group: row.group,
             index,
             from,
@@ -142,7 +142,7 @@ fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
         };
         let moves = ClusterCommand::MoveSlots {
             epoch: map.epoch,
-            moves: vec![step],
+            moves: vec![slot_move],
         };
         cluster.metadata.cluster(moves).await.unwrap().unwrap();
 

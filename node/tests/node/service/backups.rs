@@ -80,8 +80,11 @@ fn backups_only_node_serves_restore_and_rejects_others() {
                 node: NODE,
                 will_store: true,
             };
-            let served = Client::connect(cluster.node(), provider, &gateway).await;
-            assert_eq!(matches!(served, Err(ConnectError::Rejected)), backups_only);
+            let connect_result = Client::connect(cluster.node(), provider, &gateway).await;
+            assert_eq!(
+                matches!(connect_result, Err(ConnectError::Rejected)),
+                backups_only
+            );
             let endpoints = cluster.node().endpoints().to_vec();
             let unreachable_endpoint = Endpoint::Shm("/nowhere/node.sock".into());
             let addresses = [("there", endpoints), ("away", vec![unreachable_endpoint])].map(
@@ -99,9 +102,9 @@ fn backups_only_node_serves_restore_and_rejects_others() {
             );
             let (disks, catalogue) = (Arc::new(disks), catalogue.clone());
             let read = tokio::task::spawn_blocking(move || {
-                let found = disks.backups();
-                assert_eq!((found.len(), found[0].number), (1, 7));
-                assert_eq!(found[0].backup.as_ref().unwrap().catalogue, catalogue);
+                let backups = disks.backups();
+                assert_eq!((backups.len(), backups[0].number), (1, 7));
+                assert_eq!(backups[0].backup.as_ref().unwrap().catalogue, catalogue);
                 let mut state = Vec::new();
                 disks.snapshot(7, &part).read_to_end(&mut state).unwrap();
                 assert_eq!(state, b"the state");

@@ -192,28 +192,28 @@ fn empty_directory_is_rejected_for_existing_target() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
         config.targets[0].create = false;
-        let rejected = Node::start(config.clone()).await.err();
+        let error = Node::start(config.clone()).await.err();
         assert!(
-            rejected
+            error
                 .as_ref()
                 .unwrap()
                 .to_string()
                 .contains("no superblock"),
-            "{rejected:?}"
+            "{error:?}"
         );
         config.targets[0].create = true;
         for _ in 0..2 {
             Node::start(config.clone()).await.unwrap().shutdown().await;
         }
         config.cluster = ClusterId([1; 16]);
-        let rejected = Node::start(config.clone()).await.err();
+        let error = Node::start(config.clone()).await.err();
         assert!(
-            rejected
+            error
                 .as_ref()
                 .unwrap()
                 .to_string()
                 .contains("belongs to cluster"),
-            "{rejected:?}"
+            "{error:?}"
         );
         config.staging_bytes = 1 << 20;
         assert!(matches!(
@@ -261,7 +261,7 @@ fn failed_target_does_not_block_others() {
             other(22, "taken", false),
             missing,
         ];
-        config.missing_for = Duration::ZERO;
+        config.missing_disk_timeout = Duration::ZERO;
         let node = Node::start(config.clone()).await.unwrap();
         let mut lost = node
             .poisoned()
@@ -326,7 +326,7 @@ async fn unwritable_mount_point_counts_as_missing_disk() {
     };
     std::fs::create_dir(&bare.dir).unwrap();
     config.targets.push(bare);
-    config.missing_for = Duration::ZERO;
+    config.missing_disk_timeout = Duration::ZERO;
     let disk = |target: &TargetConfig| match target.id {
         TargetId(20) => Err(std::io::ErrorKind::PermissionDenied.into()),
         _ => RealDisk::open(&target.dir),
@@ -360,12 +360,12 @@ fn slow_opening_disk_does_not_block_others() {
             epoch: Epoch(7),
             ..ClusterMap::default()
         });
-        let (open, held) = mpsc::channel::<()>();
-        let held = Mutex::new(held);
+        let (release_tx, release_rx) = mpsc::channel::<()>();
+        let release_rx = Mutex::new(release_rx);
         let endpoint = config.fabric[0].endpoint.clone();
-        let starting = tokio::spawn(Node::start_on(config, move |target| {
+        let start_task = tokio::spawn(Node::start_on(config, move |target| {
             if target.id == SLOW {
-                held.lock().unwrap().recv().unwrap();
+                release_rx.lock().unwrap().recv().unwrap();
             }
             RealDisk::open(&target.dir)
         }));
@@ -387,10 +387,10 @@ fn slow_opening_disk_does_not_block_others() {
         assert_eq!(client.epoch, Epoch(7), "the map must already be known");
         assert_eq!(client.store(1, 4096).await, Ok(()));
         assert_eq!(client.fetch_whole(1, 4096).await, Ok(()));
-        let node = starting.await.unwrap().unwrap();
-        let later = client.store_for(2, 4096, SLOW).await;
+        let node = start_task.await.unwrap().unwrap();
+        let result = client.store_for(2, 4096, SLOW).await;
         assert_eq!(
-            later,
+            result,
             Err(ShardError::Overloaded),
             "a disk that is still opening returns a retryable error"
         );
@@ -413,7 +413,7 @@ fn slow_opening_disk_does_not_block_others() {
             ),
             (0, 0)
         );
-        open.send(()).unwrap();
+        release_tx.send(()).unwrap();
         node.open_targets()
             .wait_for(|targets| targets.contains_key(&SLOW))
             .await
@@ -438,11 +438,11 @@ fn only_the_hung_disk_is_marked_lost() {
             ..config.targets[0].clone()
         });
         config.hung_after = Duration::from_millis(100);
-        let (open, held) = mpsc::channel::<()>();
-        let held = Mutex::new(held);
+        let (release_tx, release_rx) = mpsc::channel::<()>();
+        let release_rx = Mutex::new(release_rx);
         let disk = move |target: &TargetConfig| {
             if target.id == HUNG {
-                let _ = held.lock().unwrap().recv();
+                let _ = release_rx.lock().unwrap().recv();
                 return Err(std::io::ErrorKind::TimedOut.into());
             }
             RealDisk::open(&target.dir)
@@ -462,7 +462,7 @@ fn only_the_hung_disk_is_marked_lost() {
             matches!(&offline[..], [disk] if disk.target == HUNG && !disk.is_late),
             "the disk must be reported for alerting: {offline:?}"
         );
-        drop(open);
+        drop(release_tx);
         node.shutdown().await;
     });
 }
@@ -511,16 +511,16 @@ fn locked_disk_is_served_once_released() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
-        let held = dir.path().join("held");
-        std::fs::create_dir(&held).unwrap();
+        let locked_dir = dir.path().join("held");
+        std::fs::create_dir(&locked_dir).unwrap();
         config.targets.push(TargetConfig {
             id: LOCKED,
-            dir: held.clone(),
+            dir: locked_dir.clone(),
             ..config.targets[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         // Hold the lock, like a killed process that is stuck on another disk.
-        let superblock = std::fs::File::open(held.join(SUPERBLOCK)).unwrap();
+        let superblock = std::fs::File::open(locked_dir.join(SUPERBLOCK)).unwrap();
         superblock.lock().unwrap();
         let node = Node::start(config).await.unwrap();
         let reason = loop {
@@ -596,7 +596,7 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
         node.shutdown().await;
 
         is_read_only.store(true, Ordering::Relaxed);
-        config.missing_for = Duration::ZERO;
+        config.missing_disk_timeout = Duration::ZERO;
         let node = start(config).await.unwrap();
         let mut poisoned = node.poisoned();
         let lost = poisoned.wait_for(|lost| *lost == [READ_ONLY]);

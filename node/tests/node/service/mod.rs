@@ -163,10 +163,10 @@ impl Client {
         let mut buffer = self.domain.pool().lease(RECORD_BYTES_MAX).await.unwrap();
         let length = fill(&mut buffer);
         let source = buffer.freeze().slice(0..length).unwrap();
-        let to = self.slots[usize::from(slot)].sub(0, length as u32).unwrap();
+        let destination = self.slots[usize::from(slot)].sub(0, length as u32).unwrap();
         drop(
             self.connection
-                .post_write(source, to, Some(u32::from(slot)))
+                .post_write(source, destination, Some(u32::from(slot)))
                 .await
                 .unwrap(),
         );
@@ -227,8 +227,8 @@ impl Client {
                 result,
             } => {
                 assert_eq!(echoed, request);
-                let sealed = grant.seal().await;
-                result.map(|table| (sealed.to_vec(), table))
+                let buffer_after_revoke = grant.seal().await;
+                result.map(|table| (buffer_after_revoke.to_vec(), table))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
@@ -287,19 +287,19 @@ impl Client {
         .await;
         match self.next().await.unwrap() {
             FromNode::Fetched { result, .. } => {
-                let sealed = grant.seal().await;
-                result.map(|table| (sealed.to_vec(), table))
+                let buffer_after_revoke = grant.seal().await;
+                result.map(|table| (buffer_after_revoke.to_vec(), table))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
     }
 
     async fn fetch_whole(&mut self, number: u64, bytes: usize) -> Result<(), ShardError> {
-        let (found, table) = self.fetch(shard(number, bytes), 0, bytes as u32).await?;
-        assert!(found == payload(number, bytes));
+        let (data, table) = self.fetch(shard(number, bytes), 0, bytes as u32).await?;
+        assert!(data == payload(number, bytes));
         assert_eq!(
             table.block_sums,
-            tenfour_erasure::block_sums(&found).to_vec()
+            tenfour_erasure::block_sums(&data).to_vec()
         );
         Ok(())
     }

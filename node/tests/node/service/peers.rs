@@ -64,16 +64,16 @@ fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
             client.fetch_at_epoch(3, shard(3, bytes), bytes).await,
             Err(ShardError::NotFound)
         );
-        let gone = ShardRef {
+        let unknown_disk_shard = ShardRef {
             target: TargetId(98),
             ..shard(2, bytes)
         };
         assert_eq!(
-            client.fetch_at_epoch(2, gone, bytes).await,
+            client.fetch_at_epoch(2, unknown_disk_shard, bytes).await,
             Err(ShardError::StaleEpoch)
         );
         assert_eq!(
-            client.fetch_at_epoch(3, gone, bytes).await,
+            client.fetch_at_epoch(3, unknown_disk_shard, bytes).await,
             Err(ShardError::UnknownTarget)
         );
         node.set_map(&map_at_epoch(4, TargetId(99), NodeState::Out));
@@ -145,27 +145,21 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
                 will_store: true,
             });
         for hello in others {
-            let rejected = Client::connect(cluster.node(), provider, &hello)
+            let error = Client::connect(cluster.node(), provider, &hello)
                 .await
                 .err();
-            assert!(
-                matches!(rejected, Some(ConnectError::Rejected)),
-                "{rejected:?}"
-            );
+            assert!(matches!(error, Some(ConnectError::Rejected)), "{error:?}");
         }
         let domain = Domain::open(DomainConfig::new(provider, "client", key(), 1 << 20)).unwrap();
         let options = ConnectOptions {
             private_data: b"nonsense".to_vec(),
             deadline: GRANT_TTL,
         };
-        let rejected = domain
+        let error = domain
             .connect(&cluster.node().endpoints()[0], options)
             .await
             .err();
-        assert!(
-            matches!(rejected, Some(ConnectError::Rejected)),
-            "{rejected:?}"
-        );
+        assert!(matches!(error, Some(ConnectError::Rejected)), "{error:?}");
     });
 }
 

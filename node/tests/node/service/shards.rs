@@ -50,11 +50,11 @@ fn shard_round_trips_and_survives_restart() {
                 );
             }
             let block = CRC_BLOCK_BYTES as u32;
-            let (found, _) = client
+            let (data, _) = client
                 .fetch(shard(3, SHARD_BYTES_MAX), 7 * block, 3 * block)
                 .await
                 .unwrap();
-            assert!(found == payload(3, SHARD_BYTES_MAX)[7 * block as usize..10 * block as usize]);
+            assert!(data == payload(3, SHARD_BYTES_MAX)[7 * block as usize..10 * block as usize]);
             if !restarted {
                 cluster.restart().await;
                 client = cluster.client(provider).await;
@@ -148,19 +148,19 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             client.store_for(1, 4096, TargetId(99)).await,
             Err(ShardError::UnknownTarget)
         );
-        let flipped = |at: usize| {
+        let flip_at = |offset: usize| {
             move |buffer: &mut Buffer| {
                 let (_, length) = write_record(buffer, 1, 4096, TARGET);
-                buffer[at] ^= 1;
+                buffer[offset] ^= 1;
                 length
             }
         };
-        for (at, expected) in [
+        for (offset, expected) in [
             (70, ShardError::Malformed),
             (130, ShardError::ChecksumMismatch),
             (2000, ShardError::ChecksumMismatch),
         ] {
-            client.write(0, flipped(at)).await;
+            client.write(0, flip_at(offset)).await;
             assert_eq!(client.next_stored().await, Some((0, Err(expected))));
         }
         for length in [0, 1, 127, 500] {
@@ -308,25 +308,25 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
             payload(1, bytes),
             tenfour_erasure::block_sums(&payload(1, bytes)).to_vec(),
         );
-        let (found, table) = client
+        let (data, table) = client
             .fetch_unverified(shard(1, bytes), bytes)
             .await
             .unwrap();
-        assert!((found, table.block_sums) == good);
+        assert!((data, table.block_sums) == good);
 
         let file = cluster.config.targets[0].dir.join(file_name(0));
         let file = File::options().read(true).write(true).open(file).unwrap();
-        let flip = |at: usize| {
-            let (mut byte, at) = ([0], u64::from(FIRST_RECORD) + at as u64);
-            file.read_exact_at(&mut byte, at).unwrap();
-            file.write_all_at(&[byte[0] ^ 8], at).unwrap();
+        let flip = |offset: usize| {
+            let (mut byte, offset) = ([0], u64::from(FIRST_RECORD) + offset as u64);
+            file.read_exact_at(&mut byte, offset).unwrap();
+            file.write_all_at(&[byte[0] ^ 8], offset).unwrap();
         };
         flip(header_bytes(bytes) + 20_000);
-        let (found, table) = client
+        let (data, table) = client
             .fetch_unverified(shard(1, bytes), bytes)
             .await
             .unwrap();
-        assert!(found != good.0 && table.block_sums == good.1);
+        assert!(data != good.0 && table.block_sums == good.1);
         assert_eq!(target.damaged(), []);
         let (request, shards) = (client.next_request_id(), vec![shard(1, bytes)]);
         client.send(&ToNode::Verify { request, shards }).await;

@@ -14,7 +14,7 @@ use tenfour_types::Level;
 use tenfour_types::shard_service::ShardError;
 
 /// Slows down reads, so that the rebuild is still running during the test.
-fn slow() -> Faults {
+fn slow_reads() -> Faults {
     Faults {
         read_delay: Duration::from_millis(60),
         ..Faults::default()
@@ -38,8 +38,8 @@ fn assert_contents(
     is_present: impl Fn(u64) -> bool,
     numbers: std::ops::Range<u64>,
 ) {
-    let held = numbers.clone().filter(|number| is_present(*number));
-    let mut expected: Vec<_> = held.map(|number| key(number, SMALL)).collect();
+    let present = numbers.clone().filter(|number| is_present(*number));
+    let mut expected: Vec<_> = present.map(|number| key(number, SMALL)).collect();
     expected.sort_unstable();
     for number in numbers {
         let expected_result = if is_present(number) {
@@ -57,7 +57,7 @@ fn assert_contents(
         .unwrap()
         .copies;
     assert_eq!(
-        listed.iter().map(|held| held.key).collect::<Vec<_>>(),
+        listed.iter().map(|present| present.key).collect::<Vec<_>>(),
         expected
     );
     assert_eq!(target.status().shards, expected.len() as u64);
@@ -72,7 +72,7 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
     assert_eq!(remove(&target, (0..1000).step_by(3)), Ok(()));
     drop(target);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow());
+    fixture.disk.set_faults(slow_reads());
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     assert!(target.rebuild_progress().is_some() && !target.status().healthy);
     let overloaded = Err(ShardError::Overloaded);
@@ -123,7 +123,9 @@ fn wait_for_segments(target: &TestTarget, segments: u64) -> u64 {
             .rebuild_progress()
             .expect("the rebuild should still be running");
         match progress.segments() {
-            (read, all) if all > 0 && read >= segments => return all,
+            (read, total_segments) if total_segments > 0 && read >= segments => {
+                return total_segments;
+            }
             _ => std::thread::sleep(Duration::from_millis(5)),
         }
     }
@@ -138,15 +140,15 @@ fn rebuild_resumes_after_restart() {
         assert_eq!(remove(&target, (0..1500).step_by(3)), Ok(()));
         drop(target);
         fixture.cut_power(0, None);
-        fixture.disk.set_faults(slow());
+        fixture.disk.set_faults(slow_reads());
         let target = open_early(fixture.disk.clone(), config, 0).unwrap();
         target.set_level(level);
-        let all = wait_for_segments(&target, 5);
+        let total_segments = wait_for_segments(&target, 5);
         put(&target, 1500..1510);
         drop(target);
         let index = fixture.index_dir();
         fixture.cut_power(0, Some(&index));
-        fixture.disk.set_faults(slow());
+        fixture.disk.set_faults(slow_reads());
         let target = open_early(fixture.disk.clone(), config, 0).unwrap();
         assert_eq!(
             fetch(&target, 1501, SMALL),
@@ -154,8 +156,11 @@ fn rebuild_resumes_after_restart() {
             "shards stored during the rebuild are available immediately"
         );
         assert_eq!(fetch(&target, 1499, SMALL), Err(ShardError::Overloaded));
-        let left = wait_for_segments(&target, 0);
-        assert!(left + 5 <= all, "{left} of {all}");
+        let remaining_segments = wait_for_segments(&target, 0);
+        assert!(
+            remaining_segments + 5 <= total_segments,
+            "{remaining_segments} of {total_segments}"
+        );
         fixture.disk.set_faults(Faults::default());
         let is_present = |number: u64| number >= 1500 || !number.is_multiple_of(3);
         assert_contents(&target, is_present, 0..1510);
@@ -176,7 +181,7 @@ fn foreground_replay_finishes_interrupted_rebuild() {
     assert_eq!(remove(&target, 0..300), Ok(()));
     drop(target);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow());
+    fixture.disk.set_faults(slow_reads());
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     wait_for_segments(&target, 3);
     put(&target, 1000..1200);
@@ -194,7 +199,7 @@ fn unindexed_segment_is_not_reused() {
     put(&target, 0..400);
     drop(target);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow());
+    fixture.disk.set_faults(slow_reads());
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     // More shards than fit on the disk.
     let responses: Vec<_> = (1000..2000)
@@ -263,7 +268,7 @@ fn shard_stored_again_during_rebuild_is_deduplicated() {
     put(&target, 0..300);
     drop(target);
     fixture.cut_power(0, None);
-    fixture.disk.set_faults(slow());
+    fixture.disk.set_faults(slow_reads());
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     put(&target, 250..300);
     fixture.disk.set_faults(Faults::default());

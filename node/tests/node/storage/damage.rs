@@ -27,10 +27,10 @@ fn flipped_bit_damages_only_its_record() {
             for number in 0..3 {
                 assert_eq!(store(&target, number, bytes), Ok(()));
             }
-            let at = FIRST_RECORD as usize + length + offset;
+            let byte_offset = FIRST_RECORD as usize + length + offset;
             fixture
                 .disk
-                .damage(&file_name(0), |contents| contents[at] ^= 4);
+                .damage(&file_name(0), |contents| contents[byte_offset] ^= 4);
             let (target, expected_error) = if rebuild {
                 drop(target);
                 fixture.cut_power(0, None);
@@ -117,7 +117,7 @@ fn unreadable_data_at_start_is_not_erased_or_overwritten() {
     let bytes = 40_000 / 64 * 64;
     let length = record_bytes(bytes);
     // In the payload of the second record, and in the header of the last one.
-    for (bad, hit, marked) in [
+    for (bad_offset, hit, marked) in [
         (length + 8192, 1, vec![key(1, bytes)]),
         (2 * length, 2, vec![]),
     ] {
@@ -126,7 +126,7 @@ fn unreadable_data_at_start_is_not_erased_or_overwritten() {
         (0..3).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
         drop(target);
         fixture.cut_power(0, None);
-        let unreadable_at = Some(u64::from(FIRST_RECORD) + bad as u64);
+        let unreadable_at = Some(u64::from(FIRST_RECORD) + bad_offset as u64);
         fixture.disk.set_faults(Faults {
             unreadable_at,
             ..Faults::default()
@@ -181,9 +181,9 @@ fn stale_and_misdirected_records_are_recognised() {
     assert_eq!(store(&target, 3, SMALL), Ok(()));
     assert_eq!(fetch(&target, 3, SMALL), Err(ShardError::Damaged));
     // An intact record in the wrong place.
-    let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
+    let (first_record, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
     fixture.disk.damage(&file_name(0), |contents| {
-        contents.copy_within(from..from + length, from + length);
+        contents.copy_within(first_record..first_record + length, first_record + length);
     });
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::Damaged));
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
@@ -197,8 +197,8 @@ fn misdirected_block_damages_only_the_record_it_hit() {
     drop(target);
     // Copy the ninth record's header over the third. Its sequence number is higher than those of
     // the records that follow.
-    let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
-    let (source, hit) = (from + 8 * length, from + 2 * length);
+    let (first_record, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
+    let (source, hit) = (first_record + 8 * length, first_record + 2 * length);
     fixture.disk.damage(&file_name(0), |contents| {
         contents.copy_within(source..source + 4096, hit);
     });
@@ -314,7 +314,7 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
     let target = create(fixture.disk.clone(), config).unwrap();
     (0..60).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     drop(target);
-    let open_failing = |segments, reads| {
+    let open_with_failing_reads = |segments, reads| {
         fixture.disk.set_faults(Faults {
             fail_segment_reads: (segments, reads),
             ..Faults::default()
@@ -337,14 +337,14 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
             .count()
     };
     for too_many in [9, u32::MAX] {
-        let error = open_failing(too_many, u32::MAX).err().unwrap();
+        let error = open_with_failing_reads(too_many, u32::MAX).err().unwrap();
         assert!(
             error.is_loss(),
             "the error must count as a disk loss: {error}"
         );
     }
     // Fail one read of each header copy.
-    let target = open_failing(1, 2).unwrap();
+    let target = open_with_failing_reads(1, 2).unwrap();
     assert_eq!(
         (lost(&target), quarantined()),
         (0, 0),
@@ -352,13 +352,13 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
     );
     drop(target);
     let records_per_segment = (SEGMENT - FIRST_RECORD) as usize / record_bytes(bytes);
-    let target = open_failing(1, u32::MAX).unwrap();
+    let target = open_with_failing_reads(1, u32::MAX).unwrap();
     assert_eq!((lost(&target), quarantined()), (records_per_segment, 1));
     // A new segment reuses the number, and fails in the same way.
     (60..120).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     drop(target);
     assert!(fixture.disk.names().contains(&file_name(0)));
-    drop(open_failing(1, u32::MAX).unwrap());
+    drop(open_with_failing_reads(1, u32::MAX).unwrap());
     assert_eq!(
         quarantined(),
         2,

@@ -111,14 +111,14 @@ fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
         fail_reads: true,
         ..Faults::default()
     });
-    for rejected in [
+    for result in [
         open(fixture.disk.clone(), settings(SEGMENT, 4)),
         create(fixture.disk.clone(), settings(SEGMENT, 4)),
     ] {
         assert!(
-            matches!(rejected, Err(OpenError::Disk(_))),
+            matches!(result, Err(OpenError::Disk(_))),
             "{:?}",
-            rejected.err()
+            result.err()
         );
     }
     fixture.disk.set_faults(Faults::default());

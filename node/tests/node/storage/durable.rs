@@ -19,7 +19,7 @@ fn group_flush_precedes_every_acknowledgement() {
     let target = create(fixture.disk.clone(), settings(4 << 20, 4)).unwrap();
     assert_eq!(store(&target, 0, SMALL), Ok(()));
     fixture.wait_until_idle();
-    let before = target.status().flushes;
+    let flushes_before = target.status().flushes;
     for number in 1..=20 {
         let (_, flushes) = fixture.disk.counts();
         assert_eq!(store(&target, number, SMALL), Ok(()));
@@ -29,7 +29,7 @@ fn group_flush_precedes_every_acknowledgement() {
         );
     }
     assert_eq!(
-        target.status().flushes - before,
+        target.status().flushes - flushes_before,
         20,
         "sequential stores take one flush each"
     );
@@ -37,12 +37,12 @@ fn group_flush_precedes_every_acknowledgement() {
         flush_delay: Duration::from_millis(20),
         ..Faults::default()
     });
-    let before = target.status().flushes;
+    let flushes_before = target.status().flushes;
     let responses: Vec<_> = (100..200)
         .map(|number| start_store(&target, number, SMALL))
         .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
-    let flushes = target.status().flushes - before;
+    let flushes = target.status().flushes - flushes_before;
     assert!(
         (1..=10).contains(&flushes),
         "100 stores at once took {flushes} flushes"
@@ -155,12 +155,12 @@ fn recovery_flushes_unflushed_records() {
     while fixture.disk.counts().0 == writes {
         std::thread::sleep(Duration::from_millis(1));
     }
-    let died = fixture
+    let disk_after_crash = fixture
         .disk
         .after_process_death(&fixture.dir.path().join("index-died"));
     assert_eq!(wait(&response), Ok(()));
     let lost = Fixture {
-        disk: died.after_power_cut(0, &fixture.dir.path().join("index-lost")),
+        disk: disk_after_crash.after_power_cut(0, &fixture.dir.path().join("index-lost")),
         ..Fixture::new()
     };
     let target = open(lost.disk.clone(), settings(SEGMENT, 4)).unwrap();
@@ -169,7 +169,7 @@ fn recovery_flushes_unflushed_records() {
         Err(ShardError::NotFound),
         "the record was flushed before the process died"
     );
-    fixture.disk = died;
+    fixture.disk = disk_after_crash;
     // Long enough that no flush of zeroed-ahead space completes before the power cut.
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(300),

@@ -13,16 +13,16 @@ use tenfour_types::shard_service::ShardError;
 
 /// Lists all copies, in pages of `limit`.
 fn list_all_copies(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let (mut keys, mut after) = (Vec::new(), None);
     loop {
         let page = target.copies(after, limit).unwrap();
-        found.extend(page.copies.iter().map(|held| held.key));
+        keys.extend(page.copies.iter().map(|copy| copy.key));
         match page.next {
             Some(next) => assert!(
                 Some(next) > after.replace(next),
                 "the page cursor must advance"
             ),
-            None => return found,
+            None => return keys,
         }
     }
 }
@@ -103,9 +103,9 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     // A clean close checkpoints the index; later changes are only in memory.
     drop(target);
     let target = open(fixture.disk.clone(), config).unwrap();
-    let (more, deleted): (Vec<u64>, Vec<u64>) = ((1..400).step_by(7).collect(), (0..90).collect());
-    put(&target, &more);
-    present.extend(&more);
+    let (added, deleted): (Vec<u64>, Vec<u64>) = ((1..400).step_by(7).collect(), (0..90).collect());
+    put(&target, &added);
+    present.extend(&added);
     assert_eq!(
         delete(
             &target,
@@ -128,7 +128,7 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
             .unwrap()
             .copies
             .iter()
-            .all(|held| held.record_bytes == record_bytes(SMALL) as u64)
+            .all(|copy| copy.record_bytes == record_bytes(SMALL) as u64)
     );
 }
 

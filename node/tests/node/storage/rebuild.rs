@@ -87,16 +87,16 @@ fn index_damaged_anywhere_is_rebuilt() {
         let section_count_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
-            .rposition(|four| four == b"TOC!");
-        let section_count_offset = section_count_offset.map(|at| at as u64 + 4);
+            .rposition(|window| window == b"TOC!");
+        let section_count_offset = section_count_offset.map(|offset| offset as u64 + 4);
         let offsets = [0, length / 2, length.saturating_sub(16)]
             .into_iter()
             .chain(section_count_offset);
-        for at in offsets.filter(|at| *at < length) {
-            let what = format!("{} at {at} of {length}", name.display());
+        for offset in offsets.filter(|offset| *offset < length) {
+            let what = format!("{} at {offset} of {length}", name.display());
             println!("{what}");
             fixture.cut_power(0, Some(&intact));
-            flip(&fixture.index_dir().join(&name), at);
+            flip(&fixture.index_dir().join(&name), offset);
             let target = open(fixture.disk.clone(), SETTINGS())
                 .unwrap_or_else(|error| panic!("{what}: {error}"));
             assert_contents(&target, &present, &deleted, &what);
@@ -117,7 +117,9 @@ fn index_damaged_at_runtime_recovers_automatically() {
     present.push(2000);
     for path in files(&fixture.index_dir().join("keyspaces")) {
         let length = path.metadata().unwrap().len();
-        (0..length).step_by(64).for_each(|at| flip(&path, at));
+        (0..length)
+            .step_by(64)
+            .for_each(|offset| flip(&path, offset));
     }
     let results = (0..300).map(|number| fetch(&target, number, SMALL));
     assert!(
@@ -154,19 +156,19 @@ fn journal_damage_affecting_only_counts_loses_no_shard() {
     let index = fixture.index_dir();
     let journal = files(&index)
         .into_iter()
-        .find(|path| path.extension().is_some_and(|end| end == "jnl"));
+        .find(|path| path.extension().is_some_and(|extension| extension == "jnl"));
     let journal = journal.expect("a journal");
     let journal_bytes = journal.metadata().unwrap().len();
     (0..journal_bytes.min(64))
         .step_by(16)
-        .for_each(|at| flip(&journal, at));
+        .for_each(|offset| flip(&journal, offset));
     fixture.cut_power(0, Some(&index));
     let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.status().shards, 60);
     // A segment wrongly counted as dead would now be recycled.
-    let more = (100..400)
+    let stored_count = (100..400)
         .take_while(|number| store_when_space_is_free(&target, *number) == Ok(()))
         .count();
-    assert!(more > 50);
+    assert!(stored_count > 50);
     assert!((0..60).all(|number| fetch(&target, number, SMALL) == Ok(())));
 }

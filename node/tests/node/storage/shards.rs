@@ -141,21 +141,24 @@ fn rejected_records_return_specific_errors() {
             .map(drop)
             .map_err(|(_, error)| error)
     };
-    let whole = 192 + SMALL;
-    assert_eq!(try_bytes(&|_| {}, whole), Ok(()));
-    assert_eq!(try_bytes(&|_| {}, whole - 64), Err(ShardError::Malformed));
+    let full_len = 192 + SMALL;
+    assert_eq!(try_bytes(&|_| {}, full_len), Ok(()));
+    assert_eq!(
+        try_bytes(&|_| {}, full_len - 64),
+        Err(ShardError::Malformed)
+    );
     assert_eq!(try_bytes(&|_| {}, 0), Err(ShardError::Malformed));
     assert_eq!(try_bytes(&|_| {}, usize::MAX), Err(ShardError::Malformed));
     assert_eq!(
-        try_bytes(&|bytes| bytes[70] ^= 1, whole),
+        try_bytes(&|bytes| bytes[70] ^= 1, full_len),
         Err(ShardError::Malformed)
     );
     assert_eq!(
-        try_bytes(&|bytes| bytes[130] ^= 1, whole),
+        try_bytes(&|bytes| bytes[130] ^= 1, full_len),
         Err(ShardError::ChecksumMismatch)
     );
     assert_eq!(
-        try_bytes(&|bytes| bytes[1000] ^= 1, whole),
+        try_bytes(&|bytes| bytes[1000] ^= 1, full_len),
         Err(ShardError::ChecksumMismatch)
     );
 }

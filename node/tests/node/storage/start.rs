@@ -19,10 +19,10 @@ use tenfour_types::record::{Stamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
 /// The level of release d270f17, which reads all headers at every start.
-const RELEASED: Level = Level(2);
+const RELEASED_LEVEL: Level = Level(2);
 const SEGMENT: u32 = 64 << 10;
 /// Two shards of this size fill a segment.
-const BYTES: usize = 20_032;
+const SHARD_BYTES: usize = 20_032;
 /// Number of segments that a node reads before it serves a disk.
 const FOREGROUND_SEGMENTS: usize = 64;
 /// File name of the generation journal.
@@ -47,14 +47,17 @@ fn open_at(fixture: &Fixture, level: Level) -> (TestTarget, u64) {
 
 fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
     let responses: Vec<_> = numbers
-        .map(|number| start_store(target, number, BYTES))
+        .map(|number| start_store(target, number, SHARD_BYTES))
         .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
 fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
     assert_eq!(
-        delete(target, numbers.map(|number| key(number, BYTES)).collect()),
+        delete(
+            target,
+            numbers.map(|number| key(number, SHARD_BYTES)).collect()
+        ),
         Ok(())
     );
 }
@@ -70,7 +73,7 @@ fn damage_first_header(fixture: &Fixture) {
 fn has_shards(target: &TestTarget, numbers: impl IntoIterator<Item = u64>) -> bool {
     numbers
         .into_iter()
-        .all(|number| fetch(target, number, BYTES) == Ok(()))
+        .all(|number| fetch(target, number, SHARD_BYTES) == Ok(()))
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn start_reads_are_independent_of_segment_count_at_newest_level() {
         many < 30 && many <= few + 10,
         "{few} reads for 20 segments, {many} for 300"
     );
-    let [few, many] = [40, 600].map(|shards| reads(RELEASED, shards));
+    let [few, many] = [40, 600].map(|shards| reads(RELEASED_LEVEL, shards));
     assert!(
         many >= few + 2 * 250,
         "{few} reads for 20 segments, {many} for 300"
@@ -115,7 +118,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
         });
         // These go into recycled segments.
         let stored = (100..140)
-            .take_while(|number| store(&target, *number, BYTES) == Ok(()))
+            .take_while(|number| store(&target, *number, SHARD_BYTES) == Ok(()))
             .count() as u64;
         drop(target);
         assert!(stored < 40);
@@ -132,7 +135,8 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
                 "{what}"
             );
             assert!(
-                (2..22).all(|number| fetch(&target, number, BYTES) == Err(ShardError::NotFound)),
+                (2..22)
+                    .all(|number| fetch(&target, number, SHARD_BYTES) == Err(ShardError::NotFound)),
                 "{what}"
             );
             put(&target, 200..210);
@@ -148,12 +152,12 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
 
 /// Opens the fjall journal of the index.
 fn journal(index: &Path) -> File {
-    let found = files(index)
+    let journal_path = files(index)
         .into_iter()
-        .find(|path| path.extension().is_some_and(|end| end == "jnl"));
+        .find(|path| path.extension().is_some_and(|extension| extension == "jnl"));
     File::options()
         .write(true)
-        .open(found.expect("a journal"))
+        .open(journal_path.expect("a journal"))
         .unwrap()
 }
 
@@ -186,10 +190,10 @@ fn partial_checkpoint_is_ignored() {
             has_shards(&target, (0..10).chain(30..60)),
             "{length} of {before} to {after}"
         );
-        let gone =
-            (10..30).all(|number| fetch(&target, number, BYTES) == Err(ShardError::NotFound));
+        let are_deleted =
+            (10..30).all(|number| fetch(&target, number, SHARD_BYTES) == Err(ShardError::NotFound));
         assert!(
-            gone && target.status().shards == 40,
+            are_deleted && target.status().shards == 40,
             "{length} of {before} to {after}"
         );
     }
@@ -210,10 +214,10 @@ fn read_checkpoint(index: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>
 #[test]
 fn index_stays_compatible_with_release_until_level_is_raised() {
     let fixture = Fixture::new();
-    let target = create_at(&fixture, RELEASED);
+    let target = create_at(&fixture, RELEASED_LEVEL);
     put(&target, 0..60);
     drop(target);
-    let (target, _) = open_at(&fixture, RELEASED);
+    let (target, _) = open_at(&fixture, RELEASED_LEVEL);
     remove(&target, 20..30);
     put(&target, 60..64);
     // Let the next segment be prepared, so that the checkpoint includes it.
@@ -357,7 +361,7 @@ fn damaged_checkpointed_header_is_rewritten() {
 #[test]
 fn full_disk_is_served_without_generation_journal() {
     let fixture = Fixture::new();
-    let target = create_at(&fixture, RELEASED);
+    let target = create_at(&fixture, RELEASED_LEVEL);
     put(&target, 0..20);
     fixture.wait_until_idle();
     // Leave just enough space for checkpoints.
@@ -393,7 +397,7 @@ fn make_segments(dir: &Path, count: u32) {
     for number in 0..count {
         let order = u64::from(number) + 1;
         let header = SegmentHeader {
-            generation: order << 20,
+            generation_id: order << 20,
             order,
             min_sequence: order,
             target_generation: superblock.generation,
@@ -408,7 +412,7 @@ fn make_segments(dir: &Path, count: u32) {
         write_record(record, u64::from(number), SMALL, TARGET);
         let record_bytes = record.len() as u32;
         let stamp = Stamp {
-            segment: header.generation,
+            segment: header.generation_id,
             sequence: order,
             record_bytes,
             offset: FIRST_RECORD,
@@ -451,10 +455,14 @@ fn measure_start_time() {
             started.elapsed()
         );
     };
-    start("no index, all read first", RELEASED, usize::MAX);
+    start("no index, all read first", RELEASED_LEVEL, usize::MAX);
     lose_index();
-    start("no index, served meanwhile", RELEASED, FOREGROUND_SEGMENTS);
-    start("level 2", RELEASED, FOREGROUND_SEGMENTS);
+    start(
+        "no index, served meanwhile",
+        RELEASED_LEVEL,
+        FOREGROUND_SEGMENTS,
+    );
+    start("level 2", RELEASED_LEVEL, FOREGROUND_SEGMENTS);
     // This start reads the index written at the previous level.
     start(
         "level 3, for the first time",

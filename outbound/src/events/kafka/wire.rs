@@ -39,11 +39,11 @@ pub(super) struct ProduceResponse {
 }
 
 /// Prepends the length and the request header.
-pub(super) fn frame(api: i16, version: i16, correlation: i32, body: &[u8]) -> Vec<u8> {
+pub(super) fn frame(api: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
     let mut request = Vec::new();
     request.put_i16(api);
     request.put_i16(version);
-    request.put_i32(correlation);
+    request.put_i32(correlation_id);
     put_string(&mut request, "tenfour");
     request.put_slice(body);
     [&(request.len() as i32).to_be_bytes(), &request[..]].concat()
@@ -51,7 +51,7 @@ pub(super) fn frame(api: i16, version: i16, correlation: i32, body: &[u8]) -> Ve
 
 /// Reads a version 0 response to `ApiVersions`.
 pub(super) fn read_versions(mut body: Bytes) -> io::Result<Versions> {
-    check(body.try_get_i16()?)?;
+    check_error_code(body.try_get_i16()?)?;
     let mut supported = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
         supported.insert(
@@ -59,17 +59,17 @@ pub(super) fn read_versions(mut body: Bytes) -> io::Result<Versions> {
             body.try_get_i16()?..=body.try_get_i16()?,
         );
     }
-    let newest = |api: i16, mut ours: RangeInclusive<i16>| {
-        let common = supported
-            .get(&api)
-            .and_then(|theirs| ours.rfind(|version| theirs.contains(version)));
+    let newest_common_version = |api: i16, mut client_versions: RangeInclusive<i16>| {
+        let common = supported.get(&api).and_then(|broker_versions| {
+            client_versions.rfind(|version| broker_versions.contains(version))
+        });
         common.ok_or_else(|| {
             io::Error::other("the Kafka broker supports no compatible protocol version")
         })
     };
     Ok(Versions {
-        produce: newest(PRODUCE, PRODUCE_VERSIONS)?,
-        metadata: newest(METADATA, METADATA_VERSIONS)?,
+        produce: newest_common_version(PRODUCE, PRODUCE_VERSIONS)?,
+        metadata: newest_common_version(METADATA, METADATA_VERSIONS)?,
     })
 }
 
@@ -126,7 +126,8 @@ pub(super) fn read_metadata(
             }
         }
         if name == topic {
-            check(error).map_err(|error| io::Error::other(format!("topic {topic:?}: {error}")))?;
+            check_error_code(error)
+                .map_err(|error| io::Error::other(format!("topic {topic:?}: {error}")))?;
             return Ok(TopicMetadata { brokers, leaders });
         }
     }
@@ -202,7 +203,7 @@ pub(super) fn record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u
 }
 
 /// Turns an error code into an error.
-pub(super) fn check(code: i16) -> io::Result<()> {
+pub(super) fn check_error_code(code: i16) -> io::Result<()> {
     let name = match code {
         0 => return Ok(()),
         3 => "UNKNOWN_TOPIC_OR_PARTITION",

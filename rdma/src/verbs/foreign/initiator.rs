@@ -53,7 +53,7 @@ enum Phase {
 pub(super) struct InitiatorQueuePair {
     handle: RwLock<Handle>,
     number: u32,
-    reads: u8,
+    max_outstanding_reads: u8,
 }
 
 impl InitiatorQueuePair {
@@ -91,7 +91,7 @@ impl InitiatorQueuePair {
         Ok(Self {
             handle,
             number,
-            reads: reads.clamp(1, READS_MAX) as u8,
+            max_outstanding_reads: reads.clamp(1, READS_MAX) as u8,
         })
     }
 
@@ -136,7 +136,7 @@ impl InitiatorQueuePair {
         attributes.timeout = ack_timeout();
         attributes.retry_cnt = RETRIES;
         attributes.rnr_retry = RNR_RETRIES;
-        attributes.max_rd_atomic = self.reads;
+        attributes.max_rd_atomic = self.max_outstanding_reads;
         let fields = mask::IBV_QP_STATE
             | mask::IBV_QP_SQ_PSN
             | mask::IBV_QP_TIMEOUT
@@ -147,7 +147,7 @@ impl InitiatorQueuePair {
     }
 
     /// Posts one READ or WRITE. The pending operation owns its memory until it completes.
-    pub(super) fn post(&self, request: &WorkRequest, to: &Destination) -> io::Result<()> {
+    pub(super) fn post(&self, request: &WorkRequest, destination: &Destination) -> io::Result<()> {
         let handle = self.handle.read();
         if handle.phase != Phase::InUse {
             return Err(io::ErrorKind::NotConnected.into());
@@ -182,9 +182,9 @@ impl InitiatorQueuePair {
             ibv_wr_set_sge(extended, local.key, local.address, local.bytes);
             Setters::set(
                 handle.raw.setters,
-                to.address.as_ptr(),
-                to.target.number,
-                to.target.key,
+                destination.address.as_ptr(),
+                destination.target.number,
+                destination.target.key,
             );
             ibv_wr_complete(extended)
         })

@@ -61,7 +61,7 @@ impl InitiatorPool {
         self: &Arc<Self>,
         create: impl FnOnce() -> Result<Initiator, ForeignError>,
         port: &Port,
-        to: Destination,
+        destination: Destination,
         permit: OwnedSemaphorePermit,
     ) -> Result<InitiatorLease, ForeignError> {
         let free = self.free.lock().pop();
@@ -72,7 +72,7 @@ impl InitiatorPool {
         initiator.activate(port).map_err(ForeignError::Device)?;
         Ok(InitiatorLease {
             initiator,
-            destination: to,
+            destination,
             pool: self.clone(),
             _permit: permit,
         })

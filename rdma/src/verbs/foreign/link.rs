@@ -56,7 +56,7 @@ impl Waiter {
 struct State {
     /// Outstanding operations by work request id.
     pending: HashMap<u64, (OperationMemory, Waiter)>,
-    next: u64,
+    next_id: u64,
     /// Number of posted receives. Together with unconsumed `arrivals`, at most `RECEIVES_MAX`.
     receives: u32,
     arrivals: VecDeque<Arrival>,
@@ -87,7 +87,7 @@ impl Link {
     ) -> Self {
         let state = State {
             pending: HashMap::new(),
-            next: 0,
+            next_id: 0,
             receives: 0,
             arrivals: VecDeque::new(),
             connected: transport.is_connected(),
@@ -227,10 +227,10 @@ impl Link {
         };
         if self.shared.is_software && request.bytes() > BLOCKING_POST_BYTES {
             let is_write = matches!(request.work, WorkKind::Write { .. });
-            let mut writing = WriteGuard(is_write.then_some(&**self));
+            let mut write_guard = WriteGuard(is_write.then_some(&**self));
             let link = self.clone();
             let posted = tokio::task::spawn_blocking(move || link.post_now(request)).await;
-            writing.0 = None;
+            write_guard.0 = None;
             return posted.unwrap_or(Err(OperationError::Flushed));
         }
         self.post_now(request)
@@ -241,8 +241,8 @@ impl Link {
         if state.error.is_some() || !state.connected {
             return Err(OperationError::Flushed);
         }
-        let id = state.next;
-        state.next = (id + 1) & !RECEIVE_FLAG;
+        let id = state.next_id;
+        state.next_id = (id + 1) & !RECEIVE_FLAG;
         state.pending.insert(id, (memory, waiter));
         Ok(id)
     }
@@ -318,10 +318,12 @@ impl Link {
             );
         }
         if is_receive {
-            return self.received(completion);
+            return self.on_receive(completion);
         }
-        let done = self.state.lock().pending.remove(&completion.wr_id);
-        let Some((memory, waiter)) = done else { return };
+        let entry = self.state.lock().pending.remove(&completion.wr_id);
+        let Some((memory, waiter)) = entry else {
+            return;
+        };
         self.permits.add_permits(1);
         match (memory, waiter) {
             (OperationMemory::Buffer(buffer), Waiter::Buffer(waiter)) => {
@@ -335,7 +337,7 @@ impl Link {
         }
     }
 
-    fn received(&self, completion: &ibv_wc) {
+    fn on_receive(&self, completion: &ibv_wc) {
         if completion.opcode != opcode::IBV_WC_RECV_RDMA_WITH_IMM {
             return self.fail(None, OperationError::RemoteOperation);
         }

@@ -125,8 +125,8 @@ impl Mlx5 {
         let library = NonNull::new(library).ok_or(Mlx5Error::NoLibrary)?;
         let function = |name: &CStr| {
             // SAFETY: the library is loaded, and the name is NUL-terminated.
-            let found = NonNull::new(unsafe { libc::dlsym(library.as_ptr(), name.as_ptr()) });
-            found.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
+            let symbol = NonNull::new(unsafe { libc::dlsym(library.as_ptr(), name.as_ptr()) });
+            symbol.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
         };
         let is_supported = function(c"mlx5dv_is_supported")?;
         let create_pair = function(c"mlx5dv_create_qp")?;

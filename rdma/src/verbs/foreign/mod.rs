@@ -63,7 +63,7 @@ pub(super) struct Shared {
     region: Region,
     domain: Arc<ProtectionDomain>,
     links: RwLock<HashMap<usize, Weak<Link>>>,
-    next: AtomicUsize,
+    next_link_number: AtomicUsize,
     task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
     /// Whether this is a software device, which executes sends on the posting thread.
@@ -77,15 +77,15 @@ impl ForeignDomain {
     pub fn open(config: ForeignConfig) -> Result<Self, OpenError> {
         available()?;
         let bytes = config.pool_bytes;
-        let failed = |source| OpenError::Device { bytes, source };
-        let (context, port) = find_device(&config).map_err(failed)?;
+        let device_error = |source| OpenError::Device { bytes, source };
+        let (context, port) = find_device(&config).map_err(device_error)?;
         let pool = Pool::create_for_devices(
             &format!("tenfour-{}", config.name),
             bytes,
             numa_node(&context.name()),
         )
         .map_err(|source| OpenError::Memory { bytes, source })?;
-        let domain = Arc::new(ProtectionDomain::allocate(&context).map_err(failed)?);
+        let domain = Arc::new(ProtectionDomain::allocate(&context).map_err(device_error)?);
         let memory = pool.mapping().base().as_ptr();
         // SAFETY: the field order ensures that the pool's mapping outlives the region.
         let region = unsafe {
@@ -97,7 +97,7 @@ impl ForeignDomain {
                 Access::Local,
             )
         };
-        let channel = Arc::new(CompletionChannel::create(&context).map_err(failed)?);
+        let channel = Arc::new(CompletionChannel::create(&context).map_err(device_error)?);
         let is_software = !Path::new(SYSFS)
             .join(context.name())
             .join("device")
@@ -112,10 +112,10 @@ impl ForeignDomain {
             initiators: Arc::default(),
             context,
             port,
-            region: region.map_err(failed)?,
+            region: region.map_err(device_error)?,
             domain,
             links: RwLock::default(),
-            next: AtomicUsize::new(1),
+            next_link_number: AtomicUsize::new(1),
             task: Mutex::default(),
             channel,
             is_software,
@@ -143,7 +143,7 @@ impl ForeignDomain {
     ) -> Result<ForeignPair, ForeignError> {
         let shared = &self.0;
         shared.ensure_task().map_err(ForeignError::Device)?;
-        let number = shared.next.fetch_add(1, Ordering::Relaxed);
+        let number = shared.next_link_number.fetch_add(1, Ordering::Relaxed);
         let create = || {
             let gid = shared
                 .port
@@ -181,7 +181,7 @@ impl ForeignDomain {
         let permit = permit.ok().and_then(Result::ok);
         let permit = permit.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
         // May block while the kernel resolves the target's address.
-        let reached = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let gid = shared
                 .port
                 .gid_for(target.gid.as_ref())
@@ -191,15 +191,17 @@ impl ForeignDomain {
                 attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
             let address =
                 AddressHandle::create(&shared.domain, attributes).map_err(ForeignError::Peer)?;
-            let to = Destination { address, target };
-            let lease =
-                shared
-                    .initiators
-                    .lease(|| shared.create_initiator(), &shared.port, to, permit)?;
+            let destination = Destination { address, target };
+            let lease = shared.initiators.lease(
+                || shared.create_initiator(),
+                &shared.port,
+                destination,
+                permit,
+            )?;
             let number = lease.initiator.number;
             Ok(shared.add_link(number, Transport::Dc(lease), shared.domain.clone(), gid))
         });
-        reached.await.map_err(|_| ForeignError::State)?
+        task.await.map_err(|_| ForeignError::State)?
     }
 }
 
@@ -273,7 +275,7 @@ impl Shared {
     }
 
     fn create_initiator(&self) -> Result<Initiator, ForeignError> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_link_number.fetch_add(1, Ordering::Relaxed);
         let queue = CompletionQueue::create(*self.context, SENDS_MAX, &self.channel, number, 0);
         let queue = queue.map_err(ForeignError::Device)?;
         let pair = InitiatorQueuePair::create(*self.context, &self.domain, &queue, SENDS_MAX)?;

@@ -112,20 +112,22 @@ fn choose_gid(
     preferred_gid: Option<&[u8; 16]>,
     peer: Option<&[u8; 16]>,
 ) -> Option<Gid> {
-    let first = |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
+    let find_first =
+        |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
     let gid_in_family = |gid: &[u8; 16]| {
         let (family, version_2) = (
             Family::from_gid(gid),
             Family::from_gid(gid) != Family::LinkLocal,
         );
-        let found =
-            first(&|gid| Family::from_gid(&gid.bytes) == family && gid.is_version_2 == version_2);
-        found.or_else(|| first(&|gid| Family::from_gid(&gid.bytes) == family))
+        let found = find_first(&|gid| {
+            Family::from_gid(&gid.bytes) == family && gid.is_version_2 == version_2
+        });
+        found.or_else(|| find_first(&|gid| Family::from_gid(&gid.bytes) == family))
     };
     let default_gid = || {
         let preferred_gid = preferred_gid.and_then(|preferred_gid| {
-            let found = first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
-            found.or_else(|| first(&|gid| gid.bytes == *preferred_gid))
+            let found = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
+            found.or_else(|| find_first(&|gid| gid.bytes == *preferred_gid))
         });
         preferred_gid.or_else(|| gid_in_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
     };
@@ -137,8 +139,8 @@ fn choose_gid(
     };
     chosen
         .or_else(default_gid)
-        .or_else(|| first(&|gid| gid.is_version_2))
-        .or_else(|| first(&|_| true))
+        .or_else(|| find_first(&|gid| gid.is_version_2))
+        .or_else(|| find_first(&|_| true))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,7 +180,7 @@ fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
     let dir = Path::new(SYSFS)
         .join(context.name())
         .join(format!("ports/{port}/gid_attrs/types"));
-    let mut found = Vec::new();
+    let mut gids = Vec::new();
     for index in 0..entries.min(GIDS_MAX) {
         let mut gid = ibv_gid { raw: [0; 16] };
         // SAFETY: an open context, and space for one GID.
@@ -193,14 +195,14 @@ fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
         };
         if bytes.iter().any(|byte| *byte != 0) {
             let kind = std::fs::read_to_string(dir.join(index.to_string())).unwrap_or_default();
-            found.push(Gid {
+            gids.push(Gid {
                 index,
                 bytes,
                 is_version_2: !kind.contains("v1"),
             });
         }
     }
-    found
+    gids
 }
 
 #[cfg(test)]

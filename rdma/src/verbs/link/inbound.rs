@@ -38,8 +38,8 @@ enum Arrival {
 /// Counts a receive that the peer consumed; returns `None` if the peer had no credit for it. Since
 /// receives are reposted immediately, only this check bounds how much a peer can make us buffer.
 fn use_credit(state: &mut State) -> Option<()> {
-    state.owed += 1;
-    (state.owed <= DATA_RECEIVES).then_some(())
+    state.owed_credits += 1;
+    (state.owed_credits <= DATA_RECEIVES).then_some(())
 }
 
 impl VerbsLink {
@@ -132,16 +132,16 @@ impl VerbsLink {
             Kind::Bye(bye) => Arrival::Bye(bye),
             Kind::Fragment { last } => {
                 use_credit(state)?;
-                if state.assembling.len() + payload.len() > self.pair.message_bytes_max() {
+                if state.partial_message.len() + payload.len() > self.pair.message_bytes_max() {
                     return None;
                 }
-                if last && state.assembling.is_empty() {
+                if last && state.partial_message.is_empty() {
                     Arrival::Complete(Received::Message(Bytes::copy_from_slice(payload)))
                 } else {
-                    state.assembling.extend_from_slice(payload);
+                    state.partial_message.extend_from_slice(payload);
                     match last {
                         true => Arrival::Complete(Received::Message(
-                            std::mem::take(&mut state.assembling).into(),
+                            std::mem::take(&mut state.partial_message).into(),
                         )),
                         false => Arrival::Fragment,
                     }
@@ -154,7 +154,7 @@ impl VerbsLink {
     /// Returns credits to the peer once there are enough to justify a SEND, provided that the
     /// receive queue has space.
     pub(super) fn return_credits(&self) {
-        if self.state.lock().owed < CREDIT_BATCH {
+        if self.state.lock().owed_credits < CREDIT_BATCH {
             return;
         }
         if self.pair.receives.has_space() {
@@ -168,7 +168,7 @@ impl VerbsLink {
     /// Returns whether credits are due but waiting for space in the receive queue.
     pub(super) fn owes_credits(&self) -> bool {
         let state = self.state.lock();
-        state.owed >= CREDIT_BATCH && !state.credits_queued
+        state.owed_credits >= CREDIT_BATCH && !state.credits_queued
     }
 
     fn on_peer_bye(&self, bye: Bye) {

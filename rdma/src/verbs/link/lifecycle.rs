@@ -34,8 +34,8 @@ impl VerbsLink {
 
     /// Enters the error state; later calls do nothing. Notifies the peer if possible, and leaves
     /// the teardown to the connection's task.
-    pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
-        let Some(held) = self.pair.fail(reason, oldest) else {
+    pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
+        let Some(failed_operations) = self.pair.fail(reason, oldest_operation_error) else {
             return;
         };
         let bye = match reason {
@@ -52,7 +52,7 @@ impl VerbsLink {
             | ConnectionError::Operation(_)
             | ConnectionError::Rejected(_) => None,
         };
-        self.begin_closing(held, bye);
+        self.begin_closing(failed_operations, bye);
         self.pump();
         self.work.notify_one();
     }
@@ -119,10 +119,10 @@ impl VerbsLink {
         self.queue_pair.destroy();
         self.device.links.remove(self.number);
         // Work requests that were not flushed can no longer execute.
-        let (held, posted) = {
+        let (failed_operations, posted) = {
             let mut state = self.state.lock();
             (
-                std::mem::take(&mut state.held),
+                std::mem::take(&mut state.failed_operations),
                 std::mem::take(&mut state.posted),
             )
         };
@@ -131,19 +131,19 @@ impl VerbsLink {
                 binding.mark_completed();
             }
         }
-        drop((held, posted));
+        drop((failed_operations, posted));
     }
 }
 
 async fn run(link: Arc<VerbsLink>) {
-    let probe_every = link.pair.tunables.operation_timeout;
-    let mut probe_at = Instant::now() + probe_every;
+    let probe_interval = link.pair.tunables.operation_timeout;
+    let mut probe_at = Instant::now() + probe_interval;
     while link.pair.error().is_none() {
         // Without probes, an end that only receives would never notice that the peer's host died,
         // since no disconnect is sent.
         if Instant::now() >= probe_at {
             link.probe();
-            probe_at = Instant::now() + probe_every;
+            probe_at = Instant::now() + probe_interval;
         }
         // From here on, a new grant that expires before the alarm set below triggers another
         // iteration.
@@ -222,8 +222,11 @@ impl Drop for VerbsLink {
         self.pair
             .fail(ConnectionError::Closed, OperationError::Flushed)
             .into_iter()
-            .for_each(|held| {
-                self.state.lock().held.extend(held);
+            .for_each(|failed_operations| {
+                self.state
+                    .lock()
+                    .failed_operations
+                    .extend(failed_operations);
             });
         self.destroy();
         self.shutdown.set();

@@ -140,7 +140,7 @@ impl VerbsLink {
                 ),
             };
             let entry = Posted {
-                through: 0,
+                completes_through: 0,
                 sequence: 0,
                 slot: None,
                 signalled: true,
@@ -170,12 +170,12 @@ impl VerbsLink {
         chain: &mut Vec<WorkRequest>,
         outgoing: Outgoing,
     ) -> Result<(), Outgoing> {
-        let consumes = match &outgoing.data {
+        let needs_credit = match &outgoing.data {
             Data::Write { immediate, .. } => immediate.is_some(),
             Data::Read { .. } => false,
             Data::Fragment { .. } => true,
         };
-        if consumes && state.credits == 0 {
+        if needs_credit && state.credits == 0 {
             if state.blocked_since.is_none() {
                 state.blocked_since = Some(Instant::now());
                 self.work.notify_one();
@@ -227,7 +227,7 @@ impl VerbsLink {
                 )
             }
         };
-        state.credits -= u32::from(consumes);
+        state.credits -= u32::from(needs_credit);
         let sequence = outgoing.sequence;
         let is_last = match &outgoing.data {
             Data::Fragment { last, .. } => *last,
@@ -235,7 +235,7 @@ impl VerbsLink {
         };
         let through = if is_last { sequence } else { sequence - 1 };
         let entry = Posted {
-            through,
+            completes_through: through,
             sequence,
             slot,
             signalled: outgoing.signalled,
@@ -252,7 +252,7 @@ impl VerbsLink {
         entry: Posted,
         work: WorkKind,
     ) {
-        let number = state.oldest + state.posted.len() as u64;
+        let number = state.oldest_number + state.posted.len() as u64;
         state.posted_data += usize::from(matches!(entry.kind, PostedKind::Data));
         let signalled = entry.signalled;
         state.posted.push_back(entry);
@@ -270,7 +270,7 @@ impl VerbsLink {
         if !self.pair.receives.has_space() {
             return 0;
         }
-        std::mem::take(&mut state.owed) as u16
+        std::mem::take(&mut state.owed_credits) as u16
     }
 
     fn stage(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {

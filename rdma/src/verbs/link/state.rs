@@ -1,6 +1,6 @@
 //! The state of a connection, under one lock: queued and posted work requests, credits and phase.
 //!
-//! Invariant: `posted` is in posting order, and `oldest` is the number of its first entry.
+//! Invariant: `posted` is in posting order, and `oldest_number` is the number of its first entry.
 
 use super::closing::ClosingWindow;
 use crate::Remote;
@@ -29,7 +29,7 @@ pub(super) struct State {
     pub(super) control: VecDeque<Control>,
     pub(super) posted: VecDeque<Posted>,
     /// The number of the oldest entry of `posted`.
-    pub(super) oldest: u64,
+    pub(super) oldest_number: u64,
     pub(super) posted_data: usize,
     /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
     pub(super) posting: bool,
@@ -37,16 +37,16 @@ pub(super) struct State {
     /// Number of the peer's receives that may still be consumed.
     pub(super) credits: u32,
     /// Number of consumed local receives whose credits have not been returned to the peer.
-    pub(super) owed: u32,
+    pub(super) owed_credits: u32,
     pub(super) credits_queued: bool,
     /// When the oldest operation became blocked solely on a credit.
     pub(super) blocked_since: Option<Instant>,
     /// Number of receives posted to the device.
     pub(super) receives: usize,
-    pub(super) assembling: Vec<u8>,
+    pub(super) partial_message: Vec<u8>,
     pub(super) bye: ByeState,
     /// Failed operations, whose memory is held until the queue pair is destroyed.
-    pub(super) held: Vec<Operation>,
+    pub(super) failed_operations: Vec<Operation>,
     /// Windows that the device did not invalidate before the connection ended.
     pub(super) closing: Vec<ClosingWindow>,
 }
@@ -93,7 +93,7 @@ pub(super) enum Control {
 /// A work request that is outstanding on the device.
 pub(super) struct Posted {
     /// Its completion completes all operations up to this sequence number.
-    pub(super) through: u64,
+    pub(super) completes_through: u64,
     pub(super) sequence: u64,
     pub(super) slot: Option<usize>,
     /// Whether the device reports its completion, which also covers all earlier requests.
@@ -117,18 +117,18 @@ impl State {
             outbox: VecDeque::new(),
             control: VecDeque::new(),
             posted: VecDeque::new(),
-            oldest: 0,
+            oldest_number: 0,
             posted_data: 0,
             posting: false,
             free_slots: (RECEIVE_SLOTS..RECEIVE_SLOTS + SEND_SLOTS).collect(),
             credits,
-            owed: 0,
+            owed_credits: 0,
             credits_queued: false,
             blocked_since: None,
             receives: 0,
-            assembling: Vec::new(),
+            partial_message: Vec::new(),
             bye: ByeState::None,
-            held: Vec::new(),
+            failed_operations: Vec::new(),
             closing: Vec::new(),
         }
     }

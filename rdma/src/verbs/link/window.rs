@@ -75,15 +75,15 @@ impl VerbsLink {
         if bytes > BYTES_MAX {
             return Err(GrantError::NoResources);
         }
-        let counted = host.clone();
+        let host_for_counters = host.clone();
         let key = self
             .try_open(address, bytes, right, host)
             .map_err(|error| {
                 tracing::warn!(%error, "failed to create a grant on the RDMA device");
                 GrantError::NoResources
             })?;
-        if let Some(host) = counted {
-            host.counts().record_transfer(bytes as usize);
+        if let Some(host) = host_for_counters {
+            host.counters().record_transfer(bytes as usize);
         }
         Ok(key)
     }

@@ -52,12 +52,12 @@ impl EphemeralKeyPair {
     /// make the secret independent of our key.
     pub(crate) fn agree(
         self,
-        theirs: &[u8; PUBLIC_BYTES],
+        peer_public_key: &[u8; PUBLIC_BYTES],
         session_key: &[u8; 32],
     ) -> Result<SharedSecret, Unspecified> {
         agree(
             &self.private,
-            UnparsedPublicKey::new(&X25519, theirs),
+            UnparsedPublicKey::new(&X25519, peer_public_key),
             Unspecified,
             |shared| {
                 Ok(SharedSecret(
@@ -75,12 +75,12 @@ pub(crate) fn records(
 ) -> Result<(Sealer, Opener), Unspecified> {
     let initiators = secret.keys("initiator to acceptor")?;
     let acceptors = secret.keys("acceptor to initiator")?;
-    let (ours, theirs) = if is_initiator {
+    let (send_keys, receive_keys) = if is_initiator {
         (initiators, acceptors)
     } else {
         (acceptors, initiators)
     };
-    Ok((Sealer::new(ours), Opener::new(theirs)))
+    Ok((Sealer::new(send_keys), Opener::new(receive_keys)))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ const TAG_BYTES: usize = 16;
 /// Bytes that a record adds to its plain text.
 const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 /// Capacity of the receive buffer, in full-size records.
-const RECEIVED_MAX: usize = 8;
+const RECEIVE_BUFFER_RECORDS: usize = 8;
 
 /// Encrypts outgoing records.
 pub struct Sealer(RecordKeys);
@@ -43,7 +43,7 @@ impl Sealer {
     ) -> usize {
         let (mut parts, mut part, mut consumed) = (parts.into_iter(), &[][..], 0);
         while consumed < limit {
-            let begin = out.len();
+            let start = out.len();
             out.extend_from_slice(&[0; HEADER_BYTES]);
             let mut space = PLAIN_BYTES_MAX;
             while space > 0 {
@@ -53,16 +53,16 @@ impl Sealer {
                         None => break,
                     }
                 }
-                let (now, later) = part.split_at(part.len().min(space));
-                out.extend_from_slice(now);
-                (part, space) = (later, space - now.len());
+                let (head, tail) = part.split_at(part.len().min(space));
+                out.extend_from_slice(head);
+                (part, space) = (tail, space - head.len());
             }
             let bytes = PLAIN_BYTES_MAX - space;
             if bytes == 0 {
-                out.truncate(begin);
+                out.truncate(start);
                 break;
             }
-            self.close(out, begin, bytes);
+            self.close(out, start, bytes);
             consumed += bytes;
         }
         consumed
@@ -71,9 +71,9 @@ impl Sealer {
     /// Finishes the record at `out[begin..]`: fills in its header, encrypts it in place and appends
     /// the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
-    fn close(&mut self, out: &mut Vec<u8>, begin: usize, bytes: usize) {
+    fn close(&mut self, out: &mut Vec<u8>, start: usize, bytes: usize) {
         let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
-        let (header_slot, plain) = out[begin..].split_at_mut(HEADER_BYTES);
+        let (header_slot, plain) = out[start..].split_at_mut(HEADER_BYTES);
         header_slot.copy_from_slice(&header);
         let tag = key
             .seal_in_place_separate_tag(nonce, Aad::from(header), plain)
@@ -94,7 +94,8 @@ pub struct Opener {
 
 impl Opener {
     pub(crate) fn new(keys: RecordKeys) -> Self {
-        let buffer = vec![0; RECEIVED_MAX * (PLAIN_BYTES_MAX + OVERHEAD_BYTES)].into_boxed_slice();
+        let buffer =
+            vec![0; RECEIVE_BUFFER_RECORDS * (PLAIN_BYTES_MAX + OVERHEAD_BYTES)].into_boxed_slice();
         Self {
             keys,
             buffer,
@@ -143,8 +144,8 @@ impl Opener {
         let (key, nonce) = self.keys.next();
         key.open_in_place(nonce, Aad::from(*header), record)
             .map_err(|_| authentication_error())?;
-        let begin = self.received.start + HEADER_BYTES;
-        self.plain = begin..begin + bytes;
+        let start = self.received.start + HEADER_BYTES;
+        self.plain = start..start + bytes;
         self.received.start += bytes + OVERHEAD_BYTES;
         Ok(true)
     }
@@ -171,19 +172,19 @@ mod tests {
 
     /// Decrypts the whole stream, receiving at most `chunk` bytes at a time.
     fn open(opener: &mut Opener, mut stream: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
-        let mut all = Vec::new();
+        let mut plaintext = Vec::new();
         loop {
             let plain = opener.fill(|into| {
                 let bytes = chunk.min(into.len()).min(stream.len());
-                let (now, later) = stream.split_at(bytes);
-                into[..bytes].copy_from_slice(now);
-                stream = later;
+                let (head, tail) = stream.split_at(bytes);
+                into[..bytes].copy_from_slice(head);
+                stream = tail;
                 Ok(bytes)
             })?;
             if plain.is_empty() {
-                return Ok(all);
+                return Ok(plaintext);
             }
-            all.extend_from_slice(plain);
+            plaintext.extend_from_slice(plain);
             let bytes = plain.len();
             opener.consume(bytes);
         }
@@ -244,8 +245,8 @@ mod tests {
                 "{order:?}"
             );
         }
-        let cut = open(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
-        assert_eq!(cut.kind(), io::ErrorKind::UnexpectedEof);
+        let truncated = open(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
+        assert_eq!(truncated.kind(), io::ErrorKind::UnexpectedEof);
     }
 
     #[test]

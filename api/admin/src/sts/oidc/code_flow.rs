@@ -24,10 +24,10 @@ pub struct SignInError(String);
 
 impl SignInError {
     /// No sign-in provider with this name is configured.
-    pub fn unknown(name: &str) -> Self {
+    pub fn unknown_provider(name: &str) -> Self {
         Self(format!(
             "The gateway has no [[sign_in]] with the name {:?}",
-            truncated(name)
+            truncate(name)
         ))
     }
 
@@ -48,12 +48,12 @@ impl SignInError {
     pub fn rejected(reason: &str) -> Self {
         Self(format!(
             "Sign-in with the identity provider failed: {}",
-            truncated(reason)
+            truncate(reason)
         ))
     }
 }
 
-fn truncated(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(ECHOED_LENGTH_MAX).collect()
 }
 
@@ -78,7 +78,7 @@ impl From<ProviderError> for SignInError {
 
 /// This cluster's OAuth client credentials at a provider.
 #[derive(Clone, Debug)]
-pub struct Client {
+pub struct OAuthClient {
     pub id: String,
     /// `None` for a public client.
     pub secret: Option<Token>,
@@ -94,7 +94,7 @@ impl SignInAttempt {
 
     /// Restores an attempt from its secret, if that is well-formed.
     pub fn from_secret(secret: &str) -> Option<Self> {
-        let is_valid = secret.len() == 64 && secret.bytes().all(|next| next.is_ascii_hexdigit());
+        let is_valid = secret.len() == 64 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_valid.then(|| Self(secret.to_owned()))
     }
 
@@ -112,7 +112,7 @@ impl SignInAttempt {
     }
 }
 
-impl Client {
+impl OAuthClient {
     /// Returns the provider's URL at which the browser authenticates the user. The provider then
     /// redirects to `redirect_uri`.
     pub async fn authorization_url(
@@ -127,7 +127,7 @@ impl Client {
         })?;
         let challenge =
             URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive("verifier").as_bytes()));
-        let query = form(&[
+        let query = encode_form(&[
             ("response_type", "code"),
             ("scope", "openid profile email"),
             ("client_id", self.id.as_str()),
@@ -170,14 +170,18 @@ impl Client {
             document
                 .token_endpoint_auth_methods_supported
                 .iter()
-                .any(|known| known == method)
+                .any(|supported_method| supported_method == method)
         };
         let mut authorization = None;
         if let Some(Token(secret)) = &self.secret {
             if supports("client_secret_post") && !supports("client_secret_basic") {
                 fields.push(("client_secret", secret.as_str()));
             } else {
-                let credentials = format!("{}:{}", encoded(&self.id), encoded(secret));
+                let credentials = format!(
+                    "{}:{}",
+                    encode_form_value(&self.id),
+                    encode_form_value(secret)
+                );
                 authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
         }
@@ -187,7 +191,7 @@ impl Client {
             fields.push(("client_id", self.id.as_str()));
         }
         let post = FormPost {
-            form: form(&fields),
+            form: encode_form(&fields),
             authorization,
         };
         let response = fetch::request(&endpoint, issuer, Resource::Form(&post))
@@ -212,12 +216,12 @@ impl Client {
 }
 
 /// Percent-encodes a form value.
-fn encoded(text: &str) -> String {
+fn encode_form_value(text: &str) -> String {
     percent_encode(text).replace('/', "%2F")
 }
 
-fn form(fields: &[(&str, &str)]) -> String {
-    let pair = |(name, value): &(&str, &str)| format!("{name}={}", encoded(value));
+fn encode_form(fields: &[(&str, &str)]) -> String {
+    let pair = |(name, value): &(&str, &str)| format!("{name}={}", encode_form_value(value));
     fields.iter().map(pair).collect::<Vec<_>>().join("&")
 }
 
@@ -245,6 +249,9 @@ mod tests {
             SignInAttempt::from_secret("").is_none()
                 && SignInAttempt::from_secret(&"x".repeat(64)).is_none()
         );
-        assert_eq!(form(&[("a", "b c/d&e"), ("f", "")]), "a=b%20c%2Fd%26e&f=");
+        assert_eq!(
+            encode_form(&[("a", "b c/d&e"), ("f", "")]),
+            "a=b%20c%2Fd%26e&f="
+        );
     }
 }

@@ -38,13 +38,13 @@ pub enum FetchError {
         "{0} is not allowed: it must be an HTTPS URL of another machine, unless both it and the \
          provider are on this machine"
     )]
-    Address(String),
+    UrlNotAllowed(String),
     /// The host name resolves only to local addresses, which are not allowed.
     #[error(
         "{0} resolves to the local address {1}; if that is intended, set \
          `local_identity_providers = true` for the gateway"
     )]
-    Local(String, IpAddr),
+    LocalAddress(String, IpAddr),
     /// The provider is unreachable, or sent an error or invalid response.
     #[error("failed to fetch {0}: {1}")]
     Failed(String, String),
@@ -77,14 +77,14 @@ pub async fn request(
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url
         .parse()
-        .map_err(|_| FetchError::Address(url.to_owned()))?;
+        .map_err(|_| FetchError::UrlNotAllowed(url.to_owned()))?;
     let address = (host(&uri).to_owned(), port(&uri));
-    let resolved = async { Ok(lookup_host(address).await?.collect()) };
-    fetch(url, issuer, resolved, resource).await
+    let lookup = async { Ok(lookup_host(address).await?.collect()) };
+    fetch_with_lookup(url, issuer, lookup, resource).await
 }
 
 /// Like `request`, with the host's addresses supplied by `resolved`.
-async fn fetch(
+async fn fetch_with_lookup(
     url: &str,
     issuer: Issuer<'_>,
     resolved: impl Future<Output = io::Result<Vec<SocketAddr>>>,
@@ -92,15 +92,15 @@ async fn fetch(
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url
         .parse()
-        .map_err(|_| FetchError::Address(url.to_owned()))?;
+        .map_err(|_| FetchError::UrlNotAllowed(url.to_owned()))?;
     let is_provider_local = issuer
         .url
         .parse()
         .is_ok_and(|provider| is_localhost(&provider));
     if !is_allowed(&uri, is_provider_local) {
-        return Err(FetchError::Address(url.to_owned()));
+        return Err(FetchError::UrlNotAllowed(url.to_owned()));
     }
-    let failed =
+    let fetch_error =
         |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
     let exchange = async {
         let blocks_local = !issuer.allows_local && !is_provider_local;
@@ -112,7 +112,7 @@ async fn fetch(
                 .and_then(Result::ok);
             resolved.filter(|resolved| resolved.iter().any(|address| is_local(address.ip())))
         } else {
-            let resolved = resolved.await.map_err(|error| failed(&error))?;
+            let resolved = resolved.await.map_err(|error| fetch_error(&error))?;
             let is_permitted = |address: &SocketAddr| !blocks_local || !is_local(address.ip());
             let permitted: Vec<_> = resolved
                 .iter()
@@ -121,25 +121,25 @@ async fn fetch(
                 .take(ADDRESSES_MAX)
                 .collect();
             if let (None, Some(address)) = (permitted.first(), resolved.first()) {
-                return Err(FetchError::Local(url.to_owned(), address.ip()));
+                return Err(FetchError::LocalAddress(url.to_owned(), address.ip()));
             }
             Some(permitted)
         };
         let client = issuer
-            .client(&uri, addresses, CONNECT_TIMEOUT.scaled())
+            .build_client(&uri, addresses, CONNECT_TIMEOUT.scaled())
             .await
-            .map_err(|error| failed(&error))?;
+            .map_err(|error| fetch_error(&error))?;
         send_request(&client, &uri, issuer, resource)
             .await
-            .map_err(|error| failed(&error))
+            .map_err(|error| fetch_error(&error))
     };
     timeout(FETCH_TIMEOUT.scaled(), exchange)
         .await
-        .map_err(|_| failed(&"timed out"))?
+        .map_err(|_| fetch_error(&"timed out"))?
 }
 
 #[derive(Debug, thiserror::Error)]
-enum GetError {
+enum HttpError {
     #[error(transparent)]
     Issuer(#[from] IssuerError),
     #[error(transparent)]
@@ -152,13 +152,13 @@ enum GetError {
     Body(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Sends the request with `client`, and returns the response body.
+/// Sends the request with `build_client`, and returns the response body.
 async fn send_request(
     client: &HttpClient,
     uri: &Uri,
     issuer: Issuer<'_>,
     resource: Resource<'_>,
-) -> Result<Bytes, GetError> {
+) -> Result<Bytes, HttpError> {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     // Kubernetes serves its keys only as a JWK set, and responds with 406 to a request for plain
     // JSON.
@@ -191,12 +191,12 @@ async fn send_request(
     let response = client.send(request.body(Full::new(body))?).await?;
     // This includes redirects, which are not followed.
     if response.status() != StatusCode::OK {
-        return Err(GetError::Status(response.status()));
+        return Err(HttpError::Status(response.status()));
     }
     let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX)
         .collect()
         .await;
-    Ok(body.map_err(GetError::Body)?.to_bytes())
+    Ok(body.map_err(HttpError::Body)?.to_bytes())
 }
 
 /// Whether a URL may be requested. Only a local provider may use localhost, and plain HTTP is
@@ -240,8 +240,10 @@ mod tests {
 
     #[test]
     fn https_is_required_except_for_local_providers() {
-        let allowed =
-            |url: &str, is_localhost| url.parse().is_ok_and(|uri| is_allowed(&uri, is_localhost));
+        let allowed = |url: &str, is_provider_local| {
+            url.parse()
+                .is_ok_and(|uri| is_allowed(&uri, is_provider_local))
+        };
         assert!(
             allowed("https://id.example/realms/a", false)
                 && allowed("https://id.example/realms/a", true)
@@ -298,10 +300,10 @@ mod tests {
     #[tokio::test]
     async fn resolved_address_is_checked_not_hostname() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = server.local_addr().unwrap();
-        let resolved = || std::future::ready(io::Result::Ok(vec![at]));
+        let address = server.local_addr().unwrap();
+        let resolved = || std::future::ready(io::Result::Ok(vec![address]));
         let url = "https://id.example/keys";
-        let rejected = fetch(
+        let error = fetch_with_lookup(
             url,
             issuer("https://id.example", false),
             resolved(),
@@ -309,33 +311,36 @@ mod tests {
         )
         .await
         .unwrap_err();
-        assert_eq!(rejected, FetchError::Local(url.to_owned(), at.ip()));
+        assert_eq!(
+            error,
+            FetchError::LocalAddress(url.to_owned(), address.ip())
+        );
         assert!(
-            rejected.to_string().contains("local_identity_providers"),
-            "{rejected}"
+            error.to_string().contains("local_identity_providers"),
+            "{error}"
         );
         // With `allows_local`, the server receives a TLS handshake, which is its first connection.
-        let exchange = async {
+        let read_first_byte = async {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()
         };
-        let (first, failed) = tokio::join!(
-            exchange,
-            fetch(
+        let (first_byte, result) = tokio::join!(
+            read_first_byte,
+            fetch_with_lookup(
                 url,
                 issuer("https://id.example", true),
                 resolved(),
                 Resource::Keys
             )
         );
-        assert_eq!(first, 22, "a handshake");
-        assert!(matches!(failed, Err(FetchError::Failed(..))), "{failed:?}");
+        assert_eq!(first_byte, 22, "a handshake");
+        assert!(matches!(result, Err(FetchError::Failed(..))), "{result:?}");
     }
 
     #[tokio::test]
     async fn fetches_documents_without_following_redirects() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = server.local_addr().unwrap();
+        let address = server.local_addr().unwrap();
         let server_task = async {
             for response in [
                 "200 OK\r\ncontent-length: 2\r\n\r\n{}",
@@ -347,7 +352,7 @@ mod tests {
                 let received = String::from_utf8_lossy(&received[..read]).to_lowercase();
                 assert!(
                     received.starts_with("get /a?b http/1.1\r\n")
-                        && received.contains(&format!("host: {at}\r\n")),
+                        && received.contains(&format!("host: {address}\r\n")),
                     "{received}"
                 );
                 client
@@ -356,16 +361,16 @@ mod tests {
                     .unwrap();
             }
         };
-        let url = format!("http://{at}/a?b");
+        let url = format!("http://{address}/a?b");
         let client_task = async {
-            let provider = format!("http://{at}");
+            let provider = format!("http://{address}");
             let read = || request(&url, issuer(&provider, false), Resource::Discovery);
             (read().await, read().await)
         };
-        let ((), (read, moved)) = tokio::join!(server_task, client_task);
+        let ((), (read, redirect_result)) = tokio::join!(server_task, client_task);
         assert_eq!(read.unwrap(), "{}");
         assert_eq!(
-            moved,
+            redirect_result,
             Err(FetchError::Failed(url.clone(), "302 Found".to_owned()))
         );
     }

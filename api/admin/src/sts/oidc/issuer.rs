@@ -16,7 +16,7 @@ use tokio::task::{JoinError, spawn_blocking};
 pub enum IssuerError {
     /// `url` or `jwks_url` is not an HTTP or HTTPS URL.
     #[error("invalid URL {0:?}: expected a form such as https://id.example")]
-    Url(String),
+    InvalidUrl(String),
     /// `ca_file` would have no effect.
     #[error("`ca_file` requires an https:// URL")]
     CaWithoutHttps,
@@ -50,7 +50,7 @@ pub struct IdentityProviderConfig {
 
 impl IdentityProviderConfig {
     /// Whether these settings apply to `issuer`. A trailing slash is ignored.
-    pub fn is_for(&self, issuer: &str) -> bool {
+    pub fn matches_issuer(&self, issuer: &str) -> bool {
         self.url.trim_end_matches('/') == issuer.trim_end_matches('/')
     }
 
@@ -63,7 +63,7 @@ impl IdentityProviderConfig {
                 matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some()
             };
             if !url.parse().is_ok_and(is_valid) {
-                return Err(IssuerError::Url(url.clone()));
+                return Err(IssuerError::InvalidUrl(url.clone()));
             }
         }
         if self.ca_file.is_some() {
@@ -97,7 +97,10 @@ impl Issuers {
 
     /// The issuer with this URL.
     pub fn get<'a>(&'a self, url: &'a str) -> Issuer<'a> {
-        let config = self.configs.iter().find(|config| config.is_for(url));
+        let config = self
+            .configs
+            .iter()
+            .find(|config| config.matches_issuer(url));
         Issuer {
             url,
             allows_local: self.allows_local,
@@ -116,7 +119,7 @@ pub struct Issuer<'a> {
 
 impl Issuer<'_> {
     /// Builds an HTTP client. Reads the CA file on every call, so that it can be rotated.
-    pub(super) async fn client(
+    pub(super) async fn build_client(
         self,
         uri: &Uri,
         addresses: Option<Vec<SocketAddr>>,
@@ -149,12 +152,12 @@ impl Issuer<'_> {
         else {
             return Ok(None);
         };
-        let is_own = self
+        let is_same_origin = self
             .url
             .parse()
-            .is_ok_and(|own: Uri| origin(&own) == origin(uri));
-        let is_certified = ca_file.is_some() && uri.scheme_str() == Some("https");
-        if !is_own && !is_certified {
+            .is_ok_and(|issuer_uri: Uri| origin(&issuer_uri) == origin(uri));
+        let uses_configured_ca = ca_file.is_some() && uri.scheme_str() == Some("https");
+        if !is_same_origin && !uses_configured_ca {
             return Ok(None);
         }
         let file = file.clone();
@@ -183,37 +186,50 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn token_goes_only_to_the_issuer_or_to_hosts_of_its_ca() {
+    async fn token_is_sent_only_to_issuer_origin_or_trusted_ca() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "first\n").unwrap();
         let url = "https://id.example";
-        let public = IdentityProviderConfig {
+        let public_ca_config = IdentityProviderConfig {
             url: url.into(),
             token_file: Some(file.path().into()),
             ..Default::default()
         };
-        let private = IdentityProviderConfig {
+        let private_ca_config = IdentityProviderConfig {
             ca_file: Some("ca.crt".into()),
-            ..public.clone()
+            ..public_ca_config.clone()
         };
-        let sent = async |config: &IdentityProviderConfig, to: &str| {
+        let token_for = async |config: &IdentityProviderConfig, destination: &str| {
             let issuers = Issuers::new(false, std::slice::from_ref(config));
             issuers
                 .get(url)
-                .bearer_token(&to.parse().unwrap())
+                .bearer_token(&destination.parse().unwrap())
                 .await
                 .unwrap()
         };
         assert_eq!(
-            sent(&public, "https://id.example:443/keys").await.unwrap(),
+            token_for(&public_ca_config, "https://id.example:443/keys")
+                .await
+                .unwrap(),
             "Bearer first"
         );
-        assert_eq!(sent(&public, "https://other.example/keys").await, None);
-        assert_eq!(sent(&public, "https://id.example:8443/keys").await, None);
-        assert_eq!(sent(&private, "http://id.example/keys").await, None);
+        assert_eq!(
+            token_for(&public_ca_config, "https://other.example/keys").await,
+            None
+        );
+        assert_eq!(
+            token_for(&public_ca_config, "https://id.example:8443/keys").await,
+            None
+        );
+        assert_eq!(
+            token_for(&private_ca_config, "http://id.example/keys").await,
+            None
+        );
         std::fs::write(&file, "rotated").unwrap();
         assert_eq!(
-            sent(&private, "https://other.example/keys").await.unwrap(),
+            token_for(&private_ca_config, "https://other.example/keys")
+                .await
+                .unwrap(),
             "Bearer rotated"
         );
     }

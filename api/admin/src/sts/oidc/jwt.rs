@@ -20,7 +20,7 @@ pub type Claims = Map<String, Value>;
 
 /// A parsed token whose signature has not been verified.
 pub struct UnverifiedToken<'a> {
-    signed: &'a str,
+    signing_input: &'a str,
     signature: &'a str,
     header: Header,
     claims: Claims,
@@ -38,15 +38,15 @@ struct Header {
 impl<'a> UnverifiedToken<'a> {
     /// Parses a token, or returns `None` if it is malformed.
     pub fn parse(token: &'a str) -> Option<Self> {
-        let (signed, signature) = token
+        let (signing_input, signature) = token
             .rsplit_once('.')
             .filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
-        let (header, _) = signed.split_once('.')?;
+        let (header, _) = signing_input.split_once('.')?;
         let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
         let claims = insecure_decode_claims(token).ok()?;
         let is_valid = header.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
         is_valid.then_some(Self {
-            signed,
+            signing_input,
             signature,
             header,
             claims,
@@ -65,40 +65,40 @@ impl<'a> UnverifiedToken<'a> {
 
     /// Verifies the signature, and returns the claims. Returns `None` if no key matches the token's
     /// key id and algorithm, in which case the provider may have newer keys.
-    pub fn verified_by(&self, keys: &[Key]) -> Option<Result<&Claims, WrongSignature>> {
+    pub fn verify(&self, keys: &[Key]) -> Option<Result<&Claims, InvalidSignature>> {
         let matches_key_id = |key: &&Key| match (&self.header.kid, &key.id) {
             (Some(requested), Some(id)) => requested == id,
             (Some(_), None) => false,
             (None, _) => true,
         };
-        let name = self.header.alg.as_str();
-        let algorithm = if name == "Ed25519" {
+        let algorithm_name = self.header.alg.as_str();
+        let algorithm = if algorithm_name == "Ed25519" {
             Algorithm::EdDSA
         } else {
-            name.parse().ok()?
+            algorithm_name.parse().ok()?
         };
         let mut candidates = keys
             .iter()
             .filter(matches_key_id)
-            .filter(|key| key.supports(name, algorithm))
+            .filter(|key| key.supports(algorithm_name, algorithm))
             .peekable();
         candidates.peek()?;
-        let is_signed = candidates.any(|key| {
+        let is_valid = candidates.any(|key| {
             jsonwebtoken::crypto::verify(
                 self.signature,
-                self.signed.as_bytes(),
+                self.signing_input.as_bytes(),
                 &key.material,
                 algorithm,
             )
             .unwrap_or(false)
         });
-        Some(is_signed.then_some(&self.claims).ok_or(WrongSignature))
+        Some(is_valid.then_some(&self.claims).ok_or(InvalidSignature))
     }
 }
 
 /// A matching key exists, but the signature is invalid.
 #[derive(Debug, PartialEq, Eq)]
-pub struct WrongSignature;
+pub struct InvalidSignature;
 
 /// A public key of a provider.
 pub struct Key {
@@ -106,7 +106,7 @@ pub struct Key {
     /// The only algorithm that the key may be used with, if it specifies one.
     algorithm: Option<String>,
     /// The algorithms that its type and curve support.
-    supported: &'static [Algorithm],
+    supported_algorithms: &'static [Algorithm],
     material: DecodingKey,
 }
 
@@ -144,52 +144,53 @@ impl Key {
         if jwk.purpose.is_some_and(|purpose| purpose != "sig") {
             return None;
         }
-        let bytes = |text: Option<String>| URL_SAFE_NO_PAD.decode(text?.trim_end_matches('=')).ok();
-        let point = |x: Vec<u8>, y: Vec<u8>, length| {
+        let decode =
+            |text: Option<String>| URL_SAFE_NO_PAD.decode(text?.trim_end_matches('=')).ok();
+        let ec_key = |x: Vec<u8>, y: Vec<u8>, length| {
             (x.len() == length && y.len() == length)
                 .then(|| DecodingKey::from_ec_der(&[&[4][..], &x, &y].concat()))
         };
-        let (supported, material): (&[Algorithm], _) = match (jwk.kty.as_str(), jwk.crv.as_deref())
-        {
-            // Some providers add a leading zero byte for the sign.
-            ("RSA", _) => {
-                let (n, e) = (
-                    strip_leading_zeros(&bytes(jwk.n)?),
-                    strip_leading_zeros(&bytes(jwk.e)?),
-                );
-                (
-                    AlgorithmFamily::Rsa.algorithms(),
-                    DecodingKey::from_rsa_raw_components(&n, &e),
-                )
-            }
-            ("EC", Some("P-256")) => (
-                &[Algorithm::ES256],
-                point(bytes(jwk.x)?, bytes(jwk.y)?, 32)?,
-            ),
-            ("EC", Some("P-384")) => (
-                &[Algorithm::ES384],
-                point(bytes(jwk.x)?, bytes(jwk.y)?, 48)?,
-            ),
-            ("OKP", Some("Ed25519")) => (
-                &[Algorithm::EdDSA],
-                DecodingKey::from_ed_der(&bytes(jwk.x)?),
-            ),
-            _ => return None,
-        };
+        let (supported_algorithms, material): (&[Algorithm], _) =
+            match (jwk.kty.as_str(), jwk.crv.as_deref()) {
+                // Some providers add a leading zero byte for the sign.
+                ("RSA", _) => {
+                    let (n, e) = (
+                        strip_leading_zeros(&decode(jwk.n)?),
+                        strip_leading_zeros(&decode(jwk.e)?),
+                    );
+                    (
+                        AlgorithmFamily::Rsa.algorithms(),
+                        DecodingKey::from_rsa_raw_components(&n, &e),
+                    )
+                }
+                ("EC", Some("P-256")) => (
+                    &[Algorithm::ES256],
+                    ec_key(decode(jwk.x)?, decode(jwk.y)?, 32)?,
+                ),
+                ("EC", Some("P-384")) => (
+                    &[Algorithm::ES384],
+                    ec_key(decode(jwk.x)?, decode(jwk.y)?, 48)?,
+                ),
+                ("OKP", Some("Ed25519")) => (
+                    &[Algorithm::EdDSA],
+                    DecodingKey::from_ed_der(&decode(jwk.x)?),
+                ),
+                _ => return None,
+            };
         Some(Self {
             id: jwk.kid,
             algorithm: jwk.alg,
-            supported,
+            supported_algorithms,
             material,
         })
     }
 
-    fn supports(&self, name: &str, algorithm: Algorithm) -> bool {
-        self.supported.contains(&algorithm)
+    fn supports(&self, algorithm_name: &str, algorithm: Algorithm) -> bool {
+        self.supported_algorithms.contains(&algorithm)
             && self
                 .algorithm
                 .as_deref()
-                .is_none_or(|key_algorithm| key_algorithm == name)
+                .is_none_or(|key_algorithm| key_algorithm == algorithm_name)
     }
 }
 
@@ -220,20 +221,20 @@ mod tests {
 
     fn token(header: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
-        let signed = format!(
+        let signing_input = format!(
             "{}.{}",
             encode(header.to_string().as_bytes()),
             encode(br#"{"sub":"me"}"#)
         );
-        let signature = encode(&sign(signed.as_bytes()));
-        format!("{signed}.{signature}")
+        let signature = encode(&sign(signing_input.as_bytes()));
+        format!("{signing_input}.{signature}")
     }
 
     /// Returns `None` if no key matches.
     fn is_signed(token: &str, keys: &[Key]) -> Option<bool> {
         UnverifiedToken::parse(token)
             .expect("a well-formed token")
-            .verified_by(keys)
+            .verify(keys)
             .map(|verified| verified.is_ok())
     }
 
@@ -242,12 +243,15 @@ mod tests {
         let keys = key(json!({ "kty": "RSA", "n": N, "e": "AQAB" }));
         assert_eq!(is_signed(RS256, &keys), Some(true));
         assert_eq!(UnverifiedToken::parse(RS256).unwrap().issuer(), Some("joe"));
-        let (signed, signature) = RS256.rsplit_once('.').unwrap();
+        let (signing_input, signature) = RS256.rsplit_once('.').unwrap();
         // Tamper with the token, so that it expires a second later.
-        let other = format!("{}.{signature}", signed.replace("4MTkzODAs", "4MTkzODEs"));
-        assert_ne!(other, RS256);
-        assert_eq!(is_signed(&other, &keys), Some(false));
-        assert_eq!(is_signed(&format!("{signed}."), &keys), Some(false));
+        let tampered = format!(
+            "{}.{signature}",
+            signing_input.replace("4MTkzODAs", "4MTkzODEs")
+        );
+        assert_ne!(tampered, RS256);
+        assert_eq!(is_signed(&tampered, &keys), Some(false));
+        assert_eq!(is_signed(&format!("{signing_input}."), &keys), Some(false));
         assert_eq!(
             is_signed(
                 RS256,

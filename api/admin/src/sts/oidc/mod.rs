@@ -33,7 +33,7 @@ const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of providers with cached keys, the same as IAM's limit on providers.
 const PROVIDERS_MAX: usize = 100;
 /// Tolerated skew of a provider's clock.
-const SKEW_SECONDS: u64 = 60;
+const CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// Why a token was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -106,11 +106,11 @@ pub async fn claims(
         issuers.get(&provider.url),
     );
     let mut keys = cache.keys(false, issuer).await?;
-    if token.verified_by(&keys).is_none() {
+    if token.verify(&keys).is_none() {
         keys = cache.keys(true, issuer).await?;
     }
     let no_key = || invalid("Couldn't retrieve verification key from your identity provider");
-    let verified = token.verified_by(&keys).ok_or_else(no_key)?;
+    let verified = token.verify(&keys).ok_or_else(no_key)?;
     let bad_signature = "The token's signature does not match the identity provider's key";
     let claims = verified.map_err(|_| invalid(bad_signature))?;
     check_validity_period(claims, now_s)?;
@@ -143,31 +143,31 @@ pub fn audiences(claims: &Claims) -> Vec<&str> {
 pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
     match claim {
         Some(Value::String(text)) => vec![text],
-        Some(Value::Array(all)) => all.iter().filter_map(Value::as_str).collect(),
+        Some(Value::Array(values)) => values.iter().filter_map(Value::as_str).collect(),
         _ => Vec::new(),
     }
 }
 
 fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> {
     // Some providers send fractional seconds.
-    let seconds = |name: &str| {
+    let timestamp_claim = |name: &str| {
         claims
             .get(name)
             .and_then(Value::as_f64)
-            .map(|seconds| seconds.max(0.0) as u64)
+            .map(|timestamp_claim| timestamp_claim.max(0.0) as u64)
     };
-    let expires = seconds("exp").ok_or_else(|| invalid("Missing a required claim: exp"))?;
-    if expires.saturating_add(SKEW_SECONDS) <= now_s {
+    let expires = timestamp_claim("exp").ok_or_else(|| invalid("Missing a required claim: exp"))?;
+    if expires.saturating_add(CLOCK_SKEW_SECONDS) <= now_s {
         return Err(TokenError::Expired {
             now: now_s,
             expires,
         });
     }
-    let latest = now_s.saturating_add(SKEW_SECONDS);
+    let latest_not_before = now_s.saturating_add(CLOCK_SKEW_SECONDS);
     if ["nbf", "iat"]
         .into_iter()
-        .filter_map(seconds)
-        .any(|not_before| not_before > latest)
+        .filter_map(timestamp_claim)
+        .any(|not_before| not_before > latest_not_before)
     {
         return Err(invalid(
             "Token is not valid yet: check the clocks of the identity provider and the gateway",
@@ -179,21 +179,21 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
 /// The cached keys of one provider.
 struct KeyCache {
     url: String,
-    state: Mutex<State>,
+    state: Mutex<KeyCacheState>,
 }
 
 #[derive(Default)]
-struct State {
+struct KeyCacheState {
     last_attempt: Option<Instant>,
     cached: Option<(Instant, Arc<Vec<Key>>)>,
     /// The error of the last failed fetch.
     error: Option<TokenError>,
 }
 
-impl State {
+impl KeyCacheState {
     fn keys(&self) -> Result<Arc<Vec<Key>>, TokenError> {
         match &self.cached {
-            Some((at, keys)) if at.elapsed() < KEYS_TTL.scaled() => Ok(keys.clone()),
+            Some((timestamp, keys)) if timestamp.elapsed() < KEYS_TTL.scaled() => Ok(keys.clone()),
             _ => Err(self.error.clone().unwrap_or(TokenError::Unreachable)),
         }
     }
@@ -202,21 +202,22 @@ impl State {
 impl KeyCache {
     /// Returns the process-wide cache for a provider.
     fn for_provider(url: &str) -> Arc<Self> {
-        static ALL: LazyLock<Lock<HashMap<String, Arc<KeyCache>>>> = LazyLock::new(Lock::default);
-        let mut all = ALL.lock();
-        if let Some(cache) = all.get(url) {
+        static CACHES: LazyLock<Lock<HashMap<String, Arc<KeyCache>>>> =
+            LazyLock::new(Lock::default);
+        let mut caches = CACHES.lock();
+        if let Some(cache) = caches.get(url) {
             return cache.clone();
         }
-        if all.len() >= PROVIDERS_MAX {
+        if caches.len() >= PROVIDERS_MAX {
             // The cache can fill up only with entries of deleted providers. Clear it; keys are
             // fetched again on demand.
-            all.clear();
+            caches.clear();
         }
         let cache = Arc::new(Self {
             url: url.to_owned(),
             state: Mutex::default(),
         });
-        all.insert(url.to_owned(), cache.clone());
+        caches.insert(url.to_owned(), cache.clone());
         cache
     }
 
@@ -230,7 +231,7 @@ impl KeyCache {
         let mut state = self.state.lock().await;
         let recently_fetched = state
             .last_attempt
-            .is_some_and(|at| at.elapsed() < MIN_FETCH_INTERVAL.scaled());
+            .is_some_and(|timestamp| timestamp.elapsed() < MIN_FETCH_INTERVAL.scaled());
         if recently_fetched || !force_refresh && state.keys().is_ok() {
             return state.keys();
         }
@@ -266,12 +267,12 @@ struct Discovery {
 
 /// Reads a provider's keys from the configured URL, or else from the one in its discovery document.
 async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
-    let keys = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
+    let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
         // The operator chose this URL, so it is trusted like the issuer's own.
         Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
         None => fetch::request(&discovery(issuer).await?.jwks_uri, issuer, Resource::Keys).await?,
     };
-    jwt::keys(&keys).ok_or(ProviderError::Malformed(
+    jwt::keys(&jwks).ok_or(ProviderError::Malformed(
         "The provider's keys are malformed",
     ))
 }

@@ -6,7 +6,8 @@ use crate::dates::date;
 use crate::encryption::WriteEncryption;
 use crate::requester::LogDelivery;
 use crate::transfer::{
-    AccessError, Authorize, ComputedDigests, Destination, Source, SourceError, Summary, WriteError,
+    AccessError, Authorize, BodySummary, ComputedDigests, Destination, Source, SourceError,
+    WriteError,
 };
 use crate::{Backend, OpError, now_ms};
 use std::time::Duration;
@@ -27,7 +28,7 @@ const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
 
 /// Flushes the logs after each `interval`, whenever enough is buffered for an object, and once more
 /// at shutdown.
-pub async fn deliver(
+pub async fn run_delivery_loop(
     backend: &dyn Backend,
     logs: &BucketLogs,
     region: &str,
@@ -35,13 +36,13 @@ pub async fn deliver(
     shutdown: &Notify,
 ) {
     loop {
-        let is_last = tokio::select! {
+        let is_shutdown = tokio::select! {
             () = sleep(interval) => false,
             () = logs.0.flush_needed.notified() => false,
             () = shutdown.notified() => true,
         };
         logs.flush(backend, region).await;
-        if is_last {
+        if is_shutdown {
             return;
         }
     }
@@ -93,19 +94,23 @@ impl BucketLogs {
 
 impl LogTarget {
     /// Generates a key for a log object of `source`. Returns `None` if the prefix is too long.
-    pub fn key(&self, source: &BucketName, region: &str, at_ms: u64) -> Option<ObjectKey> {
-        let at = date(at_ms);
-        let (time, unique) = (at.format(TIME_FORMAT).ok()?, rand::random::<u64>());
-        let dirs = match self.keys {
+    pub fn key(&self, source: &BucketName, region: &str, time_ms: u64) -> Option<ObjectKey> {
+        let datetime = date(time_ms);
+        let (time, suffix) = (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
+        let partition_prefix = match self.keys {
             LogKeyFormat::Unsaid | LogKeyFormat::Simple => String::new(),
             LogKeyFormat::ByEventTime | LogKeyFormat::ByDeliveryTime => {
                 format!(
                     "{ACCOUNT}/{region}/{source}/{}/",
-                    at.format(DATE_PATH_FORMAT).ok()?
+                    datetime.format(DATE_PATH_FORMAT).ok()?
                 )
             }
         };
-        ObjectKey::new(&format!("{}{dirs}{time}-{unique:016X}", self.prefix)).ok()
+        ObjectKey::new(&format!(
+            "{}{partition_prefix}{time}-{suffix:016X}",
+            self.prefix
+        ))
+        .ok()
     }
 }
 
@@ -145,7 +150,7 @@ impl LogStream {
             precondition: Precondition::None,
         };
         let mut text = TextSource {
-            rest: text.as_bytes(),
+            remaining: text.as_bytes(),
             size: text.len() as u64,
         };
         encryption
@@ -182,7 +187,7 @@ impl Authorize for LogDeliveryAuthorizer<'_> {
 }
 
 struct TextSource<'a> {
-    rest: &'a [u8],
+    remaining: &'a [u8],
     size: u64,
 }
 
@@ -192,15 +197,17 @@ impl Source for TextSource<'_> {
         self.size
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        let (chunk, rest) = self.rest.split_at(self.rest.len().min(into.len()));
-        into[..chunk.len()].copy_from_slice(chunk);
-        self.rest = rest;
+    async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
+        let (chunk, rest) = self
+            .remaining
+            .split_at(self.remaining.len().min(buffer.len()));
+        buffer[..chunk.len()].copy_from_slice(chunk);
+        self.remaining = rest;
         Ok(chunk.len())
     }
 
-    async fn finish(&mut self, digests: ComputedDigests) -> Result<Summary, SourceError> {
-        Ok(Summary {
+    async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
+        Ok(BodySummary {
             etag: digests.etag,
             checksums: Vec::new(),
         })
@@ -226,22 +233,22 @@ mod tests {
                 day,
             };
             let key = stream.key("us-east-1", 784_111_777_000).unwrap();
-            let (prefix, unique) = key.as_str().rsplit_once('-').unwrap();
+            let (prefix, suffix) = key.as_str().rsplit_once('-').unwrap();
             assert!(
-                unique.len() == 16 && unique.chars().all(|next| next.is_ascii_hexdigit()),
-                "{unique}"
+                suffix.len() == 16 && suffix.chars().all(|ch| ch.is_ascii_hexdigit()),
+                "{suffix}"
             );
             prefix.to_owned()
         };
         assert_eq!(key(LogKeyFormat::Simple, None), "p/1994-11-06-08-49-37");
-        let dirs = "p/000000000000/us-east-1/photos";
+        let partition_prefix = "p/000000000000/us-east-1/photos";
         assert_eq!(
             key(LogKeyFormat::ByDeliveryTime, None),
-            format!("{dirs}/1994/11/06/1994-11-06-08-49-37")
+            format!("{partition_prefix}/1994/11/06/1994-11-06-08-49-37")
         );
         assert_eq!(
             key(LogKeyFormat::ByEventTime, Some(9074)),
-            format!("{dirs}/1994/11/05/1994-11-05-00-00-00")
+            format!("{partition_prefix}/1994/11/05/1994-11-05-00-00-00")
         );
     }
 }

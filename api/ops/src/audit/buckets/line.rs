@@ -53,7 +53,7 @@ pub struct AccessLogEntry<'a> {
     /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The client's address.
-    pub source: Option<IpAddr>,
+    pub client_ip: Option<IpAddr>,
     pub requester: Option<&'a str>,
     pub request_id: &'a str,
     /// As returned by [`operation`].
@@ -61,10 +61,10 @@ pub struct AccessLogEntry<'a> {
     /// The key as it appears in the request path.
     pub key: Option<&'a str>,
     /// Method, path with query, and HTTP version.
-    pub request: (&'a str, &'a str, &'a str),
+    pub request_line: (&'a str, &'a str, &'a str),
     pub status: Option<u16>,
     /// The S3 error code.
-    pub error: Option<&'a str>,
+    pub error_code: Option<&'a str>,
     /// Bytes of the response body.
     pub bytes_sent: u64,
     /// Size of the whole object.
@@ -78,7 +78,7 @@ pub struct AccessLogEntry<'a> {
     /// The version that was requested or created.
     pub version_id: Option<&'a str>,
     /// `SigV4` or `SigV2`.
-    pub signature: Option<&'a str>,
+    pub signature_version: Option<&'a str>,
     /// The TLS cipher suite, by its OpenSSL name.
     pub cipher: Option<&'a str>,
     /// `AuthHeader` or `QueryString`.
@@ -86,18 +86,18 @@ pub struct AccessLogEntry<'a> {
     /// The request's `Host` header.
     pub host: Option<&'a str>,
     /// The TLS version, such as `TLSv1.3`.
-    pub tls: Option<&'a str>,
+    pub tls_version: Option<&'a str>,
 }
 
 impl AccessLogEntry<'_> {
-    pub(super) fn line(&self, owner: &str, bucket: &str) -> String {
+    pub(super) fn format_line(&self, owner: &str, bucket: &str) -> String {
         let time = date(self.time_ms).format(TIME_FORMAT).unwrap_or_default();
         let number =
             |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let source = self
-            .source
+            .client_ip
             .map(|address| address.to_canonical().to_string());
-        let (method, url, version) = self.request;
+        let (method, url, version) = self.request_line;
         let request = format!(
             "{} {} {version}",
             truncate(method, METHOD_MAX),
@@ -110,56 +110,56 @@ impl AccessLogEntry<'_> {
             line,
             "{} {} [{time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
              {} {} - -",
-            unquoted(Some(owner)),
-            unquoted(Some(bucket)),
-            unquoted(source.as_deref()),
-            unquoted(self.requester),
-            unquoted(Some(self.request_id)),
-            unquoted(Some(self.operation)),
-            unquoted(
+            escape_unquoted(Some(owner)),
+            escape_unquoted(Some(bucket)),
+            escape_unquoted(source.as_deref()),
+            escape_unquoted(self.requester),
+            escape_unquoted(Some(self.request_id)),
+            escape_unquoted(Some(self.operation)),
+            escape_unquoted(
                 self.key
                     .filter(|key| !key.is_empty())
                     .map(|key| truncate(key, TEXT_MAX))
                     .as_deref()
             ),
-            quoted(Some(&request)),
+            escape_quoted(Some(&request)),
             number(self.status.map(u64::from)),
-            unquoted(self.error),
+            escape_unquoted(self.error_code),
             number((self.bytes_sent > 0).then_some(self.bytes_sent)),
             number(self.object_size),
             self.total_ms,
             number(self.turn_around_ms),
-            quoted(truncated(self.referer).as_deref()),
-            quoted(truncated(self.user_agent).as_deref()),
-            unquoted(self.version_id),
-            unquoted(self.signature),
-            unquoted(self.cipher),
-            unquoted(self.authentication),
-            unquoted(truncated(self.host).as_deref()),
-            unquoted(self.tls),
+            escape_quoted(truncate_header(self.referer).as_deref()),
+            escape_quoted(truncate_header(self.user_agent).as_deref()),
+            escape_unquoted(self.version_id),
+            escape_unquoted(self.signature_version),
+            escape_unquoted(self.cipher),
+            escape_unquoted(self.authentication),
+            escape_unquoted(truncate_header(self.host).as_deref()),
+            escape_unquoted(self.tls_version),
         );
         line
     }
 }
 
 /// Truncates a client-supplied header value.
-fn truncated(text: Option<&str>) -> Option<Cow<'_, str>> {
+fn truncate_header(text: Option<&str>) -> Option<Cow<'_, str>> {
     text.map(|text| truncate(text, SHORT_TEXT_MAX))
 }
 
 /// Escapes a space-delimited field.
-fn unquoted(text: Option<&str>) -> Cow<'_, str> {
-    escaped(text, |character| character == ' ' || character == '"')
+fn escape_unquoted(text: Option<&str>) -> Cow<'_, str> {
+    escape_field(text, |character| character == ' ' || character == '"')
 }
 
 /// Escapes a field that is enclosed in quotation marks.
-fn quoted(text: Option<&str>) -> Cow<'_, str> {
-    escaped(text, |character| character == '"')
+fn escape_quoted(text: Option<&str>) -> Cow<'_, str> {
+    escape_field(text, |character| character == '"')
 }
 
 /// Percent-encodes delimiters and control characters, so that client input cannot end a field or a
 /// line.
-fn escaped(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, str> {
+fn escape_field(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, str> {
     let text = text.filter(|text| !text.is_empty()).unwrap_or("-");
     let needs_escape = |character: char| character.is_control() || is_delimiter(character);
     if !text.contains(needs_escape) {
@@ -189,15 +189,15 @@ pub fn operation(method: &str, has_key: bool, query: Option<&str>, is_copy: bool
             .split('&')
             .map(|pair| pair.split('=').next().unwrap_or_default())
     };
-    let has = |name: &str| names().any(|known| known == name);
-    let resource = if has("uploadId") {
+    let has_parameter = |name: &str| names().any(|known| known == name);
+    let resource = if has_parameter("uploadId") {
         if method == "PUT" { "PART" } else { "UPLOAD" }
-    } else if has("tagging") {
+    } else if has_parameter("tagging") {
         if has_key { "OBJECT_TAGGING" } else { "TAGGING" }
     } else {
         let known = SUBRESOURCES
             .iter()
-            .find(|(name, _)| has(name))
+            .find(|(name, _)| has_parameter(name))
             .map(|(_, resource)| *resource);
         known.unwrap_or(if has_key { "OBJECT" } else { "BUCKET" })
     };
@@ -252,11 +252,11 @@ mod tests {
     fn client_input_cannot_break_line_format() {
         let entry = AccessLogEntry {
             time_ms: 784_111_777_000,
-            source: Some("10.0.0.9".parse().unwrap()),
+            client_ip: Some("10.0.0.9".parse().unwrap()),
             request_id: "00AB",
             operation: "REST.GET.OBJECT",
             key: Some("a%20b"),
-            request: ("GET", "/photos/a%20b", "HTTP/1.1"),
+            request_line: ("GET", "/photos/a%20b", "HTTP/1.1"),
             status: Some(200),
             bytes_sent: 5,
             object_size: Some(5),
@@ -265,7 +265,7 @@ mod tests {
             ..AccessLogEntry::default()
         };
         assert_eq!(
-            entry.line("alice smith", "photos"),
+            entry.format_line("alice smith", "photos"),
             "alice%20smith photos [06/Nov/1994:08:49:37 +0000] 10.0.0.9 - 00AB REST.GET.OBJECT \
              a%20b \"GET /photos/a%20b HTTP/1.1\" 200 - 5 5 7 - \"-\" \"one%22 200 %0A[é\" - - - \
              - - - - - -\n"

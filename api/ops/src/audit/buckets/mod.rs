@@ -7,7 +7,7 @@
 mod delivery;
 mod line;
 
-pub use delivery::{DELIVERY_INTERVAL, deliver};
+pub use delivery::{DELIVERY_INTERVAL, run_delivery_loop};
 pub use line::{AccessLogEntry, operation};
 
 use parking_lot::Mutex;
@@ -23,11 +23,11 @@ use tokio::sync::Notify;
 /// Name of the bucket document that holds the logging configuration.
 pub const DOCUMENT: &str = "logging";
 /// Total size of the buffer.
-const BYTES_MAX: usize = 16 << 20;
+const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Limit per log stream, so that one busy bucket leaves space for the others.
-const STREAM_BYTES_MAX: usize = BYTES_MAX / 4;
+const STREAM_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
 /// A log stream is flushed when it reaches this size.
-const OBJECT_BYTES: usize = 1 << 20;
+const FLUSH_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// The destination of a bucket's access logs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -137,20 +137,21 @@ impl BucketLogs {
     }
 
     /// Buffers lines, or drops them if there is no space. Returns whether they made the stream
-    /// reach `OBJECT_BYTES`.
+    /// reach `FLUSH_THRESHOLD_BYTES`.
     fn append(&self, stream: LogStream, lines: &str) -> bool {
         let mut pending = self.0.pending.lock();
         let stream_bytes = pending.streams.get(&stream).map_or(0, String::len);
-        if pending.bytes + lines.len() > BYTES_MAX || stream_bytes + lines.len() > STREAM_BYTES_MAX
+        if pending.bytes + lines.len() > BUFFER_BYTES_MAX
+            || stream_bytes + lines.len() > STREAM_BYTES_MAX
         {
             pending.dropped += self.drop_lines(lines);
             return false;
         }
         pending.bytes += lines.len();
         let text = pending.streams.entry(stream).or_default();
-        let was_due = text.len() >= OBJECT_BYTES;
+        let was_over_threshold = text.len() >= FLUSH_THRESHOLD_BYTES;
         text.push_str(lines);
-        !was_due && text.len() >= OBJECT_BYTES
+        !was_over_threshold && text.len() >= FLUSH_THRESHOLD_BYTES
     }
 }
 
@@ -173,7 +174,7 @@ impl BucketLog {
         };
         if self
             .logs
-            .append(stream, &entry.line(owner, source.as_str()))
+            .append(stream, &entry.format_line(owner, source.as_str()))
         {
             self.logs.0.flush_needed.notify_one();
         }
@@ -198,14 +199,14 @@ mod tests {
                 keys: LogKeyFormat::Simple,
             },
         };
-        let long = "x".repeat(64 << 10);
+        let long_field = "x".repeat(64 << 10);
         let entry = AccessLogEntry {
             operation: "REST.GET.OBJECT",
-            key: Some(&long),
-            request: (&long, &long, "HTTP/1.1"),
-            referer: Some(&long),
-            user_agent: Some(&long),
-            host: Some(&long),
+            key: Some(&long_field),
+            request_line: (&long_field, &long_field, "HTTP/1.1"),
+            referer: Some(&long_field),
+            user_agent: Some(&long_field),
+            host: Some(&long_field),
             ..AccessLogEntry::default()
         };
         let (busy, quiet) = (log("busy"), log("quiet"));
@@ -220,10 +221,10 @@ mod tests {
         for _ in 0..5000 {
             busy.write(&entry);
         }
-        let before = dropped.load(Ordering::Relaxed);
-        assert!(before > 0);
+        let dropped_before = dropped.load(Ordering::Relaxed);
+        assert!(dropped_before > 0);
         quiet.write(&entry);
-        assert_eq!(dropped.load(Ordering::Relaxed), before);
+        assert_eq!(dropped.load(Ordering::Relaxed), dropped_before);
         let pending = logs.0.pending.lock();
         assert!(
             pending.streams.len() == 2

@@ -1,7 +1,7 @@
 //! Derives policy condition keys from an HTTP request.
 
 use crate::query::Query;
-use crate::request::headers::joined;
+use crate::request::headers::joined_values;
 use crate::request::hoisted::merge_amz_parameters;
 use crate::request::normalize::dates;
 use crate::request::signature::SignatureKind;
@@ -16,7 +16,7 @@ use tenfour_ops::requester::ConditionSource;
 use time::OffsetDateTime;
 
 /// Query parameters, and the condition keys that they map to.
-const PARAMETERS: [(&str, &str); 4] = [
+const QUERY_CONDITION_KEYS: [(&str, &str); 4] = [
     ("prefix", "s3:prefix"),
     ("delimiter", "s3:delimiter"),
     ("max-keys", "s3:max-keys"),
@@ -24,14 +24,14 @@ const PARAMETERS: [(&str, &str); 4] = [
 ];
 
 /// Subresources whose PUT has its attributes in the body instead of in headers.
-const IN_BODY: [&str; 3] = ["tagging", "retention", "legal-hold"];
+const BODY_ATTRIBUTE_SUBRESOURCES: [&str; 3] = ["tagging", "retention", "legal-hold"];
 
 /// A request as the client sent it, before it is rewritten for the S3 library.
 pub struct HttpConditions {
     headers: HeaderMap,
     uri: Uri,
     is_tls: bool,
-    is_control: bool,
+    is_rdma_control: bool,
     signature: SignatureType,
 }
 
@@ -47,9 +47,14 @@ enum SignatureType {
 }
 
 impl HttpConditions {
-    /// Captures a request. `is_control` marks RDMA control requests, whose headers do not describe
+    /// Captures a request. `is_rdma_control` marks RDMA control requests, whose headers do not describe
     /// their object.
-    pub fn new(parts: &Parts, signature: &SignatureKind, is_tls: bool, is_control: bool) -> Self {
+    pub fn new(
+        parts: &Parts,
+        signature: &SignatureKind,
+        is_tls: bool,
+        is_rdma_control: bool,
+    ) -> Self {
         let signature = match signature {
             SignatureKind::Header(_) => SignatureType::Header,
             SignatureKind::HeaderV2 => SignatureType::HeaderV2,
@@ -62,7 +67,7 @@ impl HttpConditions {
             headers: parts.headers.clone(),
             uri: parts.uri.clone(),
             is_tls,
-            is_control,
+            is_rdma_control,
             signature,
         }
     }
@@ -89,8 +94,8 @@ impl HttpConditions {
         match name {
             "user-agent" | "referer" => true,
             // A form uses fields instead of headers.
-            _ if self.is_control || self.signature == SignatureType::Form => false,
-            _ => !(is_attribute(name) && query.has_any(&IN_BODY)),
+            _ if self.is_rdma_control || self.signature == SignatureType::Form => false,
+            _ => !(is_attribute(name) && query.has_any(&BODY_ATTRIBUTE_SUBRESOURCES)),
         }
     }
 }
@@ -120,7 +125,7 @@ pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<Conditi
 impl ConditionSource for HttpConditions {
     fn add_to(&self, context: &mut Context) {
         context.add("aws:SecureTransport", self.is_tls.to_string());
-        let (kind, version) = match self.signature {
+        let (auth_type, version) = match self.signature {
             SignatureType::Header => (Some("REST-HEADER"), Some("AWS4-HMAC-SHA256")),
             SignatureType::HeaderV2 => (Some("REST-HEADER"), Some("AWS")),
             SignatureType::Presigned => (Some("REST-QUERY-STRING"), Some("AWS4-HMAC-SHA256")),
@@ -128,8 +133,9 @@ impl ConditionSource for HttpConditions {
             SignatureType::Form => (Some("POST"), None),
             SignatureType::Anonymous => (None, None),
         };
-        kind.into_iter()
-            .for_each(|kind| context.add("s3:authType", kind));
+        auth_type
+            .into_iter()
+            .for_each(|auth_type| context.add("s3:authType", auth_type));
         version
             .into_iter()
             .for_each(|version| context.add("s3:signatureversion", version));
@@ -139,7 +145,10 @@ impl ConditionSource for HttpConditions {
         if let Some((key, age)) = self.signed_at(&query).and_then(signature_age) {
             context.add(&key, age);
         }
-        for (name, key) in PARAMETERS.into_iter().filter(|_| !self.is_control) {
+        for (name, key) in QUERY_CONDITION_KEYS
+            .into_iter()
+            .filter(|_| !self.is_rdma_control)
+        {
             query
                 .get(name)
                 .into_iter()
@@ -153,9 +162,9 @@ impl ConditionSource for HttpConditions {
             sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
         }
         let header = |name: &str| {
-            let moved = || sha256.clone().filter(|_| name == "x-amz-content-sha256");
-            joined(&headers, name)
-                .or_else(moved)
+            let sha256_from_query = || sha256.clone().filter(|_| name == "x-amz-content-sha256");
+            joined_values(&headers, name)
+                .or_else(sha256_from_query)
                 .filter(|_| self.header_applies(name, &query))
         };
         for (name, value) in from_headers(header) {
@@ -207,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_interpreted_as_the_operation_does() {
+    fn condition_keys_match_operation_header_handling() {
         let tag = |uri, headers: &[(&str, &str)], kind| {
             let context = context_for(uri, headers, kind);
             context

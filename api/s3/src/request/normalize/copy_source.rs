@@ -7,7 +7,7 @@ use hyper::header::{HeaderName, HeaderValue};
 const COPY_SOURCE: HeaderName = HeaderName::from_static("x-amz-copy-source");
 
 /// Returns the replacement header, if it needs rewriting.
-pub fn change(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
+pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
     let original = headers.get(COPY_SOURCE)?;
     let encode = |byte: &u8| match byte {
         b'+' => "%20".to_owned(),
@@ -15,10 +15,10 @@ pub fn change(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> 
         byte => format!("%{byte:02X}"),
     };
     let source: String = original.as_bytes().iter().map(encode).collect();
-    let changed = HeaderValue::from_str(&source)
+    let rewritten = HeaderValue::from_str(&source)
         .ok()
         .filter(|source| source != original)?;
-    Some((COPY_SOURCE, Some(changed)))
+    Some((COPY_SOURCE, Some(rewritten)))
 }
 
 #[cfg(test)]
@@ -27,17 +27,17 @@ mod tests {
 
     #[test]
     fn plus_is_decoded_as_space() {
-        let read = |source: &str| {
+        let rewrite = |source: &str| {
             let source = HeaderValue::from_bytes(source.as_bytes()).unwrap();
-            let (_, changed) = change(&HeaderMap::from_iter([(COPY_SOURCE, source)]))?;
-            Some(changed?.to_str().unwrap().to_owned())
+            let (_, rewritten) = rewrite_header(&HeaderMap::from_iter([(COPY_SOURCE, source)]))?;
+            Some(rewritten?.to_str().unwrap().to_owned())
         };
-        assert_eq!(read("/b/a+b%2Bc").as_deref(), Some("/b/a%20b%2Bc"));
+        assert_eq!(rewrite("/b/a+b%2Bc").as_deref(), Some("/b/a%20b%2Bc"));
         assert_eq!(
-            read("b/ä?versionId=null").as_deref(),
+            rewrite("b/ä?versionId=null").as_deref(),
             Some("b/%C3%A4?versionId=null")
         );
-        assert_eq!(read("/b/a%20b%2Bc"), None);
-        assert_eq!(change(&HeaderMap::new()), None);
+        assert_eq!(rewrite("/b/a%20b%2Bc"), None);
+        assert_eq!(rewrite_header(&HeaderMap::new()), None);
     }
 }

@@ -11,7 +11,7 @@ use time::{OffsetDateTime, PrimitiveDateTime};
 
 /// The date headers, and whether an invalid date is ignored in each (RFC 9110, section 13.1.3). A
 /// copy must not proceed on a condition that could not be parsed.
-const DATES: [(&str, bool); 7] = [
+const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),
     ("if-unmodified-since", true),
@@ -23,8 +23,8 @@ const DATES: [(&str, bool); 7] = [
 
 /// Returns replacements for the date headers that s3s would reject. A `None` value removes the
 /// header.
-pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
-    let change = |(name, ignore_if_invalid): (&'static str, bool)| {
+pub fn rewrite_headers(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
+    let rewrite_header = |(name, ignore_if_invalid): (&'static str, bool)| {
         let mut values = headers.get_all(name).iter();
         let (Some(value), None) = (values.next(), values.next()) else {
             return None;
@@ -36,7 +36,10 @@ pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
         let date = to_http_date(text).and_then(|date| HeaderValue::from_str(&date).ok());
         (date.is_some() || ignore_if_invalid).then(|| (HeaderName::from_static(name), date))
     };
-    DATES.into_iter().filter_map(change).collect()
+    DATE_HEADERS
+        .into_iter()
+        .filter_map(rewrite_header)
+        .collect()
 }
 
 /// Reformats a date as an HTTP date, truncated to seconds.
@@ -49,7 +52,7 @@ pub fn to_http_date(text: &str) -> Option<String> {
 }
 
 /// Reformats a date as RFC 3339. Returns `None` if it already has that format, or is invalid.
-pub fn rfc3339(text: &str) -> Option<String> {
+pub fn to_rfc3339(text: &str) -> Option<String> {
     OffsetDateTime::parse(text, &Rfc3339)
         .err()
         .and_then(|_| parse(text)?.format(&Rfc3339).ok())
@@ -57,12 +60,12 @@ pub fn rfc3339(text: &str) -> Option<String> {
 
 /// Parses a date in any format that clients send.
 pub fn parse(text: &str) -> Option<OffsetDateTime> {
-    let http = text.trim().replace(" UTC", " GMT");
-    let (second, rest) = http.split_once('.').unwrap_or((&http, ""));
+    let http_text = text.trim().replace(" UTC", " GMT");
+    let (before_fraction, rest) = http_text.split_once('.').unwrap_or((&http_text, ""));
     let zone = rest.trim_start_matches(|digit: char| digit.is_ascii_digit());
-    let parsed = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
-    parsed(&format!("{second}{zone}"))
-        .or_else(|| parsed(&reorder_obsolete_format(&http)?))
+    let parse_rfc2822 = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
+    parse_rfc2822(&format!("{before_fraction}{zone}"))
+        .or_else(|| parse_rfc2822(&reorder_obsolete_format(&http_text)?))
         .or_else(|| parse_iso(text))
 }
 
@@ -115,24 +118,24 @@ mod tests {
     use super::*;
 
     /// Returns a header's replacement, or `None` if it is unchanged.
-    fn changed(name: &'static str, value: &'static str) -> Option<Option<String>> {
+    fn replacement_for(name: &'static str, value: &'static str) -> Option<Option<String>> {
         let headers = HeaderMap::from_iter([(
             HeaderName::from_static(name),
             HeaderValue::from_static(value),
         )]);
-        let change = changes(&headers).pop()?.1;
+        let change = rewrite_headers(&headers).pop()?.1;
         Some(change.map(|value| value.to_str().unwrap().to_owned()))
     }
 
     #[test]
     fn dates_are_rewritten_as_http_dates() {
-        for (name, _) in DATES {
+        for (name, _) in DATE_HEADERS {
             assert_eq!(
-                changed(name, "Tue, 09 Aug 2022 01:01:01 GMT"),
+                replacement_for(name, "Tue, 09 Aug 2022 01:01:01 GMT"),
                 None,
                 "{name}"
             );
-            assert_eq!(changed(name, ""), None, "{name}");
+            assert_eq!(replacement_for(name, ""), None, "{name}");
             for date in [
                 "Tue, 9 Aug 2022 01:01:01 GMT",
                 "Tue, 09 Aug 2022 01:01:01.123 GMT",
@@ -140,7 +143,11 @@ mod tests {
                 "Tue Aug  9 01:01:01 2022",
             ] {
                 let expected = "Tue, 09 Aug 2022 01:01:01 GMT".to_owned();
-                assert_eq!(changed(name, date), Some(Some(expected)), "{name}: {date}");
+                assert_eq!(
+                    replacement_for(name, date),
+                    Some(Some(expected)),
+                    "{name}: {date}"
+                );
             }
         }
     }
@@ -155,10 +162,14 @@ mod tests {
             "Tue Aug 9 2022 GMT",
             "T, 09-Aug-22 01:01:01 GMT",
         ] {
-            assert_eq!(changed("expires", text), Some(None), "{text}");
-            assert_eq!(changed("if-modified-since", text), Some(None), "{text}");
+            assert_eq!(replacement_for("expires", text), Some(None), "{text}");
             assert_eq!(
-                changed("x-amz-copy-source-if-unmodified-since", text),
+                replacement_for("if-modified-since", text),
+                Some(None),
+                "{text}"
+            );
+            assert_eq!(
+                replacement_for("x-amz-copy-source-if-unmodified-since", text),
                 None,
                 "{text}"
             );
@@ -167,6 +178,6 @@ mod tests {
         for _ in 0..2 {
             duplicated.append("expires", HeaderValue::from_static("0"));
         }
-        assert_eq!(changes(&duplicated), []);
+        assert_eq!(rewrite_headers(&duplicated), []);
     }
 }

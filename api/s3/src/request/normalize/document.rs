@@ -4,7 +4,7 @@
 use super::xml::normalize;
 use crate::body::buffered::{is_aws_chunked, verify};
 use crate::body::expected::ExpectedDigests;
-use crate::errors::s3;
+use crate::errors::to_s3_error;
 use crate::query::Query;
 use crate::request::subresource::reject_unknown_subresource;
 use hyper::http::request::Parts;
@@ -16,7 +16,7 @@ use tenfour_ops::transfer::SourceError;
 /// a list of 10,000 parts with checksums.
 pub const XML_BYTES_MAX: u64 = 4 << 20;
 /// Subresources whose PUT body is an XML document.
-const SUBRESOURCES: [&str; 16] = [
+const XML_SUBRESOURCES: [&str; 16] = [
     "accelerate",
     "cors",
     "encryption",
@@ -52,7 +52,7 @@ pub fn is_document(parts: &Parts) -> bool {
         Method::POST => has_any(&["delete", "uploadId"]),
         Method::PUT => {
             !parts.headers.contains_key("x-amz-copy-source")
-                && (has_any(&SUBRESOURCES)
+                && (has_any(&XML_SUBRESOURCES)
                     || reject_unknown_subresource("CreateBucket", query).is_ok())
         }
         _ => false,
@@ -65,10 +65,10 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
     // Other body errors are reported by the code that receives the body.
     let received = request.input.store_all_limited(max_bytes).await;
-    let xml = received.map_err(|_| s3(SourceError::SignatureMismatch))?;
+    let xml = received.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
-        let expected =
-            ExpectedDigests::for_document(&request.headers, request.uri.query()).map_err(s3)?;
+        let expected = ExpectedDigests::for_document(&request.headers, request.uri.query())
+            .map_err(to_s3_error)?;
         let trailers = request
             .trailing_headers
             .as_ref()
@@ -78,17 +78,17 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
             &expected,
             &header_pairs(&trailers.unwrap_or_default()),
         )
-        .map_err(s3)?;
+        .map_err(to_s3_error)?;
     }
     if xml.is_empty() {
         return Ok(Body::empty());
     }
-    let document = normalize(&xml).map_err(s3)?;
+    let document = normalize(&xml).map_err(to_s3_error)?;
     if let Some(tags) = bucket_tags(&document) {
         request.extensions.insert(tags);
     }
-    if let Some((rest, blocked)) = split_blocked_types(&document) {
-        request.extensions.insert(blocked);
+    if let Some((rest, blocked_types)) = split_blocked_types(&document) {
+        request.extensions.insert(blocked_types);
         return Ok(rest.into());
     }
     Ok(document.into())
@@ -100,10 +100,10 @@ fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionType
         .ok()
         .filter(|text| text.starts_with("<ServerSideEncryptionConfiguration>"))?;
     let (before, rest) = text.split_once("<BlockedEncryptionTypes>")?;
-    let (blocked, after) = rest.rsplit_once("</BlockedEncryptionTypes>")?;
+    let (blocked_types, after) = rest.rsplit_once("</BlockedEncryptionTypes>")?;
     Some((
         [before, after].concat(),
-        BlockedEncryptionTypes(blocked.to_owned()),
+        BlockedEncryptionTypes(blocked_types.to_owned()),
     ))
 }
 
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn xml_documents_are_distinguished_from_other_bodies() {
-        let is = |method: &str, uri: &str| {
+        let is_xml_request = |method: &str, uri: &str| {
             is_document(
                 &Request::builder()
                     .method(method)
@@ -147,15 +147,18 @@ mod tests {
             )
         };
         for uri in ["/b?delete", "/b?delete=", "/b/k?uploadId=u"] {
-            assert!(is("POST", uri), "{uri}");
+            assert!(is_xml_request("POST", uri), "{uri}");
         }
-        assert!(is("PUT", "/b") && is("PUT", "/b?x-id=CreateBucket"));
-        assert!(is("PUT", "/b?tagging") && is("PUT", "/b/k?retention&versionId=v"));
+        assert!(is_xml_request("PUT", "/b") && is_xml_request("PUT", "/b?x-id=CreateBucket"));
         assert!(
-            !is("POST", "/b/k?uploads")
-                && !is("PUT", "/b?policy")
-                && !is("GET", "/b")
-                && !is("DELETE", "/b")
+            is_xml_request("PUT", "/b?tagging")
+                && is_xml_request("PUT", "/b/k?retention&versionId=v")
+        );
+        assert!(
+            !is_xml_request("POST", "/b/k?uploads")
+                && !is_xml_request("PUT", "/b?policy")
+                && !is_xml_request("GET", "/b")
+                && !is_xml_request("DELETE", "/b")
         );
     }
 

@@ -19,7 +19,7 @@ pub mod dates;
 pub mod document;
 pub mod xml;
 
-use crate::errors::{self, s3};
+use crate::errors::{self, to_s3_error};
 use crate::query::{percent_decode, percent_encode};
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, RANGE};
 use hyper::http::{Extensions, request};
@@ -39,8 +39,8 @@ const EXPIRES_HEADER: &str = "expires";
 /// query parameter.
 type Rewrite = fn(&str) -> Option<String>;
 
-const HEADERS: [(&str, Rewrite); 4] = [
-    (LOCK_UNTIL, dates::rfc3339),
+const HEADER_REWRITES: [(&str, Rewrite); 4] = [
+    (LOCK_UNTIL, dates::to_rfc3339),
     ("x-amz-bucket-object-lock-enabled", lower_case),
     ("x-amz-bypass-governance-retention", lower_case),
     (
@@ -49,7 +49,7 @@ const HEADERS: [(&str, Rewrite); 4] = [
     ),
 ];
 
-const PARAMETERS: [(&str, Rewrite); 8] = [
+const PARAMETER_REWRITES: [(&str, Rewrite); 8] = [
     ("encoding-type", remove_if_empty),
     ("fetch-owner", |value| {
         remove_if_empty(value).or_else(|| lower_case(value))
@@ -78,25 +78,27 @@ pub fn keeps_empty_value(name: &str) -> bool {
 
 /// Returns the headers in the form that operations and policies read, or `None` if they already
 /// have it.
-pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
+pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     // `Some(None)` removes the header.
-    let change = |name: &HeaderName, value: &HeaderValue| {
+    let rewrite_header = |name: &HeaderName, value: &HeaderValue| {
         let name = name.as_str();
         if value.is_empty() {
             return (name.starts_with("x-amz-") && !keeps_empty_value(name)).then_some(None);
         }
-        let (_, rewrite) = HEADERS.iter().find(|(known, _)| *known == name)?;
+        let (_, rewrite) = HEADER_REWRITES
+            .iter()
+            .find(|(header_name, _)| *header_name == name)?;
         HeaderValue::try_from(rewrite(value.to_str().ok()?)?)
             .ok()
             .map(Some)
     };
     headers
         .iter()
-        .find_map(|(name, value)| change(name, value))?;
+        .find_map(|(name, value)| rewrite_header(name, value))?;
     let apply_changes = |(name, value): (&HeaderName, &HeaderValue)| {
         Some((
             name.clone(),
-            change(name, value).unwrap_or_else(|| Some(value.clone()))?,
+            rewrite_header(name, value).unwrap_or_else(|| Some(value.clone()))?,
         ))
     };
     Some(headers.iter().filter_map(apply_changes).collect())
@@ -104,35 +106,39 @@ pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
 
 /// Request extension that marks a request for normalisation.
 #[derive(Clone)]
-struct Changes {
+struct PendingRewrites {
     /// Headers to replace, or to remove if the value is `None`.
     headers: Vec<(HeaderName, Option<HeaderValue>)>,
     /// Whether the body is an XML document.
     has_document: bool,
 }
 
-/// The [`canonical`] headers. These are stored with an object, rather than the ones that s3s sees.
+/// The [`canonicalize_headers`] headers. These are stored with an object, rather than the ones that s3s sees.
 #[derive(Clone)]
-struct AsSent(HeaderMap);
+struct OriginalHeaders(HeaderMap);
 
 /// Marks a request for normalisation if S3 would accept it but s3s might not. `has_document` means
 /// that its body is XML.
 pub fn mark(parts: &mut request::Parts, has_document: bool) {
-    let mut headers = dates::changes(&parts.headers);
-    headers.extend(copy_source::change(&parts.headers));
+    let mut headers = dates::rewrite_headers(&parts.headers);
+    headers.extend(copy_source::rewrite_header(&parts.headers));
     headers.extend(unparsable_headers(&parts.headers).map(|name| (name, None)));
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
     if is_read && has_invalid_range(&parts.headers) {
         headers.push((RANGE, None));
     }
-    let has_parameter = is_read
+    let has_rewritable_parameter = is_read
         && parts.uri.query().is_some_and(|query| {
             query
                 .split('&')
                 .any(|pair| rewrite_parameter(pair).is_some())
         });
-    if has_document || has_parameter || !headers.is_empty() || canonical(&parts.headers).is_some() {
-        parts.extensions.insert(Changes {
+    if has_document
+        || has_rewritable_parameter
+        || !headers.is_empty()
+        || canonicalize_headers(&parts.headers).is_some()
+    {
+        parts.extensions.insert(PendingRewrites {
             headers,
             has_document,
         });
@@ -140,7 +146,7 @@ pub fn mark(parts: &mut request::Parts, has_document: bool) {
 }
 
 /// Returns the stored headers that s3s would reject. They can be hidden from s3s, because the
-/// stored values come from `AsSent`.
+/// stored values come from `OriginalHeaders`.
 fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
@@ -166,26 +172,28 @@ fn has_invalid_range(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the request's headers as the client sent them.
-pub fn as_sent<T>(request: &S3Request<T>) -> &HeaderMap {
+pub fn original_headers<T>(request: &S3Request<T>) -> &HeaderMap {
     request
         .extensions
-        .get::<AsSent>()
-        .map_or(&request.headers, |sent| &sent.0)
+        .get::<OriginalHeaders>()
+        .map_or(&request.headers, |original| &original.0)
 }
 
 /// Returns the headers as the client sent them, if the request was normalised.
-pub fn sent(extensions: &Extensions) -> Option<HeaderMap> {
-    extensions.get::<AsSent>().map(|sent| sent.0.clone())
+pub fn cloned_original_headers(extensions: &Extensions) -> Option<HeaderMap> {
+    extensions
+        .get::<OriginalHeaders>()
+        .map(|original| original.0.clone())
 }
 
 /// An s3s route that normalises marked requests, and forwards them to the inner service without
 /// their signature.
-pub struct Normalized(pub S3Service);
+pub struct NormalizingRoute(pub S3Service);
 
 #[async_trait::async_trait]
-impl S3Route for Normalized {
+impl S3Route for NormalizingRoute {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, extensions: &mut Extensions) -> bool {
-        extensions.get::<Changes>().is_some()
+        extensions.get::<PendingRewrites>().is_some()
     }
 
     /// Allows anonymous requests too: the inner service authorizes every request.
@@ -194,39 +202,42 @@ impl S3Route for Normalized {
     }
 
     async fn call(&self, mut request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let internal = |reason: &str| {
-            s3(errors::rejection(
+        let internal_error = |reason: &str| {
+            to_s3_error(errors::rejection(
                 S3ErrorCode::InternalError,
                 reason.to_owned(),
             ))
         };
         let signer = request.credentials.as_ref();
-        let requester =
-            signer.map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
+        let requester = signer.map(|credentials| {
+            Requester::new(&credentials.access_key, credentials.secret_key.expose())
+        });
         let requester = requester.unwrap_or_else(Requester::anonymous);
         let changes = request
             .extensions
-            .remove::<Changes>()
-            .ok_or_else(|| internal("the request is not marked for normalization"))?;
+            .remove::<PendingRewrites>()
+            .ok_or_else(|| internal_error("the request is not marked for normalization"))?;
         let body = if changes.has_document {
             document::read(&mut request).await?
         } else {
             std::mem::take(&mut request.input)
         };
-        let sent = canonical(&request.headers).unwrap_or(request.headers);
+        let original_headers = canonicalize_headers(&request.headers).unwrap_or(request.headers);
         let mut normalized = Request::new(body);
         *normalized.method_mut() = request.method;
         *normalized.uri_mut() = strip_signature(&request.uri)
-            .ok_or_else(|| internal("failed to rebuild the request URI"))?;
-        *normalized.headers_mut() = apply_changes(sent.clone(), changes.headers);
+            .ok_or_else(|| internal_error("failed to rebuild the request URI"))?;
+        *normalized.headers_mut() = apply_changes(original_headers.clone(), changes.headers);
         *normalized.extensions_mut() = request.extensions;
         normalized.extensions_mut().insert(requester);
-        normalized.extensions_mut().insert(AsSent(sent));
+        normalized
+            .extensions_mut()
+            .insert(OriginalHeaders(original_headers));
         let response = self
             .0
             .call(normalized)
             .await
-            .map_err(|_| internal("failed to build the response"))?;
+            .map_err(|_| internal_error("failed to build the response"))?;
         let (parts, body) = response.into_parts();
         let mut response = S3Response::with_headers(body, parts.headers);
         (response.status, response.extensions) = (Some(parts.status), parts.extensions);
@@ -252,11 +263,13 @@ fn apply_changes(
 /// pair.
 fn rewrite_parameter(pair: &str) -> Option<String> {
     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-    let (_, rewrite) = PARAMETERS.iter().find(|(known, _)| *known == name)?;
+    let (_, rewrite) = PARAMETER_REWRITES
+        .iter()
+        .find(|(parameter_name, _)| *parameter_name == name)?;
     let value = percent_decode(value, true)?;
     match rewrite(&value)? {
-        new if new.is_empty() => Some(new),
-        new => (new != value).then(|| format!("{name}={}", percent_encode(&new))),
+        rewritten if rewritten.is_empty() => Some(rewritten),
+        rewritten => (rewritten != value).then(|| format!("{name}={}", percent_encode(&rewritten))),
     }
 }
 
@@ -289,7 +302,7 @@ mod tests {
         }
         let mut parts = request.body(()).unwrap().into_parts().0;
         mark(&mut parts, false);
-        parts.extensions.get::<Changes>().is_some()
+        parts.extensions.get::<PendingRewrites>().is_some()
     }
 
     #[test]
@@ -321,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_date_in_the_uri_is_rewritten() {
+    fn query_date_is_rewritten() {
         let canonical_uri = "/b/k?response-expires=Tue%2C%2009%20Aug%202022%2001%3A01%3A01%20GMT";
         let is_marked = |method: Method, uri: &str| {
             let mut parts = Request::builder()
@@ -332,22 +345,22 @@ mod tests {
                 .into_parts()
                 .0;
             mark(&mut parts, false);
-            parts.extensions.get::<Changes>().is_some()
+            parts.extensions.get::<PendingRewrites>().is_some()
         };
-        for odd in [
+        for nonstandard_date in [
             "Tue%2C%209%20Aug%202022%2001%3A01%3A01%20GMT",
             "Tue,+09+Aug+2022+01:01:01.5+GMT",
         ] {
-            let uri = format!("/b/k?X-Amz-Signature=s&response-expires={odd}");
+            let uri = format!("/b/k?X-Amz-Signature=s&response-expires={nonstandard_date}");
             assert!(
                 is_marked(Method::GET, &uri) && is_marked(Method::HEAD, &uri),
-                "{odd}"
+                "{nonstandard_date}"
             );
-            assert!(!is_marked(Method::PUT, &uri), "{odd}");
+            assert!(!is_marked(Method::PUT, &uri), "{nonstandard_date}");
             assert_eq!(
                 strip_signature(&uri.parse().unwrap()).unwrap(),
                 canonical_uri,
-                "{odd}"
+                "{nonstandard_date}"
             );
         }
         assert!(

@@ -22,7 +22,7 @@ use tenfour_ops::transient::TransientKind;
 const OUTPUT_BYTES_MAX: usize = 8 << 20;
 /// Root elements that older SDKs name after the type or the parameter, and the names that s3s
 /// expects.
-const ROOTS: [(&str, &str); 10] = [
+const LEGACY_ROOT_NAMES: [(&str, &str); 10] = [
     ("BucketLifecycleConfiguration", "LifecycleConfiguration"),
     ("BucketVersioningConfiguration", "VersioningConfiguration"),
     ("CompleteMultipartUploadRequest", "CompleteMultipartUpload"),
@@ -53,10 +53,12 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
                 document.open(&tag)?;
                 document.close(tag.local_name().as_ref())?;
             }
-            Event::Text(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
-            Event::CData(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
-            Event::GeneralRef(element_name) => {
-                document.text(&resolve_entity(&element_name.decode().map_err(malformed)?)?)?;
+            Event::Text(text) => document.append_text(&text.xml10_content().map_err(malformed)?)?,
+            Event::CData(text) => {
+                document.append_text(&text.xml10_content().map_err(malformed)?)?
+            }
+            Event::GeneralRef(entity) => {
+                document.append_text(&resolve_entity(&entity.decode().map_err(malformed)?)?)?;
             }
             Event::Decl(_) | Event::PI(_) | Event::Comment(_) | Event::DocType(_) => {}
             Event::Eof => return document.finish(),
@@ -73,12 +75,12 @@ fn malformed(reason: impl Display) -> Rejection {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
 fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = rest.as_chunks::<2>();
-        let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
+    let utf16 = |rest: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
+        let (pairs, remainder) = rest.as_chunks::<2>();
+        let units: Vec<u16> = pairs.iter().map(|pair| to_code_unit(*pair)).collect();
         String::from_utf16(&units)
             .ok()
-            .filter(|_| odd.is_empty())
+            .filter(|_| remainder.is_empty())
             .map(Cow::Owned)
     };
     let text = match xml {
@@ -91,8 +93,8 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
 
 /// Resolves one of the five predefined entities or a numeric reference, including characters that
 /// XML 1.0 excludes.
-fn resolve_entity(element_name: &str) -> Result<Cow<'static, str>, Rejection> {
-    let number = element_name
+fn resolve_entity(entity_name: &str) -> Result<Cow<'static, str>, Rejection> {
+    let number = entity_name
         .strip_prefix('#')
         .and_then(|number| match number.strip_prefix('x') {
             Some(digits) => u32::from_str_radix(digits, 16).ok(),
@@ -101,8 +103,8 @@ fn resolve_entity(element_name: &str) -> Result<Cow<'static, str>, Rejection> {
     let character = number
         .and_then(char::from_u32)
         .map(|character| Cow::Owned(character.to_string()));
-    let known = character.or_else(|| resolve_xml_entity(element_name).map(Cow::Borrowed));
-    known.ok_or_else(|| malformed(format!("unknown entity &{element_name};")))
+    let resolved = character.or_else(|| resolve_xml_entity(entity_name).map(Cow::Borrowed));
+    resolved.ok_or_else(|| malformed(format!("unknown entity &{entity_name};")))
 }
 
 /// Builds the normalised document from parser events.
@@ -110,7 +112,7 @@ fn resolve_entity(element_name: &str) -> Result<Cow<'static, str>, Rejection> {
 struct DocumentWriter {
     output: Option<Writer<Vec<u8>>>,
     depth: usize,
-    text: String,
+    append_text: String,
     /// Whether the innermost open element has no child elements.
     is_leaf: bool,
 }
@@ -131,9 +133,9 @@ impl DocumentWriter {
 
     fn close(&mut self, tag: &[u8]) -> Result<(), Rejection> {
         let name = element_name(tag, self.depth == 1)?;
-        unsupported::check_element(&name, &self.text)?;
+        unsupported::check_element(&name, &self.append_text)?;
         if self.is_leaf {
-            self.text = normalize_value(&name, std::mem::take(&mut self.text))?;
+            self.append_text = normalize_value(&name, std::mem::take(&mut self.append_text))?;
         }
         self.write_text()?;
         self.write(Event::End(BytesEnd::new(name)))?;
@@ -141,9 +143,9 @@ impl DocumentWriter {
         Ok(())
     }
 
-    fn text(&mut self, text: &str) -> Result<(), Rejection> {
+    fn append_text(&mut self, text: &str) -> Result<(), Rejection> {
         if self.depth > 0 {
-            self.text.push_str(text);
+            self.append_text.push_str(text);
         } else if !text
             .trim_matches(['\u{feff}', ' ', '\t', '\r', '\n'])
             .is_empty()
@@ -154,10 +156,10 @@ impl DocumentWriter {
     }
 
     fn write_text(&mut self) -> Result<(), Rejection> {
-        if self.text.is_empty() {
+        if self.append_text.is_empty() {
             return Ok(());
         }
-        let text = std::mem::take(&mut self.text);
+        let text = std::mem::take(&mut self.append_text);
         self.write(Event::Text(BytesText::from_escaped(minimal_escape(text))))
     }
 
@@ -180,16 +182,18 @@ impl DocumentWriter {
 }
 
 /// Validates an element name, and maps legacy root names to those that s3s expects.
-fn element_name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
-    let name = std::str::from_utf8(local).map_err(malformed)?;
+fn element_name(local_name: &[u8], is_root: bool) -> Result<String, Rejection> {
+    let name = std::str::from_utf8(local_name).map_err(malformed)?;
     if name.is_empty()
         || !name
             .chars()
-            .all(|letter| letter.is_alphanumeric() || "-_.".contains(letter))
+            .all(|ch| ch.is_alphanumeric() || "-_.".contains(ch))
     {
         return Err(malformed(format!("invalid element name {name:?}")));
     }
-    let renamed = ROOTS.iter().find(|(old, _)| is_root && *old == name);
+    let renamed = LEGACY_ROOT_NAMES
+        .iter()
+        .find(|(old, _)| is_root && *old == name);
     Ok(renamed.map_or(name, |(_, new)| *new).to_owned())
 }
 
@@ -197,9 +201,9 @@ fn element_name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
 /// as keys.
 fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection> {
     let token = text.trim();
-    let invalid = |what: &str| {
+    let invalid = |problem: &str| {
         Err(malformed(format!(
-            "{token:?} in <{element_name}> is {what}"
+            "{token:?} in <{element_name}> is {problem}"
         )))
     };
     match element_name {
@@ -228,7 +232,9 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
             Ok(number) => Ok(number.to_string()),
             Err(_) => invalid("not a number"),
         },
-        "Date" | "RetainUntilDate" => Ok(dates::rfc3339(token).unwrap_or_else(|| token.to_owned())),
+        "Date" | "RetainUntilDate" => {
+            Ok(dates::to_rfc3339(token).unwrap_or_else(|| token.to_owned()))
+        }
         "LastModifiedTime" => Ok(dates::to_http_date(token).unwrap_or_else(|| token.to_owned())),
         "ETag" | "VersionId" | "LocationConstraint" | "EncryptionType" | "SSEAlgorithm"
         | "Mode" | "Status" | "ObjectLockEnabled" | "Payer" | "ObjectOwnership" => {
@@ -329,8 +335,8 @@ mod tests {
                 "{xml}"
             );
         }
-        let longer = format!("<a><![CDATA[{}]]></a>", "&".repeat(OUTPUT_BYTES_MAX / 5));
-        assert!(read(longer).unwrap_err().contains("too long"));
+        let oversized = format!("<a><![CDATA[{}]]></a>", "&".repeat(OUTPUT_BYTES_MAX / 5));
+        assert!(read(oversized).unwrap_err().contains("too long"));
         assert!(
             read("<ChecksumSHA512>a</ChecksumSHA512>")
                 .unwrap_err()

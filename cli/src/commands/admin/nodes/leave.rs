@@ -17,26 +17,26 @@ pub(super) async fn remove(
     node: NodeId,
     wait: bool,
 ) -> Result<()> {
-    let number = node.0;
+    let node_id = node.0;
     let map = metadata.refresh_map().await?;
     if !map.nodes.contains_key(&node)
         && cluster.config.is_none()
-        && remove_node(&cluster.data, number)?
+        && remove_node(&cluster.data, node_id)?
     {
-        println!("node {number} had already left the cluster; its process has been stopped");
+        println!("node {node_id} had already left the cluster; its process has been stopped");
         return Ok(());
     }
     if wait && is_leaving(&map, node) && map.slots_referencing(&targets_of(&map, node)) > 0 {
         wait_until_empty(metadata, node).await?;
     }
     let targets = node_actions::close(metadata, node).await?;
-    wait_for_no_displaced_shards(metadata, node, &targets, wait).await?;
+    wait_for_no_misplaced_shards(metadata, node, &targets, wait).await?;
     println!("{}", node_actions::remove_closed(metadata, node).await?);
     if cluster.config.is_none() {
-        remove_node(&cluster.data, number)?;
+        remove_node(&cluster.data, node_id)?;
         println!(
             "its process has been stopped; {} can be deleted",
-            node_dir(&cluster.data, number).display()
+            node_dir(&cluster.data, node_id).display()
         );
     }
     Ok(())
@@ -44,7 +44,7 @@ pub(super) async fn remove(
 
 /// Fails if any of the node's targets holds a shard whose home is elsewhere. With `wait`, waits
 /// until none does.
-async fn wait_for_no_displaced_shards(
+async fn wait_for_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
     targets: &[TargetId],

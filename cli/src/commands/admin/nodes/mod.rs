@@ -206,7 +206,7 @@ async fn add(
             {
                 waiting_nodes
             }
-            _ => start(metadata, cluster, count.unwrap_or(1)).await?,
+            _ => start_nodes(metadata, cluster, count.unwrap_or(1)).await?,
         },
     };
     if nodes.is_empty() {
@@ -228,7 +228,11 @@ async fn add(
 }
 
 /// Asks `tenfour up` to start more nodes, and waits until they have registered.
-async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> Result<Vec<NodeId>> {
+async fn start_nodes(
+    metadata: &Metadata,
+    cluster: &ClusterArguments,
+    count: u32,
+) -> Result<Vec<NodeId>> {
     let nodes: Vec<NodeId> = add_nodes(&cluster.data, count)?
         .into_iter()
         .map(NodeId)
@@ -236,14 +240,14 @@ async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> R
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
-        let Some(late) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else {
+        let Some(unregistered) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else {
             return Ok(nodes);
         };
         if Instant::now() > deadline {
             bail!(
                 "node {0} has not registered after {1} s; see its log in {2}. Once it has \
                  registered, admit it with `tenfour admin node add {0}`",
-                late.0,
+                unregistered.0,
                 READY_TIMEOUT.scaled().as_secs(),
                 cluster.data.join("logs").display()
             );
@@ -255,16 +259,16 @@ async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> R
 async fn replace(
     metadata: &Metadata,
     cluster: &ClusterArguments,
-    old: NodeId,
+    old_node: NodeId,
     new: Option<u32>,
 ) -> Result<()> {
-    node_state(&*metadata.refresh_map().await?, old)?;
+    node_state(&*metadata.refresh_map().await?, old_node)?;
     let new = match new {
         Some(new) => NodeId(new),
         None if cluster.config.is_none() => {
             match pending_nodes(&*metadata.refresh_map().await?).first() {
                 Some(pending) => *pending,
-                None => start(metadata, cluster, 1)
+                None => start_nodes(metadata, cluster, 1)
                     .await?
                     .first()
                     .copied()
@@ -273,17 +277,17 @@ async fn replace(
         }
         None => bail!(
             "specify the node that replaces node {}; it must be registered and waiting",
-            old.0
+            old_node.0
         ),
     };
-    println!("{}", node_actions::replace(metadata, old, new).await?);
+    println!("{}", node_actions::replace(metadata, old_node, new).await?);
     Ok(())
 }
 
 /// Waits until no slot references a target of the node. Fails if the node is not draining, or its
 /// drain is cancelled.
 async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
-    wait_until(metadata, |map| {
+    wait_for_slots(metadata, |map| {
         let slots = map.slots_referencing(&targets_of(map, node));
         if slots > 0 && !is_leaving(map, node) {
             bail!(
@@ -301,12 +305,12 @@ async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
 
 /// Waits until no slots are moving or due to move.
 async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
-    wait_until(metadata, |map| Ok(map.slots_moving() + pending_slots(map))).await?;
+    wait_for_slots(metadata, |map| Ok(map.slots_moving() + pending_slots(map))).await?;
     println!("rebalancing is complete");
     Ok(())
 }
 
-async fn wait_until(
+async fn wait_for_slots(
     metadata: &Metadata,
     remaining: impl Fn(&ClusterMap) -> Result<usize>,
 ) -> Result<()> {

@@ -24,22 +24,24 @@ pub(super) fn parse_time(text: &str) -> Result<u64> {
     if let Some(ms) = parse_iso_date(text) {
         return Ok(ms);
     }
-    let ago: Period = text.parse().map_err(|_| {
+    let age: Period = text.parse().map_err(|_| {
         anyhow::anyhow!(
             "invalid time {text:?}: use a timestamp such as 2026-12-24T09:30:00Z, or an age such \
              as 90min or 2h"
         )
     })?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
-    Ok(now.saturating_sub(ago.0).as_millis() as u64)
+    Ok(now.saturating_sub(age.0).as_millis() as u64)
 }
 
-fn complete_backups(found: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
-    found.iter().filter_map(|found| found.backup.as_ref().ok())
+fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
+    backups
+        .iter()
+        .filter_map(|backups| backups.backup.as_ref().ok())
 }
 
 /// Prints the backups as a table.
-pub(super) fn list(found: &[FoundBackup]) {
+pub(super) fn print_backups(found: &[FoundBackup]) {
     let chains = Chains::new(complete_backups(found));
     let row = |found: &FoundBackup| match &found.backup {
         Ok(backup) => vec![
@@ -79,7 +81,7 @@ pub(super) fn list(found: &[FoundBackup]) {
 /// A cluster that was bootstrapped again over disks with old backups numbers its own from 1. If
 /// numbers and times disagree on which backup is the newest, this fails, and the operator must
 /// choose.
-pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chain> {
+pub(super) fn choose_backup(backups: &[FoundBackup], filter: BackupFilter) -> Result<Chain> {
     let matches_filter = |backup: &Backup| {
         filter
             .number
@@ -88,12 +90,12 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
                 .before_ms
                 .is_none_or(|before| backup.catalogue.taken_ms <= before)
     };
-    let chains = Chains::new(complete_backups(found));
-    let restorable = complete_backups(found).filter(|backup| {
+    let chains = Chains::new(complete_backups(backups));
+    let restorable = complete_backups(backups).filter(|backup| {
         matches_filter(backup) && chains.chain_to(backup.catalogue.number).is_ok()
     });
     let restorable: Vec<&Backup> = restorable.collect();
-    let first = restorable
+    let highest_numbered = restorable
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
     // A full backup can have a higher number than an incremental one taken later. Within a series,
@@ -108,14 +110,15 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
     };
     let is_same_series =
         |one: &Backup, other: &Backup| one.series == other.series && one.series != 0;
-    let newest = first.and_then(|first| {
-        let same = restorable
+    let newest = highest_numbered.and_then(|highest_numbered| {
+        let same_series = restorable
             .iter()
-            .filter(|backup| is_same_series(first, backup));
-        same.max_by_key(|backup| log_position(backup))
-            .or(Some(first))
+            .filter(|backup| is_same_series(highest_numbered, backup));
+        same_series
+            .max_by_key(|backup| log_position(backup))
+            .or(Some(highest_numbered))
     });
-    for FoundBackup { number, backup } in found {
+    for FoundBackup { number, backup } in backups {
         if newest.is_some_and(|newest| *number <= newest.catalogue.number) {
             continue;
         }
@@ -135,7 +138,7 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
         }
     }
     let Some(newest) = newest else {
-        match (filter, found.len()) {
+        match (filter, backups.len()) {
             (
                 BackupFilter {
                     number: Some(filter),
@@ -169,18 +172,20 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
         }
     };
     let (number, taken_ms) = (newest.catalogue.number, newest.catalogue.taken_ms);
-    let later = restorable
+    let latest_of_other_series = restorable
         .iter()
         .filter(|other| !is_same_series(newest, other));
-    let later = later
+    let latest_of_other_series = latest_of_other_series
         .max_by_key(|other| other.catalogue.taken_ms)
         .map(|other| &other.catalogue);
-    if let Some(later) = later.filter(|later| later.taken_ms > taken_ms) {
+    if let Some(latest_of_other_series) = latest_of_other_series
+        .filter(|latest_of_other_series| latest_of_other_series.taken_ms > taken_ms)
+    {
         bail!(
             "backup {number} has the highest number, but backup {} was taken later: the cluster \
              was bootstrapped again between them, or a clock was wrong. Check --list, and choose \
              one with --backup N. Nothing was changed",
-            later.number
+            latest_of_other_series.number
         );
     }
     chains
@@ -195,7 +200,7 @@ mod tests {
     use tenfour_node::offline_recovery::IncompleteBackup;
     use tenfour_types::{ClusterId, MetaGroupId};
 
-    /// Runs `choose` on `(number, taken_ms)` pairs; `None` means that the backup is incomplete.
+    /// Runs `choose_backup` on `(number, taken_ms)` pairs; `None` means that the backup is incomplete.
     fn choose_from(backups: &[(u64, Option<u64>)], requested: Option<u64>) -> Result<u64> {
         let found = |&(number, taken_ms): &(u64, Option<u64>)| {
             let catalogue = |taken_ms| Catalogue {
@@ -217,7 +222,7 @@ mod tests {
             number: requested,
             before_ms: None,
         };
-        choose(&found, requested).map(|chain| chain.newest().catalogue.number)
+        choose_backup(&found, requested).map(|chain| chain.newest().catalogue.number)
     }
 
     #[test]
@@ -275,17 +280,17 @@ mod tests {
     }
 
     #[test]
-    fn point_in_time_uses_newest_complete_chain_before_it() {
-        let mut found = vec![
+    fn point_in_time_restore_uses_newest_complete_chain() {
+        let mut backups = vec![
             backup(6, 55, None),
             backup(5, 60, Some((4, 40))),
             backup(4, 40, Some((3, 30))),
             backup(3, 30, Some((1, 10))),
             backup(1, 10, None),
         ];
-        let choose_from = |found: &[FoundBackup], before_ms| {
-            let chain = choose(
-                found,
+        let choose_from = |backups: &[FoundBackup], before_ms| {
+            let chain = choose_backup(
+                backups,
                 BackupFilter {
                     number: None,
                     before_ms,
@@ -299,21 +304,21 @@ mod tests {
             )
         };
         assert_eq!(
-            choose_from(&found, None).unwrap(),
+            choose_from(&backups, None).unwrap(),
             [6, 5],
             "backup 5 was taken after backup 6"
         );
-        assert_eq!(choose_from(&found, Some(54)).unwrap(), [1, 3, 4]);
-        assert_eq!(choose_from(&found, Some(30)).unwrap(), [1, 3]);
+        assert_eq!(choose_from(&backups, Some(54)).unwrap(), [1, 3, 4]);
+        assert_eq!(choose_from(&backups, Some(30)).unwrap(), [1, 3]);
         assert!(
-            choose_from(&found, Some(9))
+            choose_from(&backups, Some(9))
                 .unwrap_err()
                 .to_string()
                 .contains("before 1970-01-01")
         );
-        found[2].backup = Err(IncompleteBackup::Missing { chunks: 1 });
+        backups[2].backup = Err(IncompleteBackup::Missing { chunks: 1 });
         assert_eq!(
-            choose_from(&found, Some(54)).unwrap(),
+            choose_from(&backups, Some(54)).unwrap(),
             [1, 3],
             "falls back to the backup before the damaged one"
         );

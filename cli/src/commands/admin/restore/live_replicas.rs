@@ -20,14 +20,18 @@ pub(super) enum RestoreSource {
 /// others make this restore unnecessary. `section` supplies the last known addresses, since
 /// replicas may have moved since the configuration file was written.
 pub(super) async fn responding_replicas(
-    section: &ClusterSection,
+    cluster_config: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,
     own_address: Option<&HostPort>,
     source: RestoreSource,
 ) -> Result<Vec<ReplicaStatus>> {
-    let addresses: BTreeSet<&HostPort> = peers.values().chain(&section.metadata).collect();
+    let addresses: BTreeSet<&HostPort> = peers.values().chain(&cluster_config.metadata).collect();
     let addresses: Vec<HostPort> = addresses.into_iter().cloned().collect();
-    let config = MetadataConfig::new(section.cluster_id()?, section.cluster_key()?, addresses);
+    let config = MetadataConfig::new(
+        cluster_config.cluster_id()?,
+        cluster_config.cluster_key()?,
+        addresses,
+    );
     match running_replicas(&config).await {
         Some(status) => check_status(status, own_address, source),
         None => Ok(Vec::new()),
@@ -62,7 +66,7 @@ fn check_status(
     let members: BTreeMap<u64, ReplicaStatus> =
         replicas.map(|replica| (replica.replica, replica)).collect();
     // Not every responding replica is a voter in every group.
-    let is_majority_with = |extra: usize| {
+    let is_majority_with = |extra_voters: usize| {
         let mut groups = members.values().flat_map(|replica| &replica.groups);
         groups.all(|group| {
             let responding = group
@@ -70,23 +74,23 @@ fn check_status(
                 .iter()
                 .filter(|voter| members.contains_key(voter))
                 .count();
-            group.voters.is_empty() || responding + extra > group.voters.len() / 2
+            group.voters.is_empty() || responding + extra_voters > group.voters.len() / 2
         })
     };
-    let numbers: Vec<String> = members.keys().map(u64::to_string).collect();
-    let numbers = numbers.join(" and ");
+    let replica_ids: Vec<String> = members.keys().map(u64::to_string).collect();
+    let replica_ids = replica_ids.join(" and ");
     match source {
         _ if members.is_empty() => {}
         RestoreSource::Backup if is_majority_with(0) => bail!(
-            "replicas {numbers} are responding and form a majority, so nothing is lost. Start \
+            "replicas {replica_ids} are responding and form a majority, so nothing is lost. Start \
              this replica with an empty directory and `replace_lost = true` to rejoin them"
         ),
         RestoreSource::Replica if is_majority_with(1) => bail!(
-            "replica {numbers} is responding and forms a majority with this one, so nothing is \
+            "replica {replica_ids} is responding and forms a majority with this one, so nothing is \
              lost. Start this replica unchanged"
         ),
         RestoreSource::Backup => bail!(
-            "replica {numbers} is responding, and is newer than any backup. Restore from it by \
+            "replica {replica_ids} is responding, and is newer than any backup. Restore from it by \
              running `tenfour admin restore-metadata --from-replica FOLDER` on its host. To \
              restore a backup anyway, stop it first"
         ),
@@ -100,12 +104,11 @@ pub(super) fn reject_if_behind(
     survivor: &Survivor,
     responding_replicas: &[ReplicaStatus],
 ) -> Result<()> {
-    for (group, end) in survivor.log_ends() {
+    for (group, last_index) in survivor.log_ends() {
         let is_ahead = |other: &&ReplicaStatus| {
-            other
-                .groups
-                .iter()
-                .any(|view| view.group == group && view.last_log_index > end)
+            other.groups.iter().any(|group_status| {
+                group_status.group == group && group_status.last_log_index > last_index
+            })
         };
         if let Some(other) = responding_replicas.iter().find(is_ahead) {
             bail!(

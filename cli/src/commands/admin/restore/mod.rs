@@ -12,9 +12,9 @@ mod plan;
 mod report;
 
 use anyhow::{Context, Result, anyhow, bail};
-use choice::{BackupFilter, choose, list, parse_time};
+use choice::{BackupFilter, choose_backup, parse_time, print_backups};
 use live_replicas::RestoreSource;
-use report::{DifferenceLog, print_comparison, print_key_status};
+use report::{MismatchLog, print_comparison, print_key_status};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -109,12 +109,12 @@ struct RestoreJob {
     /// Replicas that this command builds.
     replicas: BTreeMap<u64, ReplicaLocation>,
     /// Replicas that will join them later.
-    others: BTreeMap<u64, HostPort>,
+    joining_replicas: BTreeMap<u64, HostPort>,
     disk_source: DiskSource,
     /// File that lists the stripes on which the restored state and the disks disagree.
-    report: PathBuf,
+    report_path: PathBuf,
     /// The master keys of this machine's gateways.
-    masters: Option<MasterKeys>,
+    master_keys: Option<MasterKeys>,
     /// Instructions to print after the restore.
     next_steps: String,
     lock: Option<StoppedCluster>,
@@ -134,11 +134,11 @@ impl RestoreJob {
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
         // With `--from-replica`, do not resume an interrupted restore from a backup: its state is
         // older than the replica's.
-        let is_requested = |interrupted: &Restored| {
+        let may_resume = |interrupted: &Restored| {
             arguments.from_replica.is_none() || interrupted.is_from_replica()
         };
         if !arguments.list
-            && let Some(restored) = resume(&self.replicas)?.filter(is_requested)
+            && let Some(restored) = resume(&self.replicas)?.filter(may_resume)
             && !self.is_superseded(&restored)?
         {
             println!(
@@ -156,15 +156,15 @@ impl RestoreJob {
             return self.run_from_replica(dir, arguments.yes);
         }
         let disks = self
-            .disks()?
+            .open_disks()?
             .context("restoring a backup requires access to the disks")?;
-        let found = disks.backups();
+        let backups = disks.backups();
         if arguments.list {
-            list(&found);
+            print_backups(&backups);
             return Ok(());
         }
-        let chain = choose(
-            &found,
+        let chain = choose_backup(
+            &backups,
             BackupFilter {
                 number: arguments.backup,
                 before_ms: arguments.before,
@@ -174,14 +174,14 @@ impl RestoreJob {
             self.check_destinations_empty()?;
         }
         let catalogue = &chain.newest().catalogue;
-        let open: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
+        let open_snapshot: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
             &mut |number, part| Ok(disks.snapshot(number, part));
         let state = RestoreFrom::Backup {
             chain: &chain,
-            open,
+            open: open_snapshot,
         };
-        let built = self
-            .build(state, &self.others, Some(&disks))
+        let build_result = self
+            .build_replicas(state, &self.joining_replicas, Some(&disks))
             .map_err(|error| match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
                     "a backup is damaged. Nothing was changed; choose an earlier one with \
@@ -189,7 +189,7 @@ impl RestoreJob {
                 ),
                 _ => error,
             });
-        let (restored, comparison, differences) = built?;
+        let (restored, comparison, mismatch_log) = build_result?;
         self.publish(restored, arguments.replace)?;
         println!(
             "restored the metadata from backup {}, taken {} ago ({})",
@@ -197,8 +197,8 @@ impl RestoreJob {
             age(catalogue.taken_ms),
             ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
         );
-        print_comparison(&comparison, "the backup", &differences);
-        print_key_status(&comparison, self.masters.as_ref());
+        print_comparison(&comparison, "the backup", &mismatch_log);
+        print_key_status(&comparison, self.master_keys.as_ref());
         println!("{}", self.next_steps);
         Ok(())
     }
@@ -208,11 +208,13 @@ impl RestoreJob {
     fn is_superseded(&self, interrupted: &Restored) -> Result<bool> {
         let completed_ms = interrupted.completed_ms()?;
         // If the disks cannot be read, finish the interrupted restore.
-        let Ok(Some(disks)) = self.disks() else {
+        let Ok(Some(disks)) = self.open_disks() else {
             return Ok(false);
         };
-        let found = disks.backups();
-        let mut complete = found.iter().filter_map(|found| found.backup.as_ref().ok());
+        let backups = disks.backups();
+        let mut complete = backups
+            .iter()
+            .filter_map(|backups| backups.backup.as_ref().ok());
         Ok(complete.any(|backup| backup.catalogue.taken_ms > completed_ms))
     }
 
@@ -230,18 +232,18 @@ impl RestoreJob {
             "failed to open the replica's store; the replica must be stopped (`systemctl stop \
              tenfour@meta`)",
         )?;
-        let others = self.joining_replicas(&survivor)?;
-        let (disks, known) = (self.disks()?, survivor.backups()?);
-        let found = disks
+        let others = self.replicas_to_rejoin(&survivor)?;
+        let (disks, known_backups) = (self.open_disks()?, survivor.backups()?);
+        let backups = disks
             .as_ref()
             .map(|disks| disks.backups())
             .unwrap_or_default();
-        let complete = found
+        let complete = backups
             .iter()
-            .filter_map(|found| Some(&found.backup.as_ref().ok()?.catalogue));
+            .filter_map(|backups| Some(&backups.backup.as_ref().ok()?.catalogue));
         if let Some(newer) = complete
             .max_by_key(|complete| complete.number)
-            .filter(|complete| complete.number > known.last_started)
+            .filter(|complete| complete.number > known_backups.last_started)
         {
             bail!(
                 "this replica was lagging: backup {}, taken {} ago, is newer. Omit --from-replica \
@@ -251,23 +253,24 @@ impl RestoreJob {
             );
         }
         let state = RestoreFrom::Replica(&survivor);
-        let (restored, comparison, differences) = self.build(state, &others, disks.as_ref())?;
+        let (restored, comparison, mismatch_log) =
+            self.build_replicas(state, &others, disks.as_ref())?;
         drop(survivor);
         self.publish(restored, true)?;
         println!(
             "restored the metadata from the replica in {}",
             dir.display()
         );
-        if let Some(backup) = known.newest() {
+        if let Some(backup) = known_backups.newest() {
             println!(
                 "the newest backup known to the replica was taken {} ago",
                 age(backup.taken_ms)
             );
         }
         if disks.is_some() {
-            print_comparison(&comparison, "this state", &differences);
+            print_comparison(&comparison, "this state", &mismatch_log);
         }
-        print_key_status(&comparison, self.masters.as_ref());
+        print_key_status(&comparison, self.master_keys.as_ref());
         println!("{}", self.next_steps);
         Ok(())
     }
@@ -275,7 +278,7 @@ impl RestoreJob {
     /// Returns the replicas that must rejoin the survivor. Uses the survivor's membership, since
     /// the configuration file may be out of date. Fails if running replicas form a majority with
     /// the survivor, or are ahead of it.
-    fn joining_replicas(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
+    fn replicas_to_rejoin(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
         if self.lock.is_some() {
             return Ok(BTreeMap::new());
         }
@@ -287,42 +290,42 @@ impl RestoreJob {
             RestoreSource::Replica,
         );
         live_replicas::reject_if_behind(survivor, &Handle::current().block_on(live_check)?)?;
-        let is_built = |id: &u64, at: &HostPort| {
+        let is_built = |id: &u64, address: &HostPort| {
             self.replicas.contains_key(id)
                 || self
                     .replicas
                     .values()
-                    .any(|location| location.address == *at)
+                    .any(|location| location.address == *address)
         };
-        others.retain(|id, at| !is_built(id, at));
+        others.retain(|id, address| !is_built(id, address));
         Ok(others)
     }
 
     /// Builds the replicas. Also returns the comparison with the disks, and the path of the file
     /// that lists the mismatches.
-    fn build(
+    fn build_replicas(
         &self,
         state: RestoreFrom<'_>,
         others: &BTreeMap<u64, HostPort>,
         disks: Option<&Arc<RecoveryDisks>>,
     ) -> Result<(Restored, Comparison, PathBuf)> {
-        let in_use = disks.map(|disks| disks.used_ids()).unwrap_or_default();
-        let mut differences = DifferenceLog::create(&self.report)?;
+        let used_ids = disks.map(|disks| disks.used_ids()).unwrap_or_default();
+        let mut mismatch_log = MismatchLog::create(&self.report_path)?;
         let mut shards = disks.map(|disks| disks.shards());
         let source = RestoreInput {
             state,
             others,
-            in_use: &in_use,
+            in_use: &used_ids,
             shards: shards
                 .as_mut()
                 .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
-            on_mismatch: &mut |mismatch| differences.record(&mismatch),
+            on_mismatch: &mut |mismatch| mismatch_log.record(&mismatch),
         };
         let (restored, comparison) = restore(&self.replicas, source)?;
-        Ok((restored, comparison, differences.finish()?))
+        Ok((restored, comparison, mismatch_log.finish()?))
     }
 
-    fn disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
+    fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
         let (cluster, key) = (self.section.cluster_id()?, self.section.cluster_key()?);
         let (disks, failed) = match &self.disk_source {
             DiskSource::Skipped => return Ok(None),
@@ -386,11 +389,11 @@ impl RestoreJob {
             let seconds = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)?
                 .as_secs();
-            let aside = restored.move_aside(dir, seconds)?;
+            let moved_to = restored.move_aside(dir, seconds)?;
             println!(
                 "  moved the contents of {} to {}",
                 dir.display(),
-                aside.display()
+                moved_to.display()
             );
         }
         Ok(restored.publish()?)

@@ -38,19 +38,19 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
     });
     let replicas: BTreeMap<_, _> = replicas.collect();
     if arguments.from_replica.is_some() && !arguments.replace {
-        ensure_no_intact_majority(replicas.values().map(|place| &*place.dir))?;
+        ensure_no_intact_majority(replicas.values().map(|location| &*location.dir))?;
     }
     Ok(RestoreJob {
         section,
         replicas,
-        others: BTreeMap::new(),
+        joining_replicas: BTreeMap::new(),
         disk_source: if arguments.skip_disks {
             DiskSource::Skipped
         } else {
-            DiskSource::Directories(stopped.targets())
+            DiskSource::Directories(stopped.disk_dirs())
         },
-        report: root.join("restored-metadata.txt"),
-        masters: Some(
+        report_path: root.join("restored-metadata.txt"),
+        master_keys: Some(
             last_gateway_keys(root)
                 .and_then(|keys| keys.master_keys())
                 .unwrap_or_default(),
@@ -75,18 +75,20 @@ pub(super) async fn for_multi_host_cluster(
             .with_context(|| format!("peers: invalid replica id {id:?}"))?;
         Ok((id, address.clone()))
     };
-    let configured = file
+    let configured_peers = file
         .peers
         .iter()
         .map(parse_peer)
         .collect::<Result<BTreeMap<u64, HostPort>>>()?;
-    let own_address = configured
+    let own_address = configured_peers
         .get(&file.id)
         .cloned()
         .unwrap_or_else(|| file.listen.clone());
     let (disk_source, topology) = find_disks(arguments, path, &file.cluster).await?;
     // Probe both current and configured addresses for replicas that are still running.
-    file.cluster.metadata.extend(configured.values().cloned());
+    file.cluster
+        .metadata
+        .extend(configured_peers.values().cloned());
     if topology.is_none() && !arguments.skip_disks {
         eprintln!(
             "  no node knows the cluster's addresses: relying on {}, which may be out of date",
@@ -97,42 +99,42 @@ pub(super) async fn for_multi_host_cluster(
     // configuration file lists.
     let peers = topology
         .map(current_replicas)
-        .filter(|found| !found.is_empty())
-        .unwrap_or(configured);
+        .filter(|replicas| !replicas.is_empty())
+        .unwrap_or(configured_peers);
     let mut job = RestoreJob {
         section: file.cluster,
         replicas: BTreeMap::new(),
-        others: BTreeMap::new(),
+        joining_replicas: BTreeMap::new(),
         disk_source,
-        report: "restored-metadata.txt".into(),
-        masters: None,
+        report_path: "restored-metadata.txt".into(),
+        master_keys: None,
         next_steps: String::new(),
         lock: None,
     };
     if arguments.list {
         return Ok(job);
     }
-    if let Some(into) = &arguments.into {
-        require_declared_mounts(into)?;
-        std::fs::create_dir_all(into)
-            .with_context(|| format!("failed to create {}", into.display()))?;
+    if let Some(output_dir) = &arguments.into {
+        require_declared_mounts(output_dir)?;
+        std::fs::create_dir_all(output_dir)
+            .with_context(|| format!("failed to create {}", output_dir.display()))?;
         let hosts = format_replicas(&peers);
         let locate = |(id, address)| {
             (
                 id,
                 ReplicaLocation {
                     address,
-                    dir: into.join(format!("replica-{id}")),
+                    dir: output_dir.join(format!("replica-{id}")),
                 },
             )
         };
         job.replicas = peers.into_iter().map(locate).collect();
-        job.report = into.join("restored-metadata.txt");
+        job.report_path = output_dir.join("restored-metadata.txt");
         job.next_steps = format!(
             "copy {}/replica-N to the machine of replica N ({hosts}), as the `folder` in its \
              configuration, and start all replicas. Set `replace_lost = true` where the \
              configured id differs from N",
-            into.display()
+            output_dir.display()
         );
         return Ok(job);
     }
@@ -144,21 +146,21 @@ pub(super) async fn for_multi_host_cluster(
     }
     check_file_owner(&file.folder)?;
     require_mounted(&file.folder)?;
-    let from = if arguments.from_replica.is_some() {
+    let source = if arguments.from_replica.is_some() {
         RestoreSource::Replica
     } else {
         RestoreSource::Backup
     };
-    live_replicas::responding_replicas(&job.section, &peers, Some(&own_address), from).await?;
-    job.report = file.folder.with_file_name("restored-metadata.txt");
-    job.others = peers
+    live_replicas::responding_replicas(&job.section, &peers, Some(&own_address), source).await?;
+    job.report_path = file.folder.with_file_name("restored-metadata.txt");
+    job.joining_replicas = peers
         .into_iter()
         .filter(|(id, address)| *id != file.id && *address != own_address)
         .collect();
-    if arguments.from_replica.is_none() && !job.others.is_empty() {
+    if arguments.from_replica.is_none() && !job.joining_replicas.is_empty() {
         println!(
             "the other metadata replicas: {}",
-            format_replicas(&job.others)
+            format_replicas(&job.joining_replicas)
         );
     }
     job.replicas = BTreeMap::from([(
@@ -184,11 +186,11 @@ async fn find_disks(
     section: &ClusterSection,
 ) -> Result<(DiskSource, Option<Topology>)> {
     if !arguments.targets.is_empty() {
-        let stored = arguments
+        let stored_topologies = arguments
             .targets
             .iter()
             .filter_map(|dir| topology_of(dir, section.cluster_id().ok()?));
-        let topology = stored.max_by_key(|topology| topology.changed_ms);
+        let topology = stored_topologies.max_by_key(|topology| topology.changed_ms);
         let disk_source = if arguments.skip_disks {
             DiskSource::Skipped
         } else {
@@ -201,16 +203,16 @@ async fn find_disks(
         seeds => seeds?,
     };
     let (cluster, key) = (section.cluster_id()?, section.cluster_key()?);
-    let found = discover(cluster, &key, seeds)
+    let discovered = discover(cluster, &key, seeds)
         .await
         .context("failed to connect to the nodes")?;
     Ok((
         if arguments.skip_disks {
             DiskSource::Skipped
         } else {
-            DiskSource::Nodes(found.nodes)
+            DiskSource::Nodes(discovered.nodes)
         },
-        found.topology,
+        discovered.topology,
     ))
 }
 
@@ -239,20 +241,20 @@ fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
 /// Fails if `path` belongs to another user: restored files are owned by the user who runs this
 /// command.
 fn check_file_owner(path: &Path) -> Result<()> {
-    let existing = path
+    let existing_ancestor = path
         .ancestors()
         .find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?)));
-    let Some((existing, found)) = existing else {
+    let Some((existing_ancestor, file_metadata)) = existing_ancestor else {
         return Ok(());
     };
-    let (owner, user) = (found.uid(), geteuid().as_raw());
+    let (owner, user) = (file_metadata.uid(), geteuid().as_raw());
     // If the directory does not exist yet, any user with permission may create it. Root is
     // rejected, since it has permission everywhere.
-    if owner != user && (existing == path || user == 0) {
+    if owner != user && (existing_ancestor == path || user == 0) {
         bail!(
             "{} is owned by user {owner}, who could not start the metadata service if user {user} \
              restored it; run this as user {owner}",
-            existing.display()
+            existing_ancestor.display()
         );
     }
     Ok(())
@@ -303,6 +305,6 @@ fn endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
     Ok(Fabric::Auto
         .endpoints(addresses)?
         .into_iter()
-        .map(|at| at.endpoint)
+        .map(|resolved| resolved.endpoint)
         .collect())
 }

@@ -11,12 +11,12 @@ use tenfour_metadata::restore::{Comparison, Mismatch};
 use tenfour_report::units::ByteSize;
 
 /// The file that lists mismatched stripes.
-pub(super) struct DifferenceLog {
+pub(super) struct MismatchLog {
     path: PathBuf,
     out: BufWriter<File>,
 }
 
-impl DifferenceLog {
+impl MismatchLog {
     /// Creates the file at `path`, or in the temporary directory if that fails (the directory may
     /// belong to another user).
     pub(super) fn create(path: &Path) -> Result<Self> {
@@ -57,7 +57,7 @@ impl DifferenceLog {
 }
 
 /// Prints how the disks differ from the restored state. `state` names it, such as `the backup`.
-pub(super) fn print_comparison(comparison: &Comparison, state: &str, differences: &Path) {
+pub(super) fn print_comparison(comparison: &Comparison, state_name: &str, mismatch_log: &Path) {
     let Comparison {
         stripes,
         unreadable,
@@ -71,24 +71,24 @@ pub(super) fn print_comparison(comparison: &Comparison, state: &str, differences
          these disks"
     );
     if *moved_shards > 0 {
-        println!("{moved_shards} shards had moved since {state}, and were found");
+        println!("{moved_shards} shards had moved since {state_name}, and were found");
     }
     if *newer > 0 {
         println!(
-            "{newer} stripes (at most {}) were written after {state}, and belong to no known \
+            "{newer} stripes (at most {}) were written after {state_name}, and belong to no known \
              object. They stay on the disks, and garbage collection is suspended, until you run \
              `tenfour admin collect resume`",
             ByteSize(*newer_bytes)
         );
     }
     if unreadable + newer > 0 {
-        println!("their ids are in {}", differences.display());
+        println!("their ids are in {}", mismatch_log.display());
     }
 }
 
 /// Prints whether the encryption keys were restored and can be unwrapped.
-pub(super) fn print_key_status(comparison: &Comparison, masters: Option<&MasterKeys>) {
-    if let Some(keys) = keys::describe_restored(&comparison.config, masters) {
+pub(super) fn print_key_status(comparison: &Comparison, master_keys: Option<&MasterKeys>) {
+    if let Some(keys) = keys::describe_restored(&comparison.config, master_keys) {
         println!("{keys}");
     }
 }

@@ -1,8 +1,10 @@
 //! Tests that run with the mock RDMA card; see the parent module.
 
-use super::super::{DC_TOKEN, TOKEN, create_upload, ok, outcome, put, read_over_http, with_bucket};
-use super::CLIENT;
-use crate::support::client::{Call, TestResponse};
+use super::super::{
+    DC_TOKEN, TOKEN_HEADER, create_upload, outcome, put, read_over_http, send_ok, with_bucket,
+};
+use super::CLIENT_PATH_ENV;
+use crate::support::client::{TestRequest, TestResponse};
 use crate::support::harness::pattern;
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
@@ -19,7 +21,7 @@ use tenfour_rdma::Tunables;
 use tenfour_s3::HttpConfig;
 
 /// cuObject's default DC key.
-const KEY: &str = "0xffeeddcc";
+const DEFAULT_DC_KEY: &str = "0xffeeddcc";
 const MEMORY_BYTES: usize = 32 << 20;
 
 async fn start(tokens: TokenConfig) -> ModelServer {
@@ -72,7 +74,7 @@ impl Client {
         let mut memory = NamedTempFile::new().unwrap();
         memory.write_all(bytes).unwrap();
         let mut process = Command::new(
-            std::env::var_os(CLIENT)
+            std::env::var_os(CLIENT_PATH_ENV)
                 .expect("the mock card's client program, set by the parent test"),
         );
         let process = process
@@ -92,8 +94,8 @@ impl Client {
         }
     }
 
-    fn with(bytes: &[u8]) -> Self {
-        Self::start(bytes, KEY)
+    fn with_memory(bytes: &[u8]) -> Self {
+        Self::start(bytes, DEFAULT_DC_KEY)
     }
 
     /// Sends a command. Returns the number of initiators created and of initiator resets so far.
@@ -126,8 +128,8 @@ impl Client {
     }
 }
 
-fn get(path: &str, token: &str) -> Call {
-    Call::new("GET", path, ALICE).header(TOKEN, token)
+fn get(path: &str, token: &str) -> TestRequest {
+    TestRequest::new("GET", path, ALICE).header(TOKEN_HEADER, token)
 }
 
 fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
@@ -155,28 +157,28 @@ async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
         declined.text()
     );
     assert_eq!(read_over_http(server, "/photos/new").await, None);
-    ok(
-        Call::new("PUT", "/photos/old", ALICE).body("by http"),
+    send_ok(
+        TestRequest::new("PUT", "/photos/old", ALICE).body("by http"),
         server,
     )
     .await;
-    let fetched = ok(get("/photos/old", token), server).await;
+    let response = send_ok(get("/photos/old", token), server).await;
     assert_eq!(
         (
-            fetched.text().as_str(),
-            &fetched.headers["x-amz-rdma-reply"]
+            response.text().as_str(),
+            &response.headers["x-amz-rdma-reply"]
         ),
         ("by http", &"501".parse().unwrap())
     );
     assert!(
-        fetched.headers["x-tenfour-rdma-reason"]
+        response.headers["x-tenfour-rdma-reason"]
             .to_str()
             .unwrap()
             .contains(reason)
     );
 }
 
-async fn assert_all_ok(server: &ModelServer, calls: Vec<Call>) {
+async fn assert_all_ok(server: &ModelServer, calls: Vec<TestRequest>) {
     let responses = join_all(calls.iter().map(|call| call.send(server.address))).await;
     assert!(
         responses
@@ -188,20 +190,31 @@ async fn assert_all_ok(server: &ModelServer, calls: Vec<Call>) {
 async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
     for &size in sizes {
         let (bytes, path) = (pattern(size as u64, size), format!("/photos/{size}"));
-        let (source, into) = (Client::with(&bytes), Client::with(&vec![0; size + 5]));
-        assert_served(&ok(put(&path, &source.token), server).await, "200", size);
+        let (source, receiver) = (
+            Client::with_memory(&bytes),
+            Client::with_memory(&vec![0; size + 5]),
+        );
+        assert_served(
+            &send_ok(put(&path, &source.token), server).await,
+            "200",
+            size,
+        );
         assert!(
             read_over_http(server, &path).await.unwrap() == bytes,
             "{size} in"
         );
-        assert_served(&ok(get(&path, &into.token), server).await, "200", size);
-        let memory = into.memory();
+        assert_served(
+            &send_ok(get(&path, &receiver.token), server).await,
+            "200",
+            size,
+        );
+        let memory = receiver.memory();
         assert!(
             memory[..size] == bytes && memory[size..] == [0; 5],
             "{size} out"
         );
         source.stop();
-        into.stop();
+        receiver.stop();
     }
     wait_until_empty(server).await;
 }
@@ -214,28 +227,28 @@ mod ethernet {
     async fn dell_descriptor_headers_are_served() {
         let server = start(TokenConfig::default()).await;
         for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
-            let (from, into) = (
-                Client::with(header.as_bytes()),
-                Client::with(&vec![0; header.len()]),
+            let (sender, receiver) = (
+                Client::with_memory(header.as_bytes()),
+                Client::with_memory(&vec![0; header.len()]),
             );
-            let put = Call::new("PUT", "/photos/k", ALICE).header("content-length", "0");
+            let put = TestRequest::new("PUT", "/photos/k", ALICE).header("content-length", "0");
             assert_served(
-                &ok(put.header(header, &from.token), &server).await,
+                &send_ok(put.header(header, &sender.token), &server).await,
                 "200",
                 header.len(),
             );
-            let fetched = ok(
-                Call::new("GET", "/photos/k", ALICE).header(header, &into.token),
+            let response = send_ok(
+                TestRequest::new("GET", "/photos/k", ALICE).header(header, &receiver.token),
                 &server,
             )
             .await;
-            assert_eq!(into.memory(), header.as_bytes());
+            assert_eq!(receiver.memory(), header.as_bytes());
             assert!(
-                !fetched.headers.contains_key(header),
+                !response.headers.contains_key(header),
                 "the descriptor must not be stored"
             );
-            from.stop();
-            into.stop();
+            sender.stop();
+            receiver.stop();
         }
         server.stop().await;
     }
@@ -248,38 +261,42 @@ mod ethernet {
         let counters = server.tokens.counters();
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
-        let client = Client::with(b"hello world");
+        let client = Client::with_memory(b"hello world");
         // Test ranges, parts, and a subrange of a larger registration in the format of older
         // clients.
         assert_served(
-            &ok(put("/photos/k", &client.token), &server).await,
+            &send_ok(put("/photos/k", &client.token), &server).await,
             "200",
             11,
         );
-        let into = Client::with(&[b'.'; 8]);
+        let receiver = Client::with_memory(&[b'.'; 8]);
         assert_served(
-            &ok(
-                get("/photos/k", &into.token).header("range", "bytes=6-"),
+            &send_ok(
+                get("/photos/k", &receiver.token).header("range", "bytes=6-"),
                 &server,
             )
             .await,
             "206",
             5,
         );
-        assert_eq!(into.memory(), b"world...");
+        assert_eq!(receiver.memory(), b"world...");
         assert_eq!(
-            outcome(&get("/photos/k", &into.token).send(server.address).await).1,
+            outcome(&get("/photos/k", &receiver.token).send(server.address).await).1,
             "InvalidRDMAToken"
         );
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let part = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
-        assert_served(&ok(put("/photos/part", &part), &server).await, "200", 4);
+        assert_served(
+            &send_ok(put("/photos/part", &part), &server).await,
+            "200",
+            4,
+        );
         assert_eq!(
             read_over_http(&server, "/photos/part").await.unwrap(),
             b"worl"
         );
         let id = create_upload(&server, "/photos/parts").await;
-        let stored = ok(
+        let stored = send_ok(
             put(
                 &format!("/photos/parts?partNumber=1&uploadId={id}"),
                 &client.token,
@@ -291,11 +308,11 @@ mod ethernet {
         let wrong = put("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(outcome(&wrong.send(server.address).await).1, "BadDigest");
         // A request body takes precedence over the descriptor.
-        let body_and_token = Call::new("PUT", "/photos/both", ALICE)
-            .header(TOKEN, &client.token)
+        let body_and_token = TestRequest::new("PUT", "/photos/both", ALICE)
+            .header(TOKEN_HEADER, &client.token)
             .body("by http");
         assert_eq!(
-            ok(body_and_token, &server).await.headers["x-amz-rdma-reply"],
+            send_ok(body_and_token, &server).await.headers["x-amz-rdma-reply"],
             "501"
         );
         assert_eq!(
@@ -303,7 +320,7 @@ mod ethernet {
             b"by http"
         );
         client.stop();
-        into.stop();
+        receiver.stop();
         wait_until_empty(&server).await;
         server.stop().await;
     }
@@ -312,7 +329,7 @@ mod ethernet {
     #[ignore = "needs the mock card, which other tests start"]
     async fn unregistered_memory_is_rejected_and_initiator_recovers() {
         let server = start(TokenConfig::default()).await;
-        let mut client = Client::with(&pattern(1, 100_000));
+        let mut client = Client::with_memory(&pattern(1, 100_000));
         let before = client.command("count");
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let shifted = client.token_with(0, &format!("{:016x}", base_address + 1));
@@ -321,7 +338,11 @@ mod ethernet {
             client.token_with(2, "0badc0de"),
             client.token_with(4, "0c0ffe"),
         );
-        ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &server).await;
+        send_ok(
+            TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
+            &server,
+        )
+        .await;
         for token in [&shifted, &longer, &other_key, &other_target] {
             let failed = put("/photos/old", token).send(server.address).await;
             assert_eq!(
@@ -336,7 +357,7 @@ mod ethernet {
             );
         }
         assert_served(
-            &ok(put("/photos/k", &client.token), &server).await,
+            &send_ok(put("/photos/k", &client.token), &server).await,
             "200",
             100_000,
         );
@@ -360,9 +381,9 @@ mod ethernet {
             after.1 - before.1 == 8 && after.0 - before.0 <= 2,
             "{before:?} {after:?}"
         );
-        let other = Client::with(&pattern(2, 5000));
+        let other = Client::with_memory(&pattern(2, 5000));
         assert_served(
-            &ok(put("/photos/k", &other.token), &server).await,
+            &send_ok(put("/photos/k", &other.token), &server).await,
             "200",
             5000,
         );
@@ -377,13 +398,13 @@ mod ethernet {
             .0,
             500
         );
-        let keyed = start(TokenConfig {
+        let custom_key_server = start(TokenConfig {
             dc_key: 0x1234,
             ..TokenConfig::default()
         })
         .await;
         assert_served(
-            &ok(put("/photos/k", &wrong_key.token), &keyed).await,
+            &send_ok(put("/photos/k", &wrong_key.token), &custom_key_server).await,
             "200",
             5,
         );
@@ -391,7 +412,7 @@ mod ethernet {
             client.stop();
         }
         wait_until_empty(&server).await;
-        keyed.stop().await;
+        custom_key_server.stop().await;
         server.stop().await;
     }
 
@@ -399,35 +420,34 @@ mod ethernet {
     #[ignore = "needs the mock card, which other tests start"]
     async fn unresponsive_client_fails_only_its_own_transfer() {
         let server = start(TokenConfig::default()).await;
-        let mut stalled = Client::with(&pattern(1, 3 << 20));
-        let (from, into) = (
-            Client::with(&pattern(2, 1 << 20)),
-            Client::with(&vec![0; 1 << 20]),
+        let mut stalled = Client::with_memory(&pattern(1, 3 << 20));
+        let (sender, receiver) = (
+            Client::with_memory(&pattern(2, 1 << 20)),
+            Client::with_memory(&vec![0; 1 << 20]),
         );
         assert_served(
-            &ok(put("/photos/large", &stalled.token), &server).await,
+            &send_ok(put("/photos/large", &stalled.token), &server).await,
             "200",
             3 << 20,
         );
         stalled.command("stall");
         let (address, token) = (server.address, stalled.token.clone());
-        let (lost_put, lost_get) = (put("/photos/k", &token), get("/photos/large", &token));
-        let lost =
-            tokio::spawn(
-                async move { tokio::join!(lost_put.send(address), lost_get.send(address)) },
-            );
+        let (stalled_put, stalled_get) = (put("/photos/k", &token), get("/photos/large", &token));
+        let stalled_requests = tokio::spawn(async move {
+            tokio::join!(stalled_put.send(address), stalled_get.send(address))
+        });
         assert_served(
-            &ok(put("/photos/k", &from.token), &server).await,
+            &send_ok(put("/photos/k", &sender.token), &server).await,
             "200",
             1 << 20,
         );
         assert_served(
-            &ok(get("/photos/k", &into.token), &server).await,
+            &send_ok(get("/photos/k", &receiver.token), &server).await,
             "200",
             1 << 20,
         );
-        assert!(into.memory() == pattern(2, 1 << 20));
-        let (put_response, get_response) = lost.await.unwrap();
+        assert!(receiver.memory() == pattern(2, 1 << 20));
+        let (put_response, get_response) = stalled_requests.await.unwrap();
         assert_eq!(
             outcome(&put_response),
             (500, "RDMATransferFailed".into(), None)
@@ -450,11 +470,11 @@ mod ethernet {
         wait_until_empty(&server).await;
         stalled.command("go");
         assert_served(
-            &ok(put("/photos/k", &stalled.token), &server).await,
+            &send_ok(put("/photos/k", &stalled.token), &server).await,
             "200",
             3 << 20,
         );
-        for client in [stalled, from, into] {
+        for client in [stalled, sender, receiver] {
             client.stop();
         }
         server.stop().await;
@@ -465,7 +485,7 @@ mod ethernet {
     async fn concurrent_clients_get_separate_initiators() {
         let server = start(TokenConfig::default()).await;
         let clients: Vec<Client> = (0..24)
-            .map(|i| Client::with(&pattern(i, 700_000)))
+            .map(|i| Client::with_memory(&pattern(i, 700_000)))
             .collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
@@ -488,7 +508,7 @@ mod ethernet {
     #[ignore = "needs the mock card, which other tests start"]
     async fn targets_in_other_networks_are_declined() {
         let server = start(TokenConfig::default()).await;
-        let client = Client::with(b"hello");
+        let client = Client::with_memory(b"hello");
         // An InfiniBand target.
         let by_lid = client.token_with(3, "0005").replace(":1:", ":0:");
         assert_declined(&server, &by_lid, "Ethernet").await;
@@ -503,7 +523,7 @@ mod ethernet {
         // A zero-length region.
         assert_declined(&server, &client.token_with(1, "00000000"), "no memory").await;
         assert_served(
-            &ok(put("/photos/k", &client.token), &server).await,
+            &send_ok(put("/photos/k", &client.token), &server).await,
             "200",
             5,
         );
@@ -521,9 +541,13 @@ mod infiniband {
     async fn target_is_reached_by_lid() {
         let server = start(TokenConfig::default()).await;
         round_trip_objects(&server, &[5, 2 << 20]).await;
-        let client = Client::with(b"hello");
+        let client = Client::with_memory(b"hello");
         let without_gid = client.token_with(5, "0");
-        assert_served(&ok(put("/photos/k", &without_gid), &server).await, "200", 5);
+        assert_served(
+            &send_ok(put("/photos/k", &without_gid), &server).await,
+            "200",
+            5,
+        );
         assert_declined(&server, &client.token_with(3, "0000"), "InfiniBand").await;
         client.stop();
         server.stop().await;
@@ -557,8 +581,8 @@ mod cuobject {
         fn start(bytes: &[u8]) -> Self {
             let mut memory = NamedTempFile::new().unwrap();
             memory.write_all(bytes).unwrap();
-            let program =
-                std::env::var_os(CLIENT).expect("the client program built by tools/check-cuobject");
+            let program = std::env::var_os(CLIENT_PATH_ENV)
+                .expect("the client program built by tools/check-cuobject");
             let process = Command::new(program)
                 .arg(memory.path())
                 .stdin(Stdio::piped())
@@ -590,8 +614,8 @@ mod cuobject {
                     (chunk[0], chunk[1].parse::<usize>().unwrap(), chunk[2]);
                 let bytes: usize = size.parse().unwrap();
                 let response = match instruction {
-                    "put" => ok(put(&format!("/photos/{offset}"), token), server).await,
-                    _ => ok(get(&format!("/photos/{offset}"), token), server).await,
+                    "put" => send_ok(put(&format!("/photos/{offset}"), token), server).await,
+                    _ => send_ok(get(&format!("/photos/{offset}"), token), server).await,
                 };
                 assert_served(&response, "200", bytes);
                 line = self.command(size);
@@ -605,13 +629,13 @@ mod cuobject {
     async fn the_library_puts_and_gets_by_rdma() {
         let server = start(TokenConfig::default()).await;
         let bytes = pattern(3, 3_000_000);
-        let mut from = Library::start(&bytes);
-        assert_eq!(from.call(&server, "put").await, "= 3000000");
-        let mut into = Library::start(&vec![0; bytes.len()]);
-        assert_eq!(into.call(&server, "get").await, "= 3000000");
-        assert_eq!(into.command("save"), "=");
-        assert!(std::fs::read(into.memory.path()).unwrap() == bytes);
-        for mut library in [from, into] {
+        let mut sender = Library::start(&bytes);
+        assert_eq!(sender.call(&server, "put").await, "= 3000000");
+        let mut receiver = Library::start(&vec![0; bytes.len()]);
+        assert_eq!(receiver.call(&server, "get").await, "= 3000000");
+        assert_eq!(receiver.command("save"), "=");
+        assert!(std::fs::read(receiver.memory.path()).unwrap() == bytes);
+        for mut library in [sender, receiver] {
             drop(library.process.stdin.take());
             assert!(library.process.wait().unwrap().success());
         }

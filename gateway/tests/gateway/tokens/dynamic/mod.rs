@@ -10,9 +10,9 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// Environment variable with the path of the client program.
-const CLIENT: &str = "TENFOUR_DC_CLIENT";
+const CLIENT_PATH_ENV: &str = "TENFOUR_DC_CLIENT";
 
-fn compile(into: &Path, arguments: &[&str]) {
+fn compile(output_path: &Path, arguments: &[&str]) {
     let sources = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway/tokens/dynamic");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let common = ["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-o"];
@@ -20,7 +20,7 @@ fn compile(into: &Path, arguments: &[&str]) {
     let output = command
         .current_dir(sources)
         .args(common)
-        .arg(into)
+        .arg(output_path)
         .args(arguments)
         .output()
         .expect("a C compiler");
@@ -32,7 +32,7 @@ fn compile(into: &Path, arguments: &[&str]) {
 }
 
 /// Runs the tests of a module of [`card`] with a mock card of this kind.
-fn with_card(kind: &str, module: &str) {
+fn run_with_mock_card(kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
     let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };
     let library = path_in_dir("libmlx5.so.1");
@@ -59,27 +59,31 @@ fn with_card(kind: &str, module: &str) {
         .env("LD_PRELOAD", &library)
         .env("TENFOUR_FABRIC", path_in_dir("fabric"))
         .env("TENFOUR_CARD", kind);
-    let output = tests.env(CLIENT, path_in_dir("client")).output().unwrap();
-    let (out, errors) = (
+    let output = tests
+        .env(CLIENT_PATH_ENV, path_in_dir("client"))
+        .output()
+        .unwrap();
+    let (stdout, stderr) = (
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
     );
-    let has_run = out.contains("test result: ok. ") && !out.contains("test result: ok. 0 passed");
-    assert!(output.status.success() && has_run, "{out}\n{errors}");
+    let has_run =
+        stdout.contains("test result: ok. ") && !stdout.contains("test result: ok. 0 passed");
+    assert!(output.status.success() && has_run, "{stdout}\n{stderr}");
 }
 
 #[test]
 fn dc_transfers_work_on_ethernet() {
-    with_card("ethernet", "ethernet");
+    run_with_mock_card("ethernet", "ethernet");
 }
 
 #[test]
 fn dc_transfers_work_on_infiniband() {
-    with_card("infiniband", "infiniband");
+    run_with_mock_card("infiniband", "infiniband");
 }
 
 #[test]
 fn clients_fall_back_to_http_without_dc_support() {
-    with_card("no-dc", "lacking");
-    with_card("other", "lacking");
+    run_with_mock_card("no-dc", "lacking");
+    run_with_mock_card("other", "lacking");
 }

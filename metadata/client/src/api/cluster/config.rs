@@ -103,7 +103,7 @@ impl Config {
     }
 
     /// Returns this config with a batch applied.
-    pub fn updated(mut self, batch: ConfigBatch) -> Self {
+    pub fn apply_batch(mut self, batch: ConfigBatch) -> Self {
         let identities = Arc::make_mut(&mut self.identities);
         identities.revision = batch.identities_revision;
         for entry in batch.entries {
@@ -154,7 +154,7 @@ impl Config {
     }
 
     /// Returns the buckets that an access key owns, sorted by name.
-    pub fn buckets_of(&self, owner: &str) -> Vec<&Bucket> {
+    pub fn buckets_owned_by(&self, owner: &str) -> Vec<&Bucket> {
         let index = self.bucket_index();
         let names = index
             .by_owner
@@ -166,12 +166,16 @@ impl Config {
 
     /// Returns the buckets that have this document. For [`BucketSettings::OBJECT_LOCK`], returns
     /// those with object lock.
-    pub fn buckets_with(&self, document: &str) -> SharedMap<BucketId, ()> {
-        let index = self.derive(|index: &Arc<DocumentIndex>, other| {
+    pub fn buckets_with_document(&self, document: &str) -> SharedMap<BucketId, ()> {
+        let index = self.derive(|index: &Arc<DocumentIndex>, previous_config| {
             let mut index = DocumentIndex::clone(index);
-            for (bucket, old, new) in other.settings.diff(&self.settings) {
-                let [old, new]: [BTreeSet<&str>; 2] = [old, new]
-                    .map(|settings| settings.into_iter().flat_map(|one| one.names()).collect());
+            for (bucket, old, new) in previous_config.settings.diff(&self.settings) {
+                let [old, new]: [BTreeSet<&str>; 2] = [old, new].map(|settings| {
+                    settings
+                        .into_iter()
+                        .flat_map(|bucket_settings| bucket_settings.document_names())
+                        .collect()
+                });
                 for name in old.symmetric_difference(&new) {
                     set_member(&mut index.0, name, *bucket, new.contains(name));
                 }
@@ -182,9 +186,9 @@ impl Config {
     }
 
     fn bucket_index(&self) -> Arc<BucketIndex> {
-        self.derive(|index: &Arc<BucketIndex>, other| {
+        self.derive(|index: &Arc<BucketIndex>, previous_config| {
             let mut index = BucketIndex::clone(index);
-            for (name, old, new) in other.buckets.diff(&self.buckets) {
+            for (name, old, new) in previous_config.buckets.diff(&self.buckets) {
                 if let Some(old) = old {
                     if index.by_id.get(&old.id) == Some(name) {
                         index.by_id.remove(&old.id);

@@ -123,11 +123,11 @@ mod tests {
                 .documents
                 .insert(name.to_owned(), text.to_owned());
         }
-        let found: Vec<_> = Quota::user_quotas(&identities)
+        let user_quotas: Vec<_> = Quota::user_quotas(&identities)
             .map(|(key, quota)| (key, quota.to_string()))
             .collect();
         assert_eq!(
-            found,
+            user_quotas,
             [("A", "buckets=1".to_owned()), ("b/c", "bytes=2".to_owned())]
         );
     }

@@ -30,7 +30,7 @@ impl BucketSettings {
     /// Pseudo document name under which the object lock configuration is indexed.
     pub const OBJECT_LOCK: &str = "object-lock";
 
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {
         self.documents
             .keys()
             .map(String::as_str)

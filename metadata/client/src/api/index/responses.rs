@@ -22,7 +22,7 @@ pub struct IndexResponseAt {
     pub applied: u64,
     pub response: IndexResponse,
     /// The config version of the last split that this group knows of
-    /// ([`Grouping::since`](crate::api::cluster::Grouping)). If the caller's differs, it has either
+    /// ([`Grouping::replaced_at_index`](crate::api::cluster::Grouping)). If the caller's differs, it has either
     /// missed a group, or queried one that does not have its keys yet.
     pub grouping_version: ConfigVersion,
 }
@@ -74,7 +74,7 @@ pub struct StripePage<T> {
 pub struct PendingRelease {
     /// The log index at which it was replaced: it waits for every lease whose `reads_below` is
     /// lower.
-    pub since: u64,
+    pub replaced_at_index: u64,
     /// Whether no lease blocks it any more, so that each further watermark releases a batch.
     pub is_releasable: bool,
 }

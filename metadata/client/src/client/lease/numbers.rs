@@ -6,31 +6,31 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(super) struct SequenceTracker {
     last: u64,
-    open: BTreeMap<u64, usize>,
+    ref_counts: BTreeMap<u64, usize>,
 }
 
 impl SequenceTracker {
     pub(super) fn allocate(&mut self) -> u64 {
         self.last += 1;
-        self.open.insert(self.last, 1);
+        self.ref_counts.insert(self.last, 1);
         self.last
     }
     /// Adds a reference to `number`.
     pub(super) fn share(&mut self, number: u64) {
-        *self.open.entry(number).or_default() += 1;
+        *self.ref_counts.entry(number).or_default() += 1;
     }
     /// Removes a reference. The number is decided when none is left.
     pub(super) fn close(&mut self, number: u64) {
-        if let Some(shares) = self.open.get_mut(&number) {
-            *shares -= 1;
-            if *shares == 0 {
-                self.open.remove(&number);
+        if let Some(ref_count) = self.ref_counts.get_mut(&number) {
+            *ref_count -= 1;
+            if *ref_count == 0 {
+                self.ref_counts.remove(&number);
             }
         }
     }
     /// Returns the number below which all are decided.
     pub(super) fn watermark(&self) -> u64 {
-        self.open
+        self.ref_counts
             .first_key_value()
             .map_or(self.next(), |(number, _)| *number)
     }

@@ -15,7 +15,7 @@ impl CommandTicket {
         self.id
     }
     /// Marks the command as decided, after its reply has been seen.
-    pub fn decided(self) {
+    pub fn mark_decided(self) {
         self.close();
     }
     /// Releases the id of a command that was never sent, and never will be.
@@ -75,7 +75,7 @@ impl StripeTicket {
         self.state = TicketState::Open;
     }
     /// Marks the stripe as committed.
-    pub fn committed(mut self) {
+    pub fn mark_committed(mut self) {
         self.close();
     }
     /// Abandons a stripe that was not and will never be committed, which makes its shards garbage.
@@ -111,8 +111,8 @@ impl ReadTicket {
     /// Moves the hold to the group and log index of the response.
     pub(super) fn move_to(&mut self, group: MetaGroupId, applied: u64) {
         let mut state = self.lease.shared.state.lock();
-        state.group(group).hold(applied);
-        state.group(self.group).release(self.applied);
+        state.group(group).pin(applied);
+        state.group(self.group).unpin(self.applied);
         (self.group, self.applied) = (group, applied);
     }
 }
@@ -129,7 +129,7 @@ impl Clone for ReadTicket {
         } = self;
         let mut state = lease.shared.state.lock();
         state.reads.share(*number);
-        state.group(*group).hold(*applied);
+        state.group(*group).pin(*applied);
         drop(state);
         Self {
             number: *number,
@@ -144,7 +144,7 @@ impl Drop for ReadTicket {
     fn drop(&mut self) {
         let mut state = self.lease.shared.state.lock();
         state.reads.close(self.number);
-        state.group(self.group).release(self.applied);
+        state.group(self.group).unpin(self.applied);
         state.has_new_decisions = true;
     }
 }

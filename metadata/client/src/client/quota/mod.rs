@@ -65,18 +65,18 @@ impl Allocation {
 impl Metadata {
     /// Returns the usage of each bucket, in order, or `None` while it is still being counted.
     pub async fn usage(&self, buckets: &[BucketId]) -> Result<Option<Vec<Usage>>, MetadataError> {
-        let mut all = Vec::with_capacity(buckets.len());
+        let mut totals = Vec::with_capacity(buckets.len());
         for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
             let Some(groups) = self.usage_by_group(batch).await? else {
                 return Ok(None);
             };
-            let sum = |at: usize| {
-                let per_group = groups.iter().filter_map(|(_, usage)| usage.get(at));
+            let sum = |index: usize| {
+                let per_group = groups.iter().filter_map(|(_, usage)| usage.get(index));
                 per_group.fold(Usage::default(), |sum, usage| sum.plus(usage.used))
             };
-            all.extend((0..batch.len()).map(sum));
+            totals.extend((0..batch.len()).map(sum));
         }
-        Ok(Some(all))
+        Ok(Some(totals))
     }
 
     async fn usage_by_group(
@@ -107,9 +107,9 @@ impl Metadata {
             if allocation.is_converged || waited >= CONVERGENCE_TIMEOUT {
                 return Ok(Some(allocation));
             }
-            let pause = INITIAL_BACKOFF.max(waited / 4);
-            tokio::time::sleep(pause.scaled()).await;
-            waited += pause;
+            let backoff = INITIAL_BACKOFF.max(waited / 4);
+            tokio::time::sleep(backoff.scaled()).await;
+            waited += backoff;
         }
     }
 
@@ -149,13 +149,13 @@ impl Metadata {
             let used = groups
                 .iter()
                 .fold(Usage::default(), |sum, (_, usage)| sum.plus(usage.used));
-            let at = groups
+            let index = groups
                 .iter()
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
             let plan = |quota, part: fn(&BucketUsage) -> GroupQuota, need| {
                 let parts: Vec<GroupQuota> = groups.iter().map(|(_, usage)| part(usage)).collect();
-                plan::next_step(quota, &parts, (at, need))
+                plan::next_step(quota, &parts, (index, need))
             };
             let objects = |usage: &BucketUsage| GroupQuota {
                 used: usage.used.objects,
@@ -174,18 +174,18 @@ impl Metadata {
                 (Step::Settled, Step::Settled) => return Ok(QuotaCheck::Available(used)),
                 steps => steps,
             };
-            let share = |step: &Step, at: usize, known: Option<u64>| match step {
-                Step::Allocate(shares) => shares.get(at).copied().flatten(),
-                Step::Settled | Step::Full => known,
+            let share = |step: &Step, index: usize, current_share: Option<u64>| match step {
+                Step::Allocate(shares) => shares.get(index).copied().flatten(),
+                Step::Settled | Step::Full => current_share,
             };
-            let shares = groups.iter().enumerate().map(|(at, (group, usage))| {
+            let shares = groups.iter().enumerate().map(|(index, (group, usage))| {
                 let QuotaShare {
                     objects: known_objects,
                     bytes: known_bytes,
                 } = usage.share;
                 let share = QuotaShare {
-                    objects: share(&objects, at, known_objects),
-                    bytes: share(&bytes, at, known_bytes),
+                    objects: share(&objects, index, known_objects),
+                    bytes: share(&bytes, index, known_bytes),
                 };
                 (*group, share)
             });

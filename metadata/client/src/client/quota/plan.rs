@@ -32,7 +32,7 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
 pub(super) fn next_step(
     quota: Option<u64>,
     parts: &[GroupQuota],
-    (at, need): (usize, u64),
+    (group_index, need): (usize, u64),
 ) -> Step {
     let Some(quota) = quota else {
         let is_unlimited = parts.iter().all(|part| part.share.is_none());
@@ -53,7 +53,7 @@ pub(super) fn next_step(
         .checked_sub(sum(parts.iter().map(capacity)))
         .filter(|_| is_limited);
     let space = parts
-        .get(at)
+        .get(group_index)
         .map_or(u64::MAX, |part| capacity(part) - part.used);
     let shortfall = need.saturating_sub(space);
     let allocate = |share: &dyn Fn(usize, &GroupQuota) -> u64| {
@@ -68,18 +68,24 @@ pub(super) fn next_step(
     match free {
         Some(_) if shortfall == 0 => Step::Settled,
         Some(free) if shortfall <= free => {
-            let (each, left) = ((free - shortfall) / count, (free - shortfall) % count);
+            let (per_group, remainder) = ((free - shortfall) / count, (free - shortfall) % count);
             allocate(&|index, part| {
-                capacity(part) + each + if index == at { shortfall + left } else { 0 }
+                capacity(part)
+                    + per_group
+                    + if index == group_index {
+                        shortfall + remainder
+                    } else {
+                        0
+                    }
             })
         }
         // The quota is used up, so no group may store more.
         None if remaining == 0 && parts.iter().all(|part| part.share == Some(0)) => Step::Settled,
         None if remaining == 0 => allocate(&|_, _| 0),
         _ => {
-            let each = (remaining - need) / count;
+            let per_group = (remaining - need) / count;
             allocate(&|index, part| {
-                let requested = part.used + each + if index == at { need } else { 0 };
+                let requested = part.used + per_group + if index == group_index { need } else { 0 };
                 part.share.map_or(requested, |share| share.min(requested))
             })
         }

@@ -45,21 +45,21 @@ impl GroupLiveness {
             .peers(&metrics)
             .filter(|_| Level::process_max() >= GROUP_HEARTBEATS);
         let Some(peers) = peers else { return false };
-        let mut following = BTreeSet::from([metrics.id]);
+        let mut confirmed_followers = BTreeSet::from([metrics.id]);
         let majority_confirms = async {
             let probes = peers
                 .iter()
                 .map(|(id, link)| self.probe_follower(vote, *id, link));
             let mut probes: FuturesUnordered<_> = probes.collect();
-            while !has_majority(membership, |id| following.contains(id)) {
+            while !has_majority(membership, |id| confirmed_followers.contains(id)) {
                 match probes.next().await {
-                    Some(follower) => following.extend(follower),
+                    Some(follower) => confirmed_followers.extend(follower),
                     None => return false,
                 }
             }
             true
         };
-        let is_confirmed = timeout(self.heartbeat, majority_confirms)
+        let is_confirmed = timeout(self.heartbeat_interval, majority_confirms)
             .await
             .unwrap_or(false);
         // This replica counts towards the majority, and may have voted for another since.
@@ -79,8 +79,8 @@ impl GroupLiveness {
             .connection()
             .await
             .ok()
-            .filter(|connection| connection.max_level >= GROUP_HEARTBEATS)?;
-        let (group, time_limit) = (self.network.group, self.heartbeat);
+            .filter(|connection| connection.max_feature_level >= GROUP_HEARTBEATS)?;
+        let (group, time_limit) = (self.network.group, self.heartbeat_interval);
         let response = connection
             .request_with_timeout(time_limit, Kind::ConfirmLeader, group, encode(&vote))
             .await

@@ -4,7 +4,8 @@
 //! The invariant is the same as for the group's own usage, restricted to these keys.
 
 use super::{
-    CountProgress, Sums, UsageRow, count_uploads, count_versions, progress_with_tag, successor,
+    CountProgress, UsageByBucket, UsageRow, count_uploads, count_versions, progress_with_tag,
+    successor,
 };
 use crate::state::index::IndexTxn;
 use crate::state::index::slots::LeavingKeys;
@@ -101,7 +102,7 @@ pub(super) fn record_change(
         return Ok(());
     };
     if !is_leaving(&leaving, row)
-        || !count_progress(table)?.is_some_and(|counted| counted.covers(row))
+        || !count_progress(table)?.is_some_and(|progress| progress.covers(row))
     {
         return Ok(());
     }
@@ -120,11 +121,11 @@ pub(super) fn record_move(
     {
         return Ok(());
     }
-    let Some(counted) = count_progress(table)? else {
+    let Some(progress) = count_progress(table)? else {
         return Ok(());
     };
     let usage = |key| {
-        if counted.covers(UsageRow::Version(key)) {
+        if progress.covers(UsageRow::Version(key)) {
             Usage::object(bytes)
         } else {
             Usage::default()
@@ -139,30 +140,30 @@ pub(in crate::state::index) fn backfill(
     limit: u32,
 ) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let (Some(leaving), Some(counted)) = (
+    let (Some(leaving), Some(progress)) = (
         LeavingKeys::load(group.table)?,
         count_progress(group.table)?,
     ) else {
         return Ok(Ok(IndexDone::Done));
     };
     let filter = |row: UsageRow<'_>| is_leaving(&leaving, row);
-    let (found, upto): (Sums, CountProgress) = match counted {
-        CountProgress::Versions(upto) => {
-            count_versions(group.table, &successor(upto), limit, &filter)?
+    let (batch_usage, up_to): (UsageByBucket, CountProgress) = match progress {
+        CountProgress::Versions(up_to) => {
+            count_versions(group.table, &successor(up_to), limit, &filter)?
         }
-        CountProgress::Uploads(upto) => {
-            count_uploads(group.table, &successor(upto), limit, &filter)?
+        CountProgress::Uploads(up_to) => {
+            count_uploads(group.table, &successor(up_to), limit, &filter)?
         }
         CountProgress::All => return Ok(Ok(IndexDone::Done)),
     };
-    for (bucket, usage) in found {
+    for (bucket, usage) in batch_usage {
         change(group.table, bucket, Usage::default(), usage)?;
     }
     rows::put(
         group.table,
         Space::State,
         keys::state(tag::LEAVING_COUNTED),
-        &upto,
+        &up_to,
     )?;
     Ok(Ok(IndexDone::Done))
 }
@@ -213,8 +214,8 @@ fn split_share(share: Option<u64>, staying: u64, leaving: u64) -> (Option<u64>, 
         return (None, None);
     };
     let free = share.saturating_sub(staying.saturating_add(leaving));
-    let first = share.min(staying) + free / 2;
-    (Some(first), Some(share - first))
+    let parent_share = share.min(staying) + free / 2;
+    (Some(parent_share), Some(share - parent_share))
 }
 
 /// In the child's tables, replaces the parent's usage with the usage that `hand_over` stored.

@@ -39,7 +39,7 @@ async fn idle_end_detects_loss_of_peer_host() {
         1,
     )
     .unwrap();
-    let at = Endpoint::Verbs(listener.local_address());
+    let endpoint = Endpoint::Verbs(listener.local_address());
     let accepted = async {
         let request = listener.accept().await.unwrap();
         let (session, setup, pending) =
@@ -59,21 +59,23 @@ async fn idle_end_detects_loss_of_peer_host() {
             link,
         )
     };
-    let (listening, (_peer, link)) =
-        tokio::join!(client.connect(&at, ConnectOptions::default()), accepted);
-    let listening = listening.unwrap();
+    let (client_connection, (_peer, link)) = tokio::join!(
+        client.connect(&endpoint, ConnectOptions::default()),
+        accepted
+    );
+    let client_connection = client_connection.unwrap();
     let buffer = client.pool().try_lease(4096).unwrap();
-    let grant = listening
+    let grant = client_connection
         .grant_write(buffer, 0..4096, WHILE_CONNECTED)
         .unwrap();
     // Simulate a power failure: the server sends no disconnect and stops responding.
     link.device.links.remove(link.number);
     link.queue_pair.destroy();
-    timeout(Duration::from_secs(300), listening.closed())
+    timeout(Duration::from_secs(300), client_connection.closed())
         .await
         .expect("the client should detect the loss of its peer");
-    assert_eq!(listening.error(), Some(ConnectionError::PeerGone));
-    drop((grant, listening));
+    assert_eq!(client_connection.error(), Some(ConnectionError::PeerGone));
+    drop((grant, client_connection));
     let pool = client.pool();
     let all_freed = async {
         while pool.free_bytes() < pool.capacity_bytes() {
@@ -106,7 +108,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
         .await
         .unwrap();
-    let at = listener.local_endpoint();
+    let endpoint = listener.local_endpoint();
     let accepted = async {
         listener
             .accept()
@@ -116,7 +118,10 @@ async fn deferred_credits_are_returned_when_queue_drains() {
             .await
             .unwrap()
     };
-    let (sender, receiver) = tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
+    let (sender, receiver) = tokio::join!(
+        local.connect(&endpoint, ConnectOptions::default()),
+        accepted
+    );
     let sender = sender.unwrap();
     let Link::Verbs(link) = receiver.link() else {
         panic!("expected a verbs link")
@@ -130,11 +135,11 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     while std::mem::replace(&mut link.state.lock().posting, true) {
         sleep(Duration::from_millis(1)).await;
     }
-    let mut waiting = Vec::new();
+    let mut pending_sends = Vec::new();
     for _ in 0..100 {
-        waiting.push(sender.post_send(Bytes::new()).await.unwrap());
+        pending_sends.push(sender.post_send(Bytes::new()).await.unwrap());
     }
-    while link.state.lock().owed < DATA_RECEIVES {
+    while link.state.lock().owed_credits < DATA_RECEIVES {
         sleep(Duration::from_millis(1)).await;
     }
     assert!(link.state.lock().credits_queued && !link.pair.receives.has_space());
@@ -148,7 +153,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
             .await
             .expect("the sender should get credits rather than time out");
     }
-    for sent in waiting {
+    for sent in pending_sends {
         sent.await.unwrap();
     }
 }

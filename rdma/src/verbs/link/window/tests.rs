@@ -32,7 +32,7 @@ async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
         .await
         .unwrap();
-    let at = listener.local_endpoint();
+    let endpoint = listener.local_endpoint();
     let accepted = async {
         listener
             .accept()
@@ -42,12 +42,14 @@ async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
             .await
             .unwrap()
     };
-    let (connected, accepted) =
-        tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
+    let (connected, accepted) = tokio::join!(
+        local.connect(&endpoint, ConnectOptions::default()),
+        accepted
+    );
     ([local, remote], [connected.unwrap(), accepted])
 }
 
-fn filled(domain: &Domain, byte: u8) -> Buffer {
+fn filled_buffer(domain: &Domain, byte: u8) -> Buffer {
     let mut buffer = domain.pool().try_lease(BYTES).unwrap();
     buffer.fill(byte);
     buffer
@@ -55,24 +57,32 @@ fn filled(domain: &Domain, byte: u8) -> Buffer {
 
 /// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are
 /// revoked.
-async fn transfer([local, remote]: &[Domain; 2], [ours, theirs]: &[Connection; 2], byte: u8) {
-    let grant = ours
-        .grant_write(filled(local, 0), 0..BYTES, WHILE_CONNECTED)
+async fn transfer(
+    [local, remote]: &[Domain; 2],
+    [local_end, remote_end]: &[Connection; 2],
+    byte: u8,
+) {
+    let grant = local_end
+        .grant_write(filled_buffer(local, 0), 0..BYTES, WHILE_CONNECTED)
         .unwrap();
-    let written = theirs
-        .post_write(filled(remote, byte).freeze(), grant.remote(), None)
+    let written = remote_end
+        .post_write(filled_buffer(remote, byte).freeze(), grant.remote(), None)
         .await
         .unwrap();
     written.await.unwrap();
-    assert!(grant.seal().await.iter().all(|found| *found == byte));
-    let grant = ours
-        .grant_read(filled(local, !byte).freeze(), 0..BYTES, WHILE_CONNECTED)
+    assert!(grant.seal().await.iter().all(|actual| *actual == byte));
+    let grant = local_end
+        .grant_read(
+            filled_buffer(local, !byte).freeze(),
+            0..BYTES,
+            WHILE_CONNECTED,
+        )
         .unwrap();
-    let read = theirs
-        .post_read(filled(remote, 0), grant.remote())
+    let read = remote_end
+        .post_read(filled_buffer(remote, 0), grant.remote())
         .await
         .unwrap();
-    assert!(read.await.unwrap().iter().all(|found| *found == !byte));
+    assert!(read.await.unwrap().iter().all(|actual| *actual == !byte));
     grant.revoke();
 }
 
@@ -105,28 +115,29 @@ async fn transfers_issue_no_firmware_commands() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn old_key_cannot_access_next_grant() {
-    let (domains, [ours, theirs]) = connect(Tunables::default()).await;
-    let old = ours
-        .grant_write(filled(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
+    let (domains, [local_end, remote_end]) = connect(Tunables::default()).await;
+    let old = local_end
+        .grant_write(filled_buffer(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
         .unwrap();
     let remote = old.remote();
     drop(old);
     let next: Vec<_> = (0..32)
         .map(|_| {
-            ours.grant_write(filled(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
+            local_end
+                .grant_write(filled_buffer(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
                 .unwrap()
         })
         .collect();
     assert!(next.iter().all(|grant| grant.remote().key != remote.key));
-    let written = theirs
-        .post_write(filled(&domains[1], 9).freeze(), remote, None)
+    let written = remote_end
+        .post_write(filled_buffer(&domains[1], 9).freeze(), remote, None)
         .await;
     let rejected = timeout(Duration::from_secs(60), async { written?.await })
         .await
         .expect("the write should complete or fail in time");
     assert!(rejected.is_err());
     for grant in next {
-        assert!(grant.seal().await.iter().all(|found| *found == 0));
+        assert!(grant.seal().await.iter().all(|actual| *actual == 0));
     }
 }
 
