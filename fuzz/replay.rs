@@ -15,7 +15,8 @@ use std::{env, fs};
 
 /// Maximum size of a corpus file, to keep the corpus small.
 const FILE_BYTES_MAX: usize = 16 << 10;
-/// Truncations and bit flips tried per file. Each takes a thousand times as long under Miri.
+/// Number of truncations and bit flips tried per file. Reduced under Miri, where each takes a
+/// thousand times as long.
 const DAMAGES: usize = if cfg!(miri) { 1 } else { 24 };
 
 /// Replays the corpus of `target` through `check`. `seeds` are named, valid encodings.

@@ -36,7 +36,7 @@ const PERMISSIONS: [(Permission, &str); 5] = [
 pub enum Group {
     /// All requesters, including anonymous ones.
     AllUsers,
-    /// All requesters that sign their requests, that is, the cluster's users.
+    /// All authenticated requesters, that is, the cluster's users.
     AuthenticatedUsers,
     /// The service that delivers bucket access logs.
     LogDelivery,
@@ -119,8 +119,8 @@ impl Permission {
                 "s3:ListBucketMultipartUploads",
             ]),
             (Self::Read, AclTarget::Object) => is_one_of(&["s3:GetObject", "s3:GetObjectVersion"]),
-            // Amazon limits overwrites and deletes to the owners of the bucket and the object. Here
-            // neither depends on the object's owner.
+            // Amazon limits overwrites and deletes to the owners of the bucket and the object. This
+            // implementation ignores the object's owner.
             (Self::Write, AclTarget::Bucket) => is_one_of(&["s3:PutObject", "s3:DeleteObject"]),
             (Self::Write, AclTarget::Object) => false,
             (Self::ReadAcp, AclTarget::Bucket) => is_one_of(&["s3:GetBucketAcl"]),

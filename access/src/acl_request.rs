@@ -172,8 +172,8 @@ impl RequestedAcl {
                 grant(Grantee::Group(Group::LogDelivery), Permission::Write);
                 grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
             }
-            // S3 ignores these for buckets, and they add nothing to an object that the bucket owner
-            // owns.
+            // S3 ignores these canned ACLs for buckets, and they are redundant if the bucket owner
+            // owns the object.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
                 if target == AclTarget::Bucket || owner == bucket_owner => {}
             BUCKET_OWNER_READ => grant(Grantee::User(bucket_owner.to_owned()), Permission::Read),

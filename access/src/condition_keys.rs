@@ -91,8 +91,8 @@ const VERSION: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// Keys that are supplied only for the listed actions. Other operations ignore the header or
-/// parameter, so a client could choose its value freely.
+/// Keys that are supplied only for the listed actions. Other operations ignore the corresponding
+/// header or parameter, so a client could set the key to any value.
 const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT),
     ("s3:ObjectCreationOperation", PUT),

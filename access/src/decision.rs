@@ -69,10 +69,10 @@ impl fmt::Display for Decision {
 ///
 /// An explicit deny in any policy wins. Otherwise the resource policy may allow the request
 /// directly. Failing that, the request needs an allow, and must also be allowed by the permissions
-/// boundary and a session policy, if present. Root may do everything, so that it cannot be locked
-/// out, but its sessions are limited by their policies. A federated user may do only what its
-/// issuer may, unless the resource policy names it; an explicit deny for the issuer always applies
-/// to it.
+/// boundary and a session policy, if present. Root has full access, so that it cannot be locked
+/// out, but root's sessions are limited by their session policies. A federated user is limited to
+/// its issuer's permissions, unless the resource policy names the federated user directly. An
+/// explicit deny for the issuer always applies to the federated user too.
 pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && policies.session.is_empty() {
@@ -128,7 +128,7 @@ pub struct MatchedStatement<'a> {
     pub policy: &'a str,
     /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
     pub statement: &'a str,
-    /// Whether it allows the request.
+    /// Whether the statement's effect is `Allow`.
     pub allows: bool,
 }
 
@@ -326,8 +326,8 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Whether a policy that names the requester names the session itself, rather than the user
-    /// behind it.
+    /// Whether a resource policy that matches the requester grants access to the session itself,
+    /// rather than to the underlying user.
     fn names_session(&self, query: &PreparedRequest<'_>) -> bool {
         let kind = query.request.principal.kind;
         self.session.is_empty()

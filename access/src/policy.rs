@@ -27,8 +27,8 @@ use json::Json;
 use statement::{PolicyKind, Statement};
 use std::collections::BTreeMap;
 
-/// The unique ids of the users, roles and role sessions that a policy names, by their ARNs at the
-/// time it was stored.
+/// Maps the ARNs that a policy names (users, roles and role sessions) to their unique ids at the
+/// time the policy was stored.
 pub type PrincipalIds = BTreeMap<String, String>;
 
 /// A parsed policy.
@@ -165,8 +165,8 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` names this ARN without being bound to an id, so that renaming the user
-    /// would evade it.
+    /// Whether a `Deny` names this ARN without being bound to an id, in which case renaming the
+    /// user would bypass the `Deny`.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
         let elements = self.statements[..self.deny_count]
             .iter()

@@ -70,7 +70,7 @@ impl Principal {
         }
     }
 
-    /// The service that writes server access logs.
+    /// Returns the service principal that writes server access logs.
     pub fn log_delivery() -> Self {
         Self {
             kind: PrincipalKind::Service,

@@ -44,7 +44,7 @@ impl<'a> Values<'a> {
 
 impl<'a> Request<'a> {
     /// Returns the values of a lower-case condition key. Keys that describe the principal are
-    /// derived from it, never from the context.
+    /// derived from the principal, never read from the context.
     pub fn values(&self, key: &str) -> Option<Values<'a>> {
         let Some(name) = key.strip_prefix("aws:") else {
             return self.context.get_lowercase(key).map(Values::Many);
@@ -68,7 +68,7 @@ impl<'a> Request<'a> {
             "principalservicename" | "principalservicenameslist" => {
                 is_service.then_some(principal.id.as_str())
             }
-            // On Amazon, S3 calls KMS on behalf of the principal.
+            // In AWS, S3 calls KMS on behalf of the principal.
             "viaawsservice" => Some(if self.action.starts_with("kms:") {
                 "true"
             } else {

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 /// Key in [`Session::context`] that marks a federated user whose name was not authorized by the
-/// issuer's policies. Such a session does not receive grants made to that name.
+/// issuer's policies. Permissions granted to that name do not apply to such a session.
 pub const UNAUTHORIZED_NAME: &str = "tenfour:UnauthorizedName";
 
-/// The contents of a session token. Sessions need no stored record.
+/// The contents of a session token. The cluster stores no record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Session {
     /// Starts with `ASIA`.
@@ -41,11 +41,11 @@ pub enum SessionSubject {
         /// The session name.
         name: String,
     },
-    /// A federated user, for which a user requested credentials.
+    /// A federated user, created with `GetFederationToken`.
     Federated {
         /// The issuing user's access key.
         access_key: String,
-        /// As in `User`.
+        /// Digest of the issuing user's secret key at issue time.
         secret_digest: String,
         /// The federated user's name.
         name: String,

@@ -1,5 +1,5 @@
-//! Selects the gateway, or other S3 server, that `tenfour bench rdma`, `train` and `encryption` run
-//! against: either a local cluster's, or the one given by the options.
+//! Selects the gateway or other S3 server that `tenfour bench rdma`, `train` and `encryption` run
+//! against: either the gateway of a local cluster, or the endpoint given on the command line.
 
 use super::processes::Processes;
 use anyhow::{Context, Result, bail};

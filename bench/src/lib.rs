@@ -1,4 +1,4 @@
-//! `tenfour bench`: benchmarks that report measurements.
+//! The `tenfour bench` subcommands.
 //!
 //! Start at [`BenchCommand`]: each subcommand is implemented by the module of the same name.
 

@@ -58,7 +58,7 @@ fn key(number: u64, prefixes: u64) -> String {
     format!("{PREFIX}{:03}/{number:09}", number % prefixes)
 }
 
-/// Stores the keys numbered `from..to` as empty objects.
+/// Stores the keys in the given range of key numbers as empty objects. The end is exclusive.
 pub(super) async fn store(
     client: &S3,
     start: u64,

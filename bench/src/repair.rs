@@ -2,10 +2,10 @@
 //! repair.
 //!
 //! The failure is simulated by deleting a running node's data directory, without notifying the
-//! cluster. The benchmark measures the time from the loss until every stripe is back at full width,
-//! and the part of it spent repairing. CPU time covers all processes of the cluster, which is
-//! otherwise idle. Afterwards every shard is read back, and a model extrapolates to clusters of
-//! realistic sizes.
+//! cluster. The benchmark measures the time from the loss until every stripe has all its shards
+//! again (full width), and how much of that time is spent repairing. CPU time covers all processes
+//! of the cluster, which is otherwise idle. Afterwards every shard is read back, and a model
+//! extrapolates to clusters of realistic sizes.
 
 pub(super) mod model;
 
@@ -171,7 +171,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .get(&VICTIM.0)
         .copied()
         .context("the node has not reported any repair progress")?;
-    // Include the reads of the helper nodes that reconstruct shards for it.
+    // Include the reads of the helper nodes that reconstruct shards for the victim.
     repair.bytes_read += helper_bytes_read(cluster)
         .await?
         .saturating_sub(read_before);
@@ -216,8 +216,8 @@ async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
     Ok(())
 }
 
-/// Waits until every shard is at its home in a map newer than `epoch`. Returns how long shards were
-/// known to be missing.
+/// Waits until every shard is on its assigned disk in a map newer than `epoch`. Returns how long
+/// shards were known to be missing.
 async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut missing_since = None;

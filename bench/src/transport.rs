@@ -1,7 +1,7 @@
 //! The clients that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client over
-//! HTTP, and the SDK over one transport of the fabric.
+//! HTTP, and the SDK over one RDMA transport.
 //!
-//! Invariant: both do the same work. A PUT starts with the object's data in memory, as in a
+//! Invariant: both clients do the same work. A PUT starts with the object's data in memory, as in a
 //! training job; a GET reads into the worker's buffer, and then verifies the data.
 
 use super::gateway::TargetGateway;
@@ -105,7 +105,7 @@ impl Upload {
 }
 
 impl Worker {
-    /// Reads a whole object of `bytes` bytes or, if `from` is set, a range of that length.
+    /// Reads a whole object of `bytes` bytes or, if an offset is given, a range of that length.
     pub(super) async fn read(
         &mut self,
         key: &str,

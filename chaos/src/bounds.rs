@@ -36,7 +36,8 @@ const PROBE_KEY_COUNT: u32 = 12;
 const READ_DURATION: Duration = Duration::from_secs(12);
 /// Time for the failure detector to mark a silent node as down.
 const DETECTION_TIME: Duration = Duration::from_secs(6);
-/// Timeout of each wait. Longer than the bounds, so that a miss can be quantified.
+/// Timeout of each wait. Longer than the limits, so that a run that exceeds a limit still yields a
+/// measurement.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Options of `tenfour-chaos bounds`.
@@ -58,7 +59,7 @@ struct Measurement {
     unit: &'static str,
 }
 
-/// Runs all measurements, and returns the number of bounds that were missed.
+/// Runs all measurements, and returns how many exceeded their limit.
 pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     let options = ClusterOptions {
@@ -277,7 +278,8 @@ fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
     Ok(())
 }
 
-/// Returns the seconds until every gateway has written and read back keys of all metadata groups.
+/// Returns the time in seconds until every gateway has written and read back keys of all metadata
+/// groups.
 async fn time_until_serving(clients: &[S3]) -> Result<f64> {
     let started = Instant::now();
     let probes = clients

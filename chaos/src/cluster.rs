@@ -18,8 +18,8 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 const START_TIMEOUT: Duration = Duration::from_secs(90);
-/// Timeout for a graceful shutdown: gateways, nodes and metadata replicas get 30 s each, one role
-/// after the other.
+/// Timeout for a graceful shutdown: gateways, nodes and metadata replicas stop one role at a time,
+/// and each role gets 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Access key and secret key of the root user.
 pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
@@ -27,8 +27,8 @@ pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 const ROLES: [&str; 3] = ["meta", "node", "gateway"];
 /// Capacity of each small disk. These are tmpfs mounts, so only the used part takes memory.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
-/// The latest backup pins data that was replaced after it was taken, so an idle cluster retains
-/// garbage for at most this long.
+/// Interval between metadata backups. The latest backup pins data that was overwritten after it was
+/// taken, so an idle cluster retains garbage for at most this long.
 pub const BACKUP_INTERVAL: &str = "20s";
 /// Number of metadata replicas that `tenfour up` starts.
 pub const META_REPLICAS: u32 = 3;
@@ -298,24 +298,25 @@ fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -
     let mount_script = if options.isolated {
         let disk_dir_arg = format!("'{}'/cluster/$name/target", dir.display());
         format!(
-            "case $name in {})\n    mkdir -p {disk_dir_arg}\n    mountpoint -q {disk_dir_arg} || mount -t \
-             tmpfs -o size={SMALL_DISK_BYTES} none {disk_dir_arg} ;;\nesac\n",
+            "case $name in {})\n    mkdir -p {disk_dir_arg}\n    mountpoint -q {disk_dir_arg} || \
+             mount -t tmpfs -o size={SMALL_DISK_BYTES} none {disk_dir_arg} ;;\nesac\n",
             small_disk_nodes.join("|")
         )
     } else {
         String::new()
     };
     let script = format!(
-        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next_start_dir}'/$name.hold ]; do sleep 0.2; done\nif [ -f \
-         '{next_start_dir}'/$name ]; then\n    . '{next_start_dir}'/$name\n    rm '{next_start_dir}'/$name\nfi\n{mount_script}exec \
-         {enter_netns}\"$@\"\n"
+        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next_start_dir}'/$name.hold ]; do sleep 0.2; \
+         done\nif [ -f '{next_start_dir}'/$name ]; then\n    . '{next_start_dir}'/$name\n    rm \
+         '{next_start_dir}'/$name\nfi\n{mount_script}exec {enter_netns}\"$@\"\n"
     );
     std::fs::write(&path, script)?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;
     Ok(path)
 }
 
-/// Parses the endpoints that `up` prints once it is serving. Returns `None` if it exits first.
+/// Parses the endpoints that `tenfour up` prints once it is serving. Returns `None` if the process
+/// exits first.
 async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<String>> {
     let mut endpoints = Vec::new();
     let mut lines = stdout.lines();

@@ -38,7 +38,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let command = Arguments::parse().command;
-    // Enter the namespaces before any threads exist, since they would stay in the old ones.
+    // Enter the namespaces before spawning any threads, which would stay in the old namespaces.
     let namespace_error = match &command {
         Command::Run(run)
             if run

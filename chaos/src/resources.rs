@@ -93,8 +93,8 @@ pub fn check_usage(
     violations
 }
 
-/// Reports panics, and exits that no fault explains, including those during shutdown. Fault times
-/// are relative to `start_us`, in µs since the Unix epoch.
+/// Reports panics, and process exits not caused by an injected fault, including exits during
+/// shutdown. Fault times are relative to `start_us`, in µs since the Unix epoch.
 pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
     let mut violations: Vec<Violation> =
         unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
@@ -131,7 +131,7 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
         let at_crash_point = line.contains("TENFOUR_STOP_AT")
             && faults_of_kind(&[FaultKind::StopGateway])
                 .any(|faults_of_kind| mentions_victim(line, faults_of_kind));
-        // A server exits when its directory is removed, and restarts as a new one.
+        // A server exits when its directory is removed, and restarts with empty state.
         let is_soon_after = |faults_of_kind: &InjectedFault| {
             let elapsed_us = parse_log_timestamp(line)
                 .and_then(|logged_us| logged_us.checked_sub(start_us + faults_of_kind.at));

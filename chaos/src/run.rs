@@ -118,8 +118,8 @@ impl RunArguments {
     }
 }
 
-/// Returns the binary under test: `explicit`, or else the one next to this program. Under
-/// `cargo run` the latter is rebuilt first, since it could be stale.
+/// Returns the binary under test: `explicit` if given, otherwise the `tenfour` next to this
+/// program. Under `cargo run`, that default binary is rebuilt first, since it could be stale.
 pub fn resolve_binary(explicit: Option<&Path>) -> Result<PathBuf> {
     let program = match explicit {
         Some(explicit) => explicit.to_path_buf(),
@@ -163,7 +163,7 @@ fn build(cargo: &OsStr, resolve_binary: &Path) -> Result<()> {
 }
 
 /// Executes a run, and returns the number of invariant violations. If namespaces are unavailable
-/// (`no_network` holds the reason), partitions cannot be injected.
+/// (`namespace_error` holds the reason), partitions cannot be injected.
 pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     let seed = arguments
         .seed
@@ -422,16 +422,16 @@ async fn run_workload(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // The drill is itself a fault, and gets a fresh timeout. If it was skipped, the timeout has
-    // already expired.
+    // The drill is itself a fault, so it gets a fresh repair timeout. If the drill was skipped, the
+    // timeout has already expired.
     let timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {
         Duration::ZERO
     };
-    // Replaced stripes stay in the table while they may be read, and the latest backup counts as a
-    // reader. Wait for them to be removed: otherwise nodes would collect them once the gateways
-    // stop, and the disks would hold less than the table lists.
+    // Replaced stripes stay in the stripe table while they may be read, and the latest backup
+    // counts as a reader. Wait until they are removed: otherwise nodes would garbage-collect their
+    // shards once the gateways stop, and the disk check would report them missing.
     let mut table = None;
     match convergence::wait(cluster, timeout, true).await {
         Ok(mut converged) => {
@@ -441,7 +441,7 @@ async fn run_workload(
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
-    // If an object's stripes were collected by mistake, the stripe check cannot see it; only a read
+    // The stripe check cannot detect stripes that were garbage-collected by mistake; only a read
     // can. One endpoint is enough.
     if violations.iter().all(|found| found.invariant != "I7") {
         violations.extend(

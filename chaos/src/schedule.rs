@@ -2,9 +2,10 @@
 //!
 //! Invariant, as far as a plan can ensure it: at most four nodes, one metadata replica and one
 //! gateway are faulty at any time. A killed process counts as faulty until its supervisor is
-//! expected to have restarted it; a node with corrupted files, for the rest of the run; a wiped
-//! node, until its shards are expected to be rebuilt. Faults that exceed the cluster's tolerance
-//! (killing many nodes, or all processes) are injected alone, with quiet time before and after.
+//! expected to have restarted it. A node with corrupted files counts for the rest of the run, and a
+//! wiped node until its shards are expected to be rebuilt. Faults that exceed the cluster's
+//! tolerance (killing many nodes, or all processes) are injected alone, with a fault-free period
+//! before and after.
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -15,9 +16,9 @@ use std::time::Duration;
 
 /// Maximum number of simultaneously faulty nodes: the erasure code tolerates four losses.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of faulty nodes that have lost data, since a write while nodes are down may place
-/// two shards of a stripe on one node. If most nodes were down it may place more, in which case no
-/// node is wiped until the stripe is spread out again.
+/// Maximum number of faulty nodes that have lost data. It is two because a write while nodes are
+/// down may place two shards of a stripe on one node. If most nodes were down, a write may place
+/// more, in which case no node is wiped until the stripe is spread out again.
 pub const NODES_DAMAGED_MAX: usize = 2;
 /// Maximum number of damaged nodes with flipped bits. The corruption may persist until the data is
 /// read.
@@ -313,7 +314,8 @@ fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
     };
     let is_flip = |other: &PlannedFault| other.kind == FaultKind::FlipBits;
     let is_damage = |other: &PlannedFault| other.kind.damages_data();
-    // Bit flips need a running node, and a process must not have two other faults at once.
+    // Only a bit flip leaves its victim running. A process with any other active fault gets no
+    // further fault.
     let is_down = active
         .iter()
         .any(|other| !is_flip(other) && other.victim == fault.victim);

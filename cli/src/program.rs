@@ -134,7 +134,7 @@ pub fn main() -> ExitCode {
 /// Child processes inherit the setting.
 fn disable_huge_pages() {
     if rustix::param::page_size() > 4096 {
-        // If this is not permitted, the process only uses more memory.
+        // Failure is harmless: the process only uses more memory.
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
 }

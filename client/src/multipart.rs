@@ -33,7 +33,7 @@ impl S3 {
             .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
     }
 
-    /// Completes the upload. `etags` are those of the parts, in order from part 1.
+    /// Completes the upload. `etags` are the ETags of the parts, in order from part 1.
     pub async fn complete_upload(
         &self,
         key: &str,

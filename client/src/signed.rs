@@ -1,10 +1,10 @@
 //! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
 //!
-//! This module knows nothing of S3 operations. It builds paths without a URL library, which would
+//! This module is independent of S3 operations. It builds paths without a URL library, which would
 //! resolve `.` and `..` in a key, and so produce a validly signed request for another object,
 //! another bucket, or the bucket itself.
 //!
-//! Invariant: what is sent is exactly what is signed, including every header except
+//! Invariant: the request is sent exactly as it was signed, including every header except
 //! `Content-Length`, and paths consist of validated names.
 
 use crate::tls::{self, HttpPool};
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this
-/// long. A gateway that is waiting for its nodes may stop reading for up to half of it.
+/// long. A gateway that is waiting for its nodes may stop reading for up to half this time.
 const USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;

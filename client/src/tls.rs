@@ -22,7 +22,7 @@ use tokio_rustls::rustls::{
 
 /// Maximum number of idle connections in the pool.
 const IDLE_CONNECTIONS_MAX: usize = 256;
-/// Maximum number of response headers; more than a gateway stores for an object.
+/// Maximum number of response headers. Exceeds the number that a gateway stores for an object.
 const HEADERS_MAX: usize = 2048;
 
 /// A connection pool for one service, shared between clones.

@@ -1,6 +1,6 @@
 //! Reads S3's XML responses with `quick-xml`.
 //!
-//! Lookups tolerate malformed text after the element that they find, because error bodies may be
+//! Lookups tolerate malformed text after the matching element, because error bodies may be
 //! truncated or come from a proxy. Only the check of the root element requires a complete document.
 
 use crate::ClientError;

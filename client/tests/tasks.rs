@@ -1,7 +1,7 @@
 //! Checks at compile time that every SDK call can be spawned (`tokio::spawn`): its future and
 //! arguments are `Send`.
 //!
-//! The calls are never run. A test checks that none is missing.
+//! The calls are never run. A test checks that every public call is covered.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;

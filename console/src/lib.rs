@@ -1,8 +1,8 @@
 //! The web console's static files, which the gateway serves under `/-/console/`.
 //!
-//! Start at [`asset`], which looks up an embedded file by its path. `web` holds the sources, and
-//! `dist` the output of `tools/console`. `dist` is committed, so that building tenfour does not
-//! require Node.js.
+//! The entry point is [`asset`], which looks up an embedded file by its path. `web` holds the
+//! sources, and `dist` the output of `tools/console`. `dist` is committed, so that building tenfour
+//! does not require Node.js.
 
 /// A static file of the console.
 #[derive(Debug)]

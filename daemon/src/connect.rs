@@ -28,8 +28,8 @@ pub struct ClusterArguments {
 }
 
 impl ClusterArguments {
-    /// Returns the cluster's connection settings, and applies its `timeout_scale` and level to this
-    /// process.
+    /// Returns the cluster's connection settings, and applies its `timeout_scale` and feature level
+    /// to this process.
     pub fn section(&self) -> Result<ClusterSection> {
         let (mut section, file) = match &self.config {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
@@ -45,7 +45,7 @@ impl ClusterArguments {
 }
 
 /// Returns the connection settings of the cluster in the directory `root`. Works while another
-/// process is running it.
+/// process is running the cluster.
 pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
     if !plan_file.try_exists().with_path(&plan_file)? {
@@ -134,11 +134,11 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
         })
 }
 
-/// Like [`connect`], for a process that starts together with the replicas: retries until one
+/// Like [`connect`], for a process that starts together with the replicas: retries until a replica
 /// responds and the cluster is bootstrapped.
 ///
-/// Errors that an operator must fix (another cluster's key, a missing file) back off exponentially,
-/// and are logged once a minute.
+/// Errors that an operator must fix (another cluster's key, a missing file) are retried with
+/// exponential backoff, and logged once a minute.
 pub async fn connect_within(section: &ClusterSection, max_wait: Duration) -> Result<Metadata> {
     connect_scope_within(section, ConfigScope::Full, max_wait).await
 }

@@ -1,4 +1,4 @@
-//! The error by which a command sets its exit status without printing anything more.
+//! An error that sets a command's exit status without printing a message.
 
 use std::fmt;
 

@@ -1,8 +1,9 @@
 //! `tenfour exporter`: serves the cluster's state and the gateways' metrics to Prometheus.
 //!
-//! One exporter per cluster is enough, on any machine that reaches the metadata replicas, since the
-//! nodes report to those. A gateway's metrics are available only on its own machine, to its own
-//! user. No state is kept between scrapes, so running several exporters is harmless.
+//! One exporter per cluster is enough, on any machine that can reach the metadata replicas, since
+//! the nodes report to the replicas. A gateway's metrics are available only on the gateway's
+//! machine, to the user that runs it. No state is kept between scrapes, so running several
+//! exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterArguments, connect};
@@ -26,7 +27,7 @@ use tokio::time::timeout;
 /// Timeout for the metadata queries of a scrape; below Prometheus's default of 10 s.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not
-/// scaled, since Prometheus's timeout is not.
+/// multiplied by `timeout_scale`, since Prometheus's timeout is fixed.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for fetching bucket usage.
 const BUCKETS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -80,8 +81,8 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
 }
 
 impl Exporter {
-    /// Collects all metrics. If the metadata service does not respond, the page reports it as down,
-    /// and still has the gateways' metrics.
+    /// Collects all metrics. If the metadata service does not respond, the page reports the service
+    /// as down, but still includes the gateways' metrics.
     async fn scrape(&self) -> MetricsPage {
         let mut page = MetricsPage::default();
         let result = timeout(SCRAPE_TIMEOUT, self.add_cluster_metrics(&mut page)).await;

@@ -1,8 +1,8 @@
 //! Resolves the local addresses that operators give as IP addresses or host names.
 //!
-//! A listen name is resolved immediately. It is an error if it resolves to no local address, or
-//! only to a loopback address. If the latter is the machine's own name, as in Debian's
-//! `/etc/hosts`, services that authenticate all peers listen on all addresses instead.
+//! A listen name is resolved immediately, and must resolve to a local address other than loopback.
+//! If the machine's own name resolves only to loopback, as in Debian's `/etc/hosts`, services that
+//! authenticate all peers listen on all addresses instead.
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -17,8 +17,8 @@ pub fn listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     }
 }
 
-/// Like `listen_address`, for a service that peers reach by the machine's name and that
-/// authenticates them.
+/// Like `listen_address`, for a service that authenticates its peers and is reached by the
+/// machine's name.
 pub fn cluster_listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// A connection carries one request and lasts at most this long, so that no client can starve
+/// Maximum lifetime of a connection, which carries one request. Keeps a slow client from starving
 /// others.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 32;
@@ -70,6 +70,6 @@ async fn serve_connection(
     let connection = http1::Builder::new()
         .keep_alive(false)
         .serve_connection(TokioIo::new(client), service);
-    // An error here only means that the client went away.
+    // An error here only means that the client disconnected.
     drop(timeout(CONNECTION_TIMEOUT, connection).await);
 }

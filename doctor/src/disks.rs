@@ -229,7 +229,8 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     }
     if has_option("nobarrier") || has_option("barrier=0") {
         let text = format!(
-            "{mount_point} is mounted without barriers, so a power failure loses acknowledged writes"
+            "{mount_point} is mounted without barriers, so a power failure loses acknowledged \
+             writes"
         );
         findings.push(
             Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {mount_point}")),
@@ -239,15 +240,15 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         findings.push(Finding::unchecked(
             TOPIC,
             format!(
-                "cannot identify the disk under {mount_point}: write cache and sector size were not \
-                 checked"
+                "cannot identify the disk under {mount_point}: write cache and sector size were \
+                 not checked"
             ),
         ));
         return findings;
     };
     let name = &disk.name;
-    // Documentation/ABI/stable/sysfs-block: `write_cache` is the kernel's view of the disk, and it
-    // sends no flushes if that is write-through.
+    // `write_cache` is the kernel's view of the disk's cache. If it is write-through, the kernel
+    // sends no flushes (Documentation/ABI/stable/sysfs-block).
     let kernel_cache = disk
         .device
         .read_text("queue/write_cache")
@@ -300,8 +301,8 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         .is_some_and(|offset| offset > 0)
     {
         let text = format!(
-            "the partition of {mount_point} is not aligned to a sector of {name}, so small writes need \
-             a read first: recreate the partition (this erases it)"
+            "the partition of {mount_point} is not aligned to a sector of {name}, so small writes \
+             need a read first: recreate the partition (this erases it)"
         );
         findings.push(Finding::warning(TOPIC, text));
     }

@@ -358,7 +358,7 @@ mod tests {
         assert!(as_text(&[]).contains("no problems found"));
     }
 
-    /// Must pass on any machine, so it asserts little.
+    /// Must pass on any machine, so it checks only the kernel finding.
     #[test]
     fn checks_run_on_this_machine() {
         let findings = run_checks(

@@ -128,7 +128,7 @@ fn check_inactive_port(root: &HostRoot, port: &Port, others_active: bool) -> Fin
     }
 }
 
-/// `IFF_UP` is the lowest bit.
+/// Whether the interface is administratively down: `IFF_UP`, the lowest flag bit, is clear.
 fn is_admin_down(root: &HostRoot, interface: &str) -> bool {
     let flags = root.read_text(format!("sys/class/net/{interface}/flags"));
     let flags =

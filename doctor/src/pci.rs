@@ -14,7 +14,8 @@ const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
 const ACS_CAPABILITY_ID: u32 = 0x0d;
 const ACS_CONTROL: usize = 6;
 const ACS_REDIRECT_BITS: u16 = 0x04 | 0x08 | 0x20;
-/// Bounds the walk of a cyclic capability list: no more fit in the configuration space.
+/// Maximum number of capabilities that fit in the configuration space. Bounds the walk of a cyclic
+/// list.
 const CAPABILITIES_MAX: usize = 960;
 
 /// Runs all PCI checks.

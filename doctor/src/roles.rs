@@ -35,7 +35,7 @@ pub struct Role {
     pub memory_bytes: u64,
     /// The part of `memory_bytes` that an RDMA device locks.
     pub registered_bytes: u64,
-    /// Number of file descriptors that it may need.
+    /// Number of file descriptors that the process may need.
     pub descriptors: u64,
 }
 

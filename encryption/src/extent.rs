@@ -1,5 +1,6 @@
-//! Encryption of an extent, the part of an object that is stored in one stripe. It is split into
-//! separately authenticated 64 KiB packages, so that a range can be read on its own.
+//! Encryption of an extent, the part of an object that is stored in one stripe. An extent is split
+//! into separately authenticated 64 KiB chunks, called packages, so that a range can be read on its
+//! own.
 //!
 //! Extents in a manifest count plaintext bytes. The stored form is longer by [`TRAILER_BYTES`] per
 //! package: see [`stored_bytes`].
@@ -68,7 +69,8 @@ pub fn covering_packages(range: Range<usize>, bytes: usize) -> PackageRange {
 /// Encrypts an extent, one package at a time.
 pub struct Sealer {
     key: LessSafeKey,
-    /// Nonce of the first package. The others XOR their number into it.
+    /// Nonce of the first package. Each later package uses this nonce XORed with its package
+    /// number.
     nonce: [u8; NONCE_LEN],
     next_package: u32,
 }

@@ -12,7 +12,7 @@ const POLYNOMIAL: u16 = 0x11d;
 
 /// The parity rows: parity shard `r` is the sum of `PARITY_MATRIX[r][c]` times data shard `c`.
 ///
-/// `V · inv(V[0..10])` for the Vandermonde matrix `V[r][c] = r^c`, rows 10 to 13.
+/// These are rows 10 to 13 of `V · inv(V[0..10])`, for the Vandermonde matrix `V[r][c] = r^c`.
 pub const PARITY_MATRIX: [[u8; DATA_SHARDS]; PARITY_SHARDS] = [
     [0x81, 0x96, 0xaf, 0xb8, 0xd2, 0xc4, 0xfe, 0xe8, 0x03, 0x02],
     [0x96, 0x81, 0xb8, 0xaf, 0xc4, 0xd2, 0xe8, 0xfe, 0x02, 0x03],

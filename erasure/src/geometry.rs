@@ -75,8 +75,8 @@ pub struct ShardRange {
     pub within: Range<usize>,
 }
 
-/// The smallest run of whole CRC blocks of a payload that covers `range`; the payload's last block
-/// may be short.
+/// Expands `range` to CRC block boundaries. The payload's last block may be shorter than the
+/// others.
 #[must_use]
 pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
     let end = range.end.min(shard_bytes);

@@ -1,4 +1,4 @@
-//! MD5 of one stream or of many in parallel. S3 clients expect it as the ETag.
+//! MD5 of one stream, or of many streams in parallel. S3 clients expect the MD5 as the ETag.
 //!
 //! MD5 of a single stream is inherently 40 times slower than the encoder, but 16 streams take
 //! hardly longer than one, so callers with several streams should update them together
@@ -16,7 +16,7 @@ use crate::kernel::md5::{self as kernel, BLOCK_BYTES, Chain, Kernel, LANES_MAX};
 #[derive(Clone)]
 pub struct Md5 {
     chain: Chain,
-    /// The bytes after the last whole block; `bytes % 64` of them.
+    /// Buffers the `bytes % 64` bytes after the last whole block.
     tail: [u8; BLOCK_BYTES],
     bytes: u64,
 }
@@ -42,8 +42,8 @@ impl Md5 {
         self.buffer_tail(rest);
     }
 
-    /// Hashes the next bytes, and returns the CRC-64/NVME `before`, extended over them. Costs
-    /// little more than the MD5 alone.
+    /// Hashes the next bytes, and also extends a CRC-64/NVME over them: takes the CRC of the
+    /// preceding bytes and returns the new CRC. Costs little more than the MD5 alone.
     #[must_use]
     pub fn update_summed(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_tail(bytes);
@@ -135,8 +135,8 @@ impl Md5Lanes {
         })
     }
 
-    /// Compares the kernel with sequential hashing at run time. It may never have been tested on
-    /// this processor, and wrong digests would reject valid uploads.
+    /// Compares the kernel with sequential hashing at run time. The kernel may never have been
+    /// tested on this processor, and wrong digests would cause valid uploads to be rejected.
     fn passes_self_test(&self) -> bool {
         let bytes: Vec<u8> = (0..=u8::MAX)
             .cycle()
@@ -204,8 +204,8 @@ impl Md5Lanes {
         }
     }
 
-    /// Advances up to one stream per lane by the number of blocks that all of them have. Returns
-    /// false if no stream has a whole block.
+    /// Selects up to one stream per lane, and advances each by the block count of the shortest
+    /// input. Returns false if no stream has a whole block.
     fn step(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole_block_bytes = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;

@@ -28,8 +28,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Computes a plan. At least 10 shards must be `present`, and `requested` must be distinct
-    /// shards that are not.
+    /// Computes a plan. At least 10 shards must be `present`, and `requested` must list distinct
+    /// missing shards.
     #[must_use]
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (have_data, have_parity) = present.split_at(DATA_SHARDS);
@@ -75,7 +75,8 @@ impl Plan {
         let filler = present[self.sources[0]].unwrap_or_default();
         let mut stored: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(filler));
-        // Repeat, because the filler of a requested parity may be that of another requested parity.
+        // Iterate, because one requested parity shard may take its filler from another requested
+        // parity shard.
         for _ in 0..PARITY_SHARDS {
             for (position, target) in requested.iter().enumerate() {
                 if let Some(row) = target.checked_sub(DATA_SHARDS) {
@@ -115,12 +116,13 @@ pub(crate) struct Partners {
     /// The second shards of the intact pairs, then their first shards, then the partners of the
     /// lost shards.
     pub sources: [usize; DATA_SHARDS],
-    /// For each partner, the position of its lost shard among the requested ones.
+    /// For each partner, the position of its lost shard in `requested`.
     pub places: [usize; PARITY_SHARDS],
-    /// Whether the numbers of the intact pairs XOR to 0. If so, the basis is two of them and the
-    /// first partner's number; otherwise it is all three.
+    /// Whether the numbers of the intact pairs XOR to 0. If so, the basis is two of those numbers
+    /// and the first partner's number; otherwise it is all three.
     pub on_a_line: bool,
-    /// The weights of the third basis number, as a combination of those of the first two.
+    /// The weights of the third basis number, expressed as a combination of the weights of the
+    /// first two.
     pub third: [u8; 2],
     /// Coefficients of the terms, one row per partner.
     pub rows: [[u8; TERMS]; PARITY_SHARDS],
@@ -226,8 +228,9 @@ fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHAR
     (array, length)
 }
 
-/// A lost data shard is its row of the inverse times the syndromes; a lost parity shard is the
-/// parity of the survivors plus that of the lost data.
+/// Returns the syndrome coefficients that reconstruct shard `target`. A lost data shard is its row
+/// of the inverse times the syndromes. A lost parity shard is the parity of the surviving data plus
+/// the parity of the lost data.
 fn syndrome_coefficients(
     target: usize,
     lost: &[usize],

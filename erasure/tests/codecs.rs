@@ -132,7 +132,7 @@ fn rebuilds_a_subset_of_lost_shards() {
     }
 }
 
-/// Returns the shards with their checksums, except those in `mask`.
+/// Returns the shards with their checksums, omitting the shards in `mask`.
 fn sources<'a>(
     stripe: &'a Stripe,
     checksums: &'a [BlockSums; 14],
@@ -313,7 +313,7 @@ fn update_adjusts_parity_for_changed_shard() {
     }
 }
 
-/// Encoding is linear, so the 80 unit bits determine it completely.
+/// Encoding is linear, so the 80 single-bit inputs determine it completely.
 #[test]
 fn encodes_all_80_basis_vectors() {
     for codec in all() {

@@ -1,18 +1,18 @@
 //! An in-memory cache of recently and repeatedly read data, so that hot objects cause no load on
 //! the nodes.
 //!
-//! The key is a range of a stripe, identified by its id and a digest of its immutable content.
-//! Every GET first reads its manifest linearizably, which determines the object's current stripes,
-//! so entries are never stale and need no invalidation.
+//! The key is a range of a stripe, identified by the stripe's id and a digest of its immutable
+//! content. Every GET first reads its manifest linearizably, which determines the object's current
+//! stripes, so entries are never stale and need no invalidation.
 //!
-//! Two mechanisms make it scan-resistant: a range is admitted only on its second read
-//! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). It uses ordinary
-//! rather than registered memory, so that cached data never takes buffers from requests; a hit is
-//! copied once to the client, like any other read.
+//! Two mechanisms make the cache scan-resistant: a range is admitted only on its second read
+//! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). The cache uses
+//! ordinary rather than RDMA-registered memory, so that it never takes buffers from requests. A hit
+//! is copied once to the client, like any other read.
 //!
-//! Invariants: all entries, including evicted ones that are still being sent, exceed the capacity
-//! by at most one entry per thread; and data is served only if it matches the checksum computed on
-//! admission.
+//! Invariants: the total size of all entries, including evicted entries that are still being sent,
+//! exceeds the capacity by at most one entry per thread; and data is served only if it matches the
+//! checksum computed on admission.
 
 use bytes::Bytes;
 use quick_cache::sync::Cache as Table;
@@ -26,12 +26,12 @@ use tenfour_ops::counters::{Counters, count};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
-/// Maximum size of a cached range. For longer ones, the nodes' overhead is small relative to the
-/// transfer.
+/// Maximum size of a cached range. For longer ranges, the nodes' per-request overhead is small
+/// relative to the transfer.
 pub(crate) const CACHED_BYTES_MAX: usize = 1 << 20;
-/// Approximate overhead of an entry.
+/// Approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// Capacity per table shard, so that each can hold several entries. There are at most
+/// Capacity per hash table shard, large enough for several entries. There are at most
 /// [`SHARDS_MAX`] shards.
 const BYTES_PER_SHARD: usize = 16 * CACHED_BYTES_MAX;
 const SHARDS_MAX: usize = 64;
@@ -68,7 +68,7 @@ pub(crate) struct Cache {
 #[derive(Clone)]
 struct Entry {
     bytes: Bytes,
-    /// One per block of [`CRC_BLOCK_BYTES`].
+    /// One checksum per block of [`CRC_BLOCK_BYTES`].
     checksums: Arc<[u64]>,
 }
 
@@ -146,7 +146,7 @@ impl Cache {
         let Some(table) = &self.table else { return };
         count(&self.counters.cache_misses);
         let bytes = (range.end - range.start) as usize;
-        // Of concurrent readers of a range, only the first few copy it.
+        // If a range is read concurrently, only the first few readers copy it.
         if bytes > CACHED_BYTES_MAX
             || !self.doorkeeper.check_and_insert(&range)
             || table.contains_key(&range)
@@ -229,7 +229,7 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// A direct-mapped filter of recently read ranges. A range is remembered until another one takes
+/// A direct-mapped filter of recently read ranges. A range is remembered until another range takes
 /// its slot, typically for tens of thousands of reads.
 struct Doorkeeper {
     hasher: RangeHasher,

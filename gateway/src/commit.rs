@@ -2,9 +2,10 @@
 //! configuration (buckets and users) at least as new as the response.
 //!
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
-//! disconnects. Invariant: a ticket is decided only after the reply has been seen. A command with
-//! an unknown outcome stays open, and holds back the lease's watermark, until
-//! [`PendingCommand::resolve_outcome`] has learned the result.
+//! disconnects. Tickets track the commands and stripes that are in flight under the gateway's
+//! lease. Invariant: a ticket is marked as decided only after the reply has been seen. A command
+//! with an unknown outcome stays open, and holds back the lease's watermark, until
+//! [`PendingCommand::resolve_outcome`] has determined the result.
 
 use crate::failpoints;
 use crate::gateway::Gateway;
@@ -108,8 +109,8 @@ impl Gateway {
             .map(|(_, output)| output)
     }
 
-    /// Like `commit`, for a command that references stripes already written to the bucket's group.
-    /// Fails if the bucket was recreated and is no longer `expected_bucket`.
+    /// Like `commit`, for a command that references stripes already written for the bucket's group.
+    /// Fails if the bucket was recreated, so that its id is no longer `expected_bucket`.
     pub(crate) async fn commit_stripes<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -216,7 +217,8 @@ impl Gateway {
         ))
     }
 
-    /// Authorizes against the cached configuration, and against the latest one if that fails.
+    /// Authorizes against the cached configuration. If that fails, refreshes the configuration and
+    /// tries again.
     pub(crate) async fn authorize(
         &self,
         authorizer: &dyn Authorize,
@@ -253,7 +255,7 @@ fn check_authorization(
     })
 }
 
-/// A command in flight, with the tickets that its outcome decides.
+/// A command in flight, with the tickets to be resolved according to its outcome.
 struct PendingCommand {
     gateway: Gateway,
     group: MetaGroupId,
@@ -297,7 +299,7 @@ impl PendingCommand {
         self.handle_reply(reply)
     }
 
-    /// Decides the tickets according to the reply, or its absence.
+    /// Resolves the command and stripe tickets according to the reply or error.
     fn handle_reply(
         mut self,
         reply: Result<IndexReply, MetadataError>,
@@ -319,8 +321,8 @@ impl PendingCommand {
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
                 self.ticket.mark_decided();
-                // Mark them here, because the caller may be gone, in which case dropping the
-                // tickets abandons the stripes.
+                // Mark the stripes here rather than in the caller: if the caller was cancelled,
+                // dropping the marked tickets abandons the stripes.
                 self.stripes
                     .iter_mut()
                     .for_each(StripeTicket::mark_commit_rejected);
@@ -347,8 +349,8 @@ impl PendingCommand {
     /// lasts.
     ///
     /// Sends a no-op with the same command id: an abort of an upload that does not exist. The
-    /// metadata service applies each id only once, so the no-op either returns the original's
-    /// reply, or takes its place and prevents it from being applied later.
+    /// metadata service applies each id only once, so the no-op either returns the original
+    /// command's reply, or prevents the original from being applied later.
     async fn resolve_outcome(self) {
         let (id, (bucket, key)) = (self.ticket.id(), self.object.clone());
         let command = IndexCommand::AbortUpload {
@@ -356,7 +358,7 @@ impl PendingCommand {
             key,
             upload: UploadId(id),
         };
-        // Valid under any configuration version.
+        // Use the maximum version, so that the no-op is never rejected for a stale configuration.
         let envelope = Envelope {
             id,
             config: ConfigVersion(u64::MAX),

@@ -2,7 +2,7 @@
 //! behind.
 //!
 //! `TENFOUR_STOP_AT=NAME` aborts the first time that NAME is reached, `NAME:3` the third time. The
-//! environment is read once; without the variable, a failpoint costs one load.
+//! environment is read once; without the variable, a failpoint costs one memory load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ pub const LEASED: &str = "put.leased";
 pub const RECEIVED: &str = "put.received";
 /// A stripe is encoded.
 pub const ENCODED: &str = "put.encoded";
-/// A stripe has its row and its staging credits.
+/// A stripe has its placement and its staging slots on the nodes.
 pub const CREDITED: &str = "put.credited";
 /// Before each of the 14 shards is sent: hit *k* + 1 comes after *k* shards.
 pub const SENDING: &str = "put.sending";

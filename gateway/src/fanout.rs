@@ -1,11 +1,12 @@
 //! The write fan-out: stores an encoded stripe as 14 durable shards, or fails. It never succeeds
 //! with fewer.
 //!
-//! All 14 records are posted together, once each of their nodes has a free staging slot. If a shard
-//! is rejected, its node is lost, or its response is overdue, the shard is also written to a
-//! substitute. The first durable copy is recorded, and the other becomes garbage. A node with a
-//! newer map rejects a shard whose slot has moved; the fan-out then continues with that map. A
-//! [`DurableStripe`] can only be built from 14 node acknowledgements.
+//! All 14 records are posted together, once each of their nodes has a free staging slot (a receive
+//! buffer). If a shard is rejected, its node is lost, or its response is overdue, the shard is also
+//! written to a substitute disk. The first durable copy is recorded, and the other becomes garbage.
+//! A node with a newer cluster map rejects a shard whose placement group slot has moved; the
+//! fan-out then continues with that map. A [`DurableStripe`] can only be built from 14 node
+//! acknowledgements.
 
 mod availability;
 mod placement;
@@ -34,10 +35,10 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{Epoch, NodeId, Override, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long to wait for a shard's first-choice target when a substitute copy is already durable,
-/// but would narrow the stripe's spread over nodes.
+/// How long to wait for a shard's first-choice disk when a substitute copy is already durable, but
+/// would leave the stripe on fewer nodes.
 const HOME_GRACE: Duration = Duration::from_millis(500);
-/// Targets tried for one shard before the write fails.
+/// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
 
 /// Why a stripe could not be stored as 14 durable shards.
@@ -182,7 +183,7 @@ fn all_present<T>(values: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]
     values.try_into().ok()
 }
 
-/// One attempt to write a shard to a target.
+/// One attempt to write a shard to a disk.
 struct Attempt<'a> {
     index: ShardIndex,
     target: TargetId,
@@ -200,22 +201,23 @@ struct Fanout<'a> {
     /// The map that `placement` is based on. The stripe is committed with its epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
-    /// The tolerance required at placement time. Later spread checks require no more than this.
+    /// The failure tolerance required at placement time. Later spread checks require no more than
+    /// this.
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<Attempt<'a>>,
     durable: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
     /// Durable copies on a node that already holds another shard of this stripe. Held in reserve
-    /// while the first-choice target may still respond.
+    /// while the first-choice disk may still respond.
     standby: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
-    /// Shards that need another target.
+    /// Shards that need another disk.
     needs_target: VecDeque<ShardIndex>,
-    /// Targets that failed to store a shard of this stripe.
+    /// Disks that failed to store a shard of this stripe.
     failed_targets: Vec<TargetId>,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
     awaiting_new_map: Vec<ShardIndex>,
-    /// Shards whose next attempt goes to their assigned target before any substitute, such as those
+    /// Shards whose next attempt goes to their assigned disk before any substitute, such as shards
     /// that a newer map has reassigned.
     retry_at_home: Vec<ShardIndex>,
     /// The transports used so far.
@@ -230,9 +232,9 @@ type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send +
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Posts the shards that have a staging slot. If a node has fewer slots than shards, the rest
-    /// first wait for a slot there before trying a substitute, because two shards on one disk lower
-    /// the stripe's tolerance.
+    /// Posts the shards that have a staging slot. If a node has fewer slots than shards, the
+    /// remaining shards wait for a slot on that node before trying a substitute, because two shards
+    /// on one disk lower the stripe's failure tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
         for ((index, target), credit) in ShardIndex::all().zip(self.placement.initial).zip(credits)
         {
@@ -398,9 +400,9 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Accepts the first durable copy of a shard. If that copy would narrow the stripe's spread and
-    /// the first-choice target is merely late, keeps it as a standby for [`HOME_GRACE`], because a
-    /// stripe with two shards on one node survives fewer node losses.
+    /// Accepts the first durable copy of a shard. If that copy would leave the stripe on fewer
+    /// nodes and the first-choice disk is merely late, the copy is kept as a standby for
+    /// [`HOME_GRACE`], because a stripe with two shards on one node survives fewer node losses.
     fn record_stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
         let is_standby = self.reduces_spread(index, target) && self.is_home_pending(index);
         let slots = if is_standby {
@@ -413,7 +415,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Accepts standby copies whose first-choice target has failed or exceeded its grace period.
+    /// Accepts standby copies whose first-choice disk has failed or exceeded its grace period.
     fn promote_standbys(&mut self) {
         for index in ShardIndex::all() {
             if self.is_not_durable(index)
@@ -479,8 +481,8 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Picks a target for the next shard that needs one, and starts acquiring a staging slot and
-    /// buffer for it.
+    /// Picks a disk for the next shard that needs one, and starts acquiring a staging slot and a
+    /// buffer for the shard.
     fn acquire_next(
         &mut self,
         deadline: Instant,
@@ -524,7 +526,7 @@ impl<'a> Fanout<'a> {
     }
 
     fn handle_acquired(&mut self, (index, target, acquired): AcquireResult<'a>) {
-        // No slot or buffer was available in time; another target may be faster.
+        // No slot or buffer was available in time; another disk may be faster.
         let Some((credit, mut spare)) = acquired else {
             return self.request_substitute(index);
         };

@@ -1,7 +1,7 @@
 //! The gateway's configuration, startup, shutdown and top-level handle.
 //!
-//! A gateway holds only state that may be lost: a lease, versioned caches and connections. Its
-//! handles are cheap to clone.
+//! A gateway holds only soft state: a lease, versioned caches and connections. Its handles are
+//! cheap to clone.
 
 use crate::cache::Cache;
 use crate::etag::{EtagFactory, EtagKind};
@@ -50,9 +50,9 @@ const FIRST_CONNECTIONS_WAIT: Duration = Duration::from_secs(3);
 /// process's [`tenfour_types::TimeScale`].
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// Must be unique among running gateways and stable across restarts, because a gateway aborts
-    /// the undecided operations of its predecessor with the same name. The default is a random
-    /// name, which has no predecessor.
+    /// Must be unique among running gateways and stable across restarts, because a starting gateway
+    /// aborts the undecided operations of the previous gateway with the same name. The default is a
+    /// random name, so nothing is aborted.
     pub name: String,
     pub cluster: ClusterId,
     /// The secret with which cluster members authenticate each other.
@@ -85,8 +85,8 @@ pub struct GatewayConfig {
     pub write_deadline: Duration,
     /// Timeout for reading a stripe. Default 20 s.
     pub read_deadline: Duration,
-    /// Interval at which a long read renews its read ticket while its version is current, so that
-    /// it does not delay the collection of other deleted data. Default one minute.
+    /// Interval at which a long read renews its read ticket while the object version is current, so
+    /// that the read does not delay garbage collection of other deleted data. Default one minute.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_max: Duration,
@@ -194,8 +194,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Registers memory, acquires a lease and connects to the nodes. Nodes that are unreachable are
-    /// connected when they appear.
+    /// Registers memory, acquires a lease and connects to the nodes. Unreachable nodes are
+    /// connected once they become reachable.
     pub fn start(config: GatewayConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_inner(config))
     }
@@ -288,8 +288,9 @@ impl Gateway {
         &self.shared.metadata
     }
 
-    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended
-    /// it, it is replaced in the background, and reads under the old lease no longer pin data.
+    /// Returns the lease under which commands and stripes are numbered. If the cluster has revoked
+    /// the lease, a new one is acquired in the background, and reads under the old lease no longer
+    /// pin data.
     pub fn lease(&self) -> Arc<Lease> {
         self.shared.lease()
     }
@@ -305,7 +306,7 @@ impl Gateway {
         self.readiness.is_draining()
     }
 
-    /// Returns `Ok` if the gateway can serve requests, or else the reason why not.
+    /// Returns `Ok` if the gateway can serve requests, or the reason why it cannot.
     pub async fn readiness(&self) -> Result<(), NotReady> {
         self.readiness
             .check(&self.shared.metadata, &self.shared.nodes)

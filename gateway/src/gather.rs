@@ -1,9 +1,11 @@
-//! The read gather: fetches verified bytes of one stripe from as few nodes as possible.
+//! Gathers a range of one stripe for a read: fetches and verifies its bytes from as few nodes as
+//! possible.
 //!
-//! Nodes write whole CRC blocks into memory granted for that purpose. The data is not inspected
-//! until the grant is sealed, and not returned until its blocks match a block table that matches
-//! the stripe row's digest. A missing, damaged or overdue shard is reconstructed from ten others,
-//! of which only the required blocks are fetched.
+//! Nodes write whole CRC blocks into a grant, which is a buffer that they are allowed to write
+//! remotely. The data is not inspected until the grant is sealed (revoked). It is returned only if
+//! the blocks match the shard's checksum table, and that table matches the digest in the stripe
+//! row. A missing, damaged or overdue shard is reconstructed from ten others, of which only the
+//! required blocks are fetched.
 
 mod holders;
 mod plan;
@@ -64,8 +66,8 @@ pub(crate) struct Gather {
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry: RetryState,
-    /// Set at the first wait, because a prefetched gather may sit idle for as long as its reader
-    /// takes.
+    /// Set when the reader first waits for the result, because a prefetched gather may be idle for
+    /// arbitrarily long before that.
     deadline: Option<Instant>,
 }
 
@@ -97,17 +99,17 @@ struct Fetch {
 }
 
 impl Fetch {
-    /// Returns whether this fetch is outstanding. An earlier, completed fetch may have requested
-    /// the same blocks from another holder.
+    /// Returns whether this fetch is outstanding. The range alone is not enough, because an
+    /// earlier, completed fetch may have requested the same blocks from another holder.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
         !self.completed && shard.in_flight.as_ref() == Some(&self.range)
     }
 }
 
 impl Gather {
-    /// Starts fetching a range of a stripe's data. With `wait`, waits for memory and for enough
-    /// shards, and the caller must hold no pool memory. Without it, returns `None` if either is
-    /// unavailable.
+    /// Starts fetching a range of a stripe's data. If `wait` is true, waits for memory and for
+    /// enough shards to be available, and the caller must hold no pool memory. Otherwise returns
+    /// `None` if either is unavailable.
     pub(crate) async fn start(
         shared: &Arc<Shared>,
         row: &Arc<StripeRow>,

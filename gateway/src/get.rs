@@ -40,7 +40,7 @@ use version::ObjectVersion;
 
 /// Size of each copy made for a client when too much of the pool is lent to clients, or when only
 /// this much data is left. Also the initial step size of a reader whose buffered data was evicted;
-/// that size doubles with each step.
+/// the step size then doubles with each step.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 impl Gateway {
@@ -64,8 +64,8 @@ impl Gateway {
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
         // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of
         //    the key's group. Authorize against a bucket and user configuration at least as new as
-        //    the response. The version stays readable while the ticket is held, even if the object
-        //    is replaced.
+        //    the response. The version stays readable while the read ticket is held, even if the
+        //    object is overwritten.
         let queried_versions = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
             let group = self.metadata().group_of(bucket.id, key);
@@ -129,8 +129,8 @@ impl Gateway {
         // 2. Resolve the range, now that the size is known.
         let range @ (first, end) = resolve_range(requested, &view)?;
 
-        // 3. Fetch data on demand, stripe by stripe, prefetching the next while the current one is
-        //    sent.
+        // 3. Fetch data on demand, stripe by stripe, prefetching the next stripe while the current
+        //    one is sent.
         let ObjectView {
             mut manifest,
             parts,
@@ -296,8 +296,8 @@ impl ObjectReader {
         delivered_bytes
     }
 
-    /// Decrypts the first few packages. The plaintext counts as memory lent to the client; if too
-    /// much is lent already, decrypts only one package.
+    /// Decrypts the first few packages (encrypted chunks). The plaintext counts as memory lent to
+    /// the client; if too much is lent already, decrypts only one package.
     fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
         let batch_size = if shared.memory.can_lend(DECRYPT_BATCH_PACKAGES * PLAIN_BYTES) {

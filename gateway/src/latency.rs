@@ -1,4 +1,5 @@
-//! Tracks response latencies to derive the hedge delay.
+//! Tracks response latencies to derive the hedge delay: the time after which a slow request is also
+//! sent to another node.
 //!
 //! Samples go into a decaying histogram with four buckets per octave. The hedge delay is 1.5 times
 //! the p99, within bounds: long enough that a busy cluster does not double its own load, and short

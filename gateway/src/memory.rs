@@ -1,15 +1,16 @@
 //! Allocates registered memory to requests, in FIFO order and without deadlock.
 //!
-//! **No request waits for memory while holding some**, except the single one at the turnstile.
-//! Every holder therefore finishes and releases its memory, and waiters are served in arrival
-//! order. A request that would merely be faster with more memory takes it only if it is free
-//! ([`Memory::try_take`]).
+//! **No request waits for memory while holding some**, except the request at the head of the queue,
+//! which holds the allocation lock. Every holder therefore finishes and releases its memory, and
+//! waiters are served in arrival order. A request that would merely be faster with more memory
+//! takes only memory that is free ([`Memory::try_take`]).
 //!
-//! A reader's buffered data is evicted if its client pauses and others need the memory
+//! A reader's buffered data is evicted if its client pauses and other requests need the memory
 //! ([`ReadaheadPool`]). The memory held by client connections is bounded ([`Memory::lend`]).
 //!
 //! *Spares* are record-sized buffers reserved at startup. A shard that must be rewritten to another
-//! target is copied into one, at a time when its request already holds a whole stripe.
+//! disk is copied into a spare, because its request already holds a whole stripe and must not wait
+//! for the pool.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -33,9 +34,9 @@ const SPARES_POOL_DIVISOR: usize = 8;
 /// At most this fraction of the pool may be lent to client connections, which can hold it
 /// indefinitely.
 const LENT_POOL_DIVISOR: usize = 4;
-/// Packages decrypted per batch unless too much memory is lent: one shard's worth, as for
-/// plaintext. Each write wakes the client, and a quarter of this batch size costs a GET 20% more
-/// CPU.
+/// Number of encrypted chunks (packages) decrypted per batch: one shard's worth. Smaller batches
+/// are used when client connections hold too much memory. Each write wakes the client, and a
+/// quarter of this batch size costs a GET 20% more CPU.
 pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
 /// Interval at which a waiting request tries to reclaim memory from slow clients.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -178,8 +179,8 @@ impl Memory {
         self.pool.free_bytes() > half
     }
 
-    /// How long a request may hold memory for a slow sender while others wait. Shorter than their
-    /// timeout.
+    /// How long a request may hold memory for a slow sender while other requests wait. Shorter than
+    /// `acquire_timeout`, so that waiting requests do not time out.
     pub(crate) fn slow_client_grace(&self) -> Duration {
         self.acquire_timeout / 3
     }
@@ -263,8 +264,8 @@ impl Drop for RecordBuffer<'_> {
     }
 }
 
-/// Holds a frozen copy while operations read it. A spare becomes free once this is dropped and the
-/// last operation has finished.
+/// Holds a frozen copy while operations read it. A spare becomes free once this guard is dropped
+/// and the last operation has finished.
 pub(crate) struct RecordBufferGuard<'a> {
     owner: Option<&'a Memory>,
     buffer: Option<Frozen>,

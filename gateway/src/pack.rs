@@ -140,9 +140,9 @@ impl Packer {
         })
     }
 
-    /// Reserves memory for an object. Returns `None` if it should get its own stripe. That includes
-    /// objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of such objects
-    /// would make short ones wait.
+    /// Reserves memory for an object. Returns `None` if the object should get its own stripe. This
+    /// includes objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of such
+    /// objects would delay smaller objects.
     pub(crate) async fn reserve(
         &self,
         bytes: u64,
@@ -278,8 +278,8 @@ fn objects(pending: &PendingByGroup) -> usize {
 }
 
 /// Returns whether a stripe is full: it has the maximum number of objects, or each shard is large
-/// enough for the longest. More objects would then barely reduce the number of nodes that a GET
-/// reads.
+/// enough for the longest object. More objects would then barely reduce the number of nodes that a
+/// GET reads.
 pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest = lengths.clone().max().unwrap_or(0).max(SHORT_BYTES_MAX);
     lengths.clone().sum::<usize>() >= DATA_SHARDS * longest || lengths.count() >= STRIPE_OBJECTS_MAX

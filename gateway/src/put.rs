@@ -55,9 +55,9 @@ use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 const STRIPES_IN_FLIGHT_MAX: usize = 2;
 
 impl Gateway {
-    /// Stores an object or a part. On success it is durable and visible; on failure nothing is,
-    /// unless the error says that the outcome is unknown. Dropping the future leaves only garbage,
-    /// which is collected.
+    /// Stores an object or a part. On success the data is durable and visible; on failure nothing
+    /// becomes visible, unless the error says that the outcome is unknown. Dropping the future
+    /// leaves only garbage, which is collected.
     pub async fn put(
         &self,
         authorizer: &dyn Authorize,
@@ -398,7 +398,8 @@ pub(crate) struct DurableData {
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: Transports,
-    /// Set for a shared stripe; held until the commit, since it paces the next one.
+    /// Set for a shared stripe; held until the commit, since the next batch waits for this batch to
+    /// finish.
     pub(crate) batch: Option<Arc<Batch>>,
 }
 

@@ -186,8 +186,8 @@ impl Gateway {
     ) -> Result<Option<Usage>, MetadataError> {
         let metadata = self.metadata();
         match scope {
-            // This also corrects shares that do not match the quota. It runs in its own task, since
-            // that can outlast the caller's timeout.
+            // This call also corrects shares that do not match the quota. It runs in its own task,
+            // since the correction can outlast the caller's timeout.
             QuotaScope::Bucket(bucket) => {
                 let (metadata, bucket) = (metadata.clone(), *bucket);
                 let allocation =
@@ -293,7 +293,7 @@ impl Gateway {
             .map_or(0, |part| part.size))
     }
 
-    /// Moves `extra` quota to `group` from the other groups, after it rejected a commit for
+    /// Moves `extra` quota to `group` from the other groups, after `group` rejected a commit for
     /// exceeding its share of the bucket's quota.
     pub(crate) async fn rebalance_quota(
         &self,

@@ -62,7 +62,7 @@ pub(crate) struct LeaseRenewal {
 
 impl Shared {
     /// Returns the lease under which commands and stripes are numbered. If the cluster has ended
-    /// it, starts a renewal, since it no longer protects reads.
+    /// the lease, starts a renewal, since an ended lease no longer protects reads.
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
@@ -71,7 +71,7 @@ impl Shared {
         lease
     }
 
-    /// Acquires a new lease in the background, unless `ended` is already being replaced.
+    /// Acquires a new lease in the background, unless `ended_lease` is already being replaced.
     pub(crate) fn renew_lease(self: &Arc<Self>, ended_lease: LeaseId) {
         if self.renewal.is_running.swap(true, Ordering::AcqRel) {
             return;
@@ -118,8 +118,8 @@ impl Shared {
         }
     }
 
-    /// Returns a map newer than `stale_epoch`, with which a node rejected a request. Returns `None`
-    /// if the metadata service is unavailable.
+    /// Returns a map newer than `stale_epoch`, an epoch that a node rejected. Returns `None` if the
+    /// metadata service is unavailable.
     pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
         let cached_map = self.metadata.map();

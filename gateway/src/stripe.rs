@@ -1,9 +1,10 @@
 //! The stages of a stripe being written: filled with object data, encoded in place, and addressed
-//! to 14 targets.
+//! to 14 disks.
 //!
 //! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
 //! is copied only once, by the source, into the stripe's memory. Each shard has its own buffer,
-//! held until its node has accepted it, so a hung node pins only a fourteenth of each stripe.
+//! held until its node has accepted the shard, so a hung node pins only a fourteenth of each
+//! stripe.
 
 mod encoding;
 
@@ -23,8 +24,8 @@ const STAGGER_BYTES: usize = 256;
 /// within one page.
 const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 
-/// Size of each copy. For larger ones glibc uses `rep movsb`, which on AMD takes twice as long on
-/// freshly encrypted data as encrypting it did.
+/// Size of each copy, in bytes. For larger copies glibc uses `rep movsb`, which on AMD CPUs takes
+/// twice as long on freshly encrypted data as the encryption itself.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
@@ -58,7 +59,7 @@ pub(crate) struct EncodedStripe {
     digests: [Digest; TOTAL_SHARDS],
 }
 
-/// All 14 records in wire format, each with the header for its first target. Immutable.
+/// All 14 records in wire format, each with the header for its first-choice disk. Immutable.
 pub(crate) struct AddressedStripe {
     records: [Option<Frozen>; TOTAL_SHARDS],
     geometry: StripeGeometry,
@@ -67,7 +68,8 @@ pub(crate) struct AddressedStripe {
     pub(crate) digests: [Digest; TOTAL_SHARDS],
 }
 
-/// A stripe could not be built in its buffers. This is a bug, since they are sized for it.
+/// A stripe could not be built in its buffers. This is a bug, since the buffers are sized for the
+/// stripe.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StripeError {
     #[error(transparent)]
@@ -208,7 +210,7 @@ impl EncodedStripe {
             .flat_map(|block_checksums| block_checksums.iter().copied())
     }
 
-    /// Extends the CRC-64/NVME `before` over this stripe's object data, using the block checksums.
+    /// Extends a running CRC-64/NVME over this stripe's object data, using the block checksums.
     /// Only padded blocks are read again.
     pub(crate) fn object_crc64(&self, initial_crc: u64) -> u64 {
         self.object_bytes().zip(self.block_checksums.iter()).fold(
@@ -232,7 +234,7 @@ impl EncodedStripe {
         )
     }
 
-    /// Writes the shard headers for these targets and this map epoch.
+    /// Writes the shard headers for these disks and this map epoch.
     pub(crate) fn address(
         self,
         targets: &[TargetId; TOTAL_SHARDS],
@@ -310,8 +312,8 @@ impl AddressedStripe {
             })
     }
 
-    /// Copies a record to `buffer`, with a header for another target or epoch. Returns its length,
-    /// or `None` if it does not fit.
+    /// Copies a record to `buffer`, with a header for another disk or epoch. Returns the record's
+    /// length, or `None` if it does not fit.
     pub(crate) fn copy_for(
         &self,
         index: ShardIndex,
@@ -361,7 +363,7 @@ mod tests {
         counter: 3,
     };
 
-    /// Builds a stripe of sequential bytes, addressed to targets 0 to 13.
+    /// Builds a stripe of sequential bytes, addressed to disks 0 to 13.
     fn stripe(data_bytes: usize) -> AddressedStripe {
         let config = DomainConfig::new(
             Provider::Shm,

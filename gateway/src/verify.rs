@@ -52,7 +52,7 @@ impl Gateway {
     }
 }
 
-/// Returns those of a node's shards that it confirms to be intact.
+/// Returns the shards that the node confirms to be intact.
 async fn intact_shards(
     nodes: &Nodes,
     node: NodeId,

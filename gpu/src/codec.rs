@@ -1,12 +1,13 @@
-//! [`DeviceCodec`]: a [`Codec`] that runs on a device, with the CPU codec for verification and fallback.
+//! [`DeviceCodec`]: a [`Codec`] that runs on a GPU, with the CPU codec for verification and fallback.
 //!
 //! The CPU handles whatever the device cannot: invalid arguments (the CPU codec reports the error),
-//! oversized shards, stripes that find no free slot, and all work once the device has failed, hung
-//! or returned wrong data. Callers notice only that a call blocks and allocates a little. Block
-//! CRCs are always computed on the CPU, those of the data while the device computes parity.
+//! oversized shards, stripes for which no slot (per-stripe buffer) is free, and all work once the
+//! device has failed, hung or returned wrong data. The only visible differences are that a call
+//! blocks and makes small allocations. Block CRCs are always computed on the CPU; the data shards'
+//! CRCs are computed while the device computes parity.
 //!
-//! Every byte that the device computes is verified, by running the same operation on the CPU over
-//! the sources [`folded`] into one line each.
+//! Every byte that the device computes is verified: each source shard is [`folded`] into one
+//! 64-byte line, and the CPU runs the same operation on those lines.
 //!
 //! Invariant: device output reaches the caller's memory only after verification, copied by the
 //! calling thread. A disabled device can write only into slots.

@@ -9,7 +9,8 @@ pub(crate) struct Counters {
     pub(crate) stripes: AtomicU64,
     /// Data bytes in those stripes.
     pub(crate) bytes: AtomicU64,
-    /// Stripes selected for the device that found no free slot, or a disabled device.
+    /// Stripes selected for the device that ran on the CPU, because no slot was free or the device
+    /// was disabled.
     pub(crate) declined: AtomicU64,
     /// Stripes redone on the CPU after the device failed on them.
     pub(crate) cpu_fallbacks: AtomicU64,

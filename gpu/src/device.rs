@@ -1,8 +1,8 @@
 //! [`Device`]: an accelerator that processes batches of stripes. CUDA is one implementation; tests use the same kernels compiled for the CPU, optionally with injected faults.
 //!
-//! Memory is passed by value: only the owner of a job may touch its slot. A device that never
-//! responds therefore keeps the memory that it may still write to, and its caller continues without
-//! it.
+//! Memory is passed by value: only the owner of a job may access the job's slot (its stripe
+//! buffer). A hung device therefore keeps the memory that it may still write to, and the caller
+//! continues without that memory.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};

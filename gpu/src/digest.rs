@@ -19,8 +19,8 @@ pub(crate) fn subtree_count(bytes: usize) -> usize {
     bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
-/// Computes the digest from the chaining values of all subtrees but the last, and the data of the
-/// last.
+/// Computes the digest from the chaining values of all subtrees but the last, and the last
+/// subtree's data.
 pub(crate) fn digest(mut values: Vec<ChainingValue>, last_subtree: &[u8]) -> [u8; 32] {
     if values.is_empty() {
         return *blake3::hash(last_subtree).as_bytes();

@@ -1,12 +1,12 @@
 //! The thread that drives a device: it launches queued jobs, polls for completion, and disables the
-//! device if it fails.
+//! device on failure.
 //!
-//! A batch is whatever was queued while all lanes were busy. If a lane is idle, a stripe is
-//! launched alone and immediately, so batching adds no latency at low load. Callers never call the
-//! driver themselves, so they can continue if it hangs.
+//! A batch consists of the jobs queued while all lanes (device streams) were busy. If a lane is
+//! idle, a stripe is launched alone and immediately, so batching adds no latency at low load.
+//! Callers never call the driver themselves, so they can continue if the driver hangs.
 //!
-//! Invariant: once the device is disabled, no slot or result is handed out, and no memory that it
-//! may still write to is freed.
+//! Invariant: once the device is disabled, no slot or result is handed out, and no memory that the
+//! device may still write to is freed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -26,7 +26,7 @@ use crate::host_memory::Registrations;
 /// Maximum number of stripes in flight. Each takes 14 MiB of pinned memory, and as much device
 /// memory.
 pub(crate) const SLOTS: usize = 8;
-/// The device is disabled if a batch takes longer than this. The longest normally takes a few
+/// The device is disabled if a batch takes longer than this. The largest batch normally takes a few
 /// milliseconds.
 pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval for running batches.
@@ -164,12 +164,12 @@ impl<D: Device> Engine<D> {
         PendingJob(response)
     }
 
-    /// Waits for a job. Returns `None` if the device was disabled meanwhile, or disables it on
-    /// timeout.
+    /// Waits for a job. Returns `None` if the device was disabled meanwhile. A timeout disables the
+    /// device.
     pub(crate) fn wait(&self, pending: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
         let timeout = self.shared.timeout;
-        // At worst, a job waits as long in the queue as it runs; beyond that, the driver thread
-        // itself hangs. Wait once more, in case the whole process was suspended.
+        // At worst, a job waits in the queue for as long as it runs; a longer wait means that the
+        // driver thread is hung. Wait once more, in case the whole process was suspended.
         let response = pending
             .0
             .recv_timeout(timeout * 3)

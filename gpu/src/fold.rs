@@ -8,16 +8,16 @@
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// Number of lines that are simply XORed before the running sum is doubled. It is odd, so that an
-/// identical error in all of them does not cancel out. Two equal errors in the same column of a
-/// group go undetected; doubling after every line would take more than twice as long, about as long
-/// as encoding.
+/// Number of lines that are XORed before the running sum is doubled. The number is odd, so that an
+/// identical error in every line of a group does not cancel out. Two equal errors in the same
+/// column of a group go undetected; doubling after every line would take more than twice as long,
+/// about as long as encoding.
 const GROUP_LINES: usize = 15;
 
 pub(crate) type Line = [u8; SHARD_ALIGN_BYTES];
 
-/// Folds a shard, whose length must be a multiple of a line. Also computes its block CRCs into
-/// `sums`, while the data is in cache.
+/// Folds a shard, whose length must be a multiple of the line size. Optionally computes its block
+/// CRCs too, while the data is in cache.
 pub(crate) fn folded(shard: &[u8], mut checksums: Option<&mut BlockSums>) -> Line {
     let mut sum = [0; SHARD_ALIGN_BYTES];
     if let Some(checksums) = &mut checksums {

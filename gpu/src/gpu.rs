@@ -1,4 +1,4 @@
-//! [`Gpu`]: this machine's first CUDA device, and a codec that uses both it and the CPU.
+//! [`Gpu`]: this machine's first CUDA device, and a codec that uses both the device and the CPU.
 
 use std::any::Any;
 use std::fmt;
@@ -30,9 +30,9 @@ const REGISTER_TIME_PER_GIB: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no usable GPU: {reason}. Searched for {} and {}, and found:\n{found}", LOOKED_FOR[0], LOOKED_FOR[1])]
 pub struct OpenError {
-    /// What was missing or failed.
+    /// The missing component, or the failure.
     pub reason: String,
-    /// What was detected on this machine.
+    /// The driver and devices detected on this machine.
     pub found: Probe,
 }
 
@@ -141,8 +141,7 @@ impl Gpu {
         })
     }
 
-    /// Calls the driver with a timeout, extended by `extra_time`. Disables the device if it
-    /// expires.
+    /// Calls the driver with a timeout, extended by `extra_time`. Disables the device on timeout.
     fn call_driver<T: Send + 'static>(
         &self,
         extra_time: Duration,

@@ -1,7 +1,7 @@
-//! Measures the cost of a stripe on this machine's CPU and device, for codec selection at startup
-//! and for benchmarks.
+//! Measures the time to encode or reconstruct a stripe on the CPU and the GPU, for codec selection
+//! at startup and for benchmarks.
 //!
-//! Invariant: CPU and device rounds alternate, and the medians are used.
+//! Invariant: CPU and GPU rounds alternate, and the medians are used.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::codec::DeviceCodec;
 use crate::device::Device;
 use crate::selector::{Cost, Costs, Operation};
 
-/// Shard sizes that are measured. Other sizes use the next smaller one.
+/// Shard sizes that are measured. Other sizes use the next smaller measured size.
 const SHARD_BYTES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
 /// Number of rounds from which the median is taken.
 const ROUNDS: usize = 5;
@@ -29,8 +29,8 @@ pub struct Row {
     pub op: &'static str,
     /// Size of each shard.
     pub shard_bytes: usize,
-    /// Where the data is: `device` (the kernel alone), `registered` (copied in and out by the
-    /// device) or `host` (also staged).
+    /// Location of the data: `device` (GPU memory; the kernel alone), `registered` (pinned host
+    /// memory, copied by DMA) or `host` (pageable memory, copied through a staging buffer).
     pub residency: &'static str,
     /// Number of concurrent callers.
     pub callers: usize,

@@ -1,10 +1,11 @@
 //! [`CodecSelector`]: chooses between the GPU and the CPU for each stripe.
 //!
 //! The choice uses costs measured on this machine for the stripe's size and kind of memory. With
-//! idle cores, the lower latency wins. When all cores are already encoding, the lower CPU time
-//! wins: the copies and checksums for the device, against doing all the work on the CPU.
+//! idle cores, the option with the lower latency is chosen. When all cores are already encoding,
+//! the option with the lower CPU time is chosen; offloading still costs CPU time for copies and
+//! checksums.
 //!
-//! Invariant: no stripe goes to the device before it has been measured, unless the operator has
+//! Invariant: no stripe is offloaded before the device has been measured, unless the operator has
 //! forced its use.
 
 use std::fmt;
@@ -20,12 +21,12 @@ use crate::codec::DeviceCodec;
 use crate::counters::Counters;
 use crate::device::Device;
 
-/// When the device is used.
+/// Policy for offloading stripes to the GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// Only for stripes where it was measured to be cheaper.
+    /// Offload only stripes for which the GPU was measured to be cheaper.
     Measured,
-    /// For every stripe that it has capacity for.
+    /// Offload every stripe for which the GPU has capacity.
     Always,
 }
 
@@ -56,7 +57,7 @@ pub struct Cost {
     pub cpu: Duration,
     /// Latency on the device.
     pub device: Duration,
-    /// CPU time used while the device does the work.
+    /// Host CPU time used when the work is offloaded.
     pub device_busy: Duration,
 }
 

@@ -14,8 +14,8 @@ pub(crate) const STRIPES_MAX: usize = 24;
 pub(crate) const THREADS: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Up to this many rebuilt shards, the plain matrix product needs fewer multiplications than the
-/// syndrome form, and no more memory traffic.
+/// Largest number of rebuilt shards for which the plain matrix product needs fewer multiplications
+/// than the syndrome form, and no more memory traffic.
 const PLAIN_PRODUCT_ROWS: usize = 2;
 
 /// The functions of `kernel/code.cu`.

@@ -16,7 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// The cluster advances its time only while something depends on it, so the current value may be
 /// arbitrarily stale. The key is therefore marked first, and the waiting period starts once the
-/// time has advanced. If interrupted before that, the key stays disabled and is not deleted.
+/// time has advanced. If this call is interrupted before then, the key stays disabled and is not
+/// deleted.
 pub async fn delete_after(
     store: &dyn KeyringStore,
     id: &str,

@@ -162,9 +162,9 @@ impl Keyring {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// Returns the master key for sealing new material: the one that sealed the newest existing
-    /// version. A new master key, which some gateways may still lack, is thus not used until the
-    /// keyring is resealed.
+    /// Returns the master key for sealing new material: the master key that sealed the newest
+    /// existing version. A new master key, which some gateways may still lack, is thus not used
+    /// until the keyring is resealed.
     fn sealing_key<'a>(&self, masters: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
         let newest = self.versions().max_by_key(|version| version.created_s);
         match newest {
@@ -203,7 +203,8 @@ impl Keyring {
         Ok(vec![key.document()])
     }
 
-    /// Adds a new version to a key. It wraps from now on, and older versions can still unwrap.
+    /// Adds a new version to a key. The new version wraps data keys from now on; older versions can
+    /// still unwrap.
     pub fn rotate(
         &self,
         masters: &MasterKeys,

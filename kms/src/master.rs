@@ -7,8 +7,8 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Maximum number of master keys. Rotation needs two; the rest allows for those of restored
-/// keyrings.
+/// Maximum number of master keys. Rotation needs two; the rest leaves space for the master keys of
+/// restored keyrings.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_CONTEXT: &str = "tenfour 2026 names of master keys v1";
 /// Long enough to avoid name collisions within a cluster, and too short to help guess a key.

@@ -1,9 +1,9 @@
-//! Fuzz targets for bytes from peers and disks, which regular tests replay over `fuzz/corpus`. The
-//! state machine's are in `state/fuzz.rs`.
+//! Fuzz targets for input from peers and disks. Regular tests replay them over `fuzz/corpus`. The
+//! state machine's fuzz targets are in `state/fuzz.rs`.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
 //! input was valid. Where a checksum would reject almost all input, the bytes are also tried with a
-//! valid one.
+//! valid checksum.
 
 pub use crate::state::fuzz::{cluster_commands, index_commands, rows};
 
@@ -225,7 +225,7 @@ pub fn increments(bytes: &[u8]) -> bool {
     match kind % 3 {
         0 => {
             let (records, keys) = read_records(bytes);
-            assert!(keys <= bytes.len(), "{records} notes with {keys} keys");
+            assert!(keys <= bytes.len(), "{records} records with {keys} keys");
             records > 0
         }
         1 => {

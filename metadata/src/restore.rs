@@ -38,8 +38,8 @@ use thiserror::Error;
 
 /// Included in the marker of a restore from a replica rather than a backup.
 const FROM_REPLICA_SUFFIX: &str = " of a replica";
-/// Error text for a location with neither the replica nor its staging directory. That directory is
-/// inside a mount point, but next to an ordinary directory.
+/// Error text for a location with neither the replica nor its staging directory. The staging
+/// directory is inside the replica's directory if that is a mount point, and next to it otherwise.
 const STAGING_MISSING: &str = "its staging directory is missing: a disk may have been mounted or unmounted there during the \
      restore. Nothing was installed. Run the command again";
 

@@ -1,7 +1,6 @@
-//! Benchmarks durable appends and verified reads on one target with a real disk: rates, flushes and
-//! CPU time.
+//! Benchmarks durable appends and verified reads on one real disk: rates, flushes and CPU time.
 //!
-//! Run with `cargo bench -p tenfour-node --bench store -- [FOLDER]` (default: the temporary
+//! Run with `cargo bench -p tenfour-node --bench store -- [DIR]` (default: the temporary
 //! directory). Every append is acknowledged after a real `fdatasync`. CPU time covers the whole
 //! process, including building and verifying headers.
 

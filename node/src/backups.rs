@@ -1,10 +1,9 @@
 //! Deletes the shards of obsolete metadata backups, complete or not, that a later backup has
 //! superseded.
 //!
-//! Group 0 decides which backups are retained. A backup that it does not know is newer, or from
-//! another incarnation of the cluster, and is kept: nothing is deleted for being unknown. After a
-//! restore that no operator has confirmed yet, only backups started by the restored state are
-//! deleted.
+//! The cluster configuration group (group 0) decides which backups are retained. A backup unknown
+//! to that group is either newer or from another incarnation of the cluster, and is kept. After a
+//! restore that no operator has confirmed yet, only backups started after the restore are deleted.
 
 use crate::Targets;
 use crate::background::BackgroundTask;
@@ -59,7 +58,8 @@ impl BackupRetention {
     }
 }
 
-/// Fetches the backup list from group 0. Below level 3, all backups are full and run one at a time.
+/// Fetches the backup list from group 0. Below feature level 3, all backups are full and run one at
+/// a time.
 async fn known_backups(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
         Ok(ClusterResponse::BackupSeries(series)) => Some(series),
@@ -76,10 +76,10 @@ async fn known_backups(metadata: &Metadata) -> Option<BackupSeries> {
     }
 }
 
-/// Removal tasks in progress, one per target, so that a hung disk does not block the others.
+/// Removal tasks in progress, one per disk, so that a hung disk does not block the others.
 type Removals = HashMap<TargetId, BackgroundTask<usize>>;
 
-/// Starts a removal task on each target that has none running.
+/// Starts a removal task on each disk that has none running.
 fn start_removals<M: RecordMemory>(
     targets: &HashMap<TargetId, Arc<Target<M>>>,
     removals: &mut Removals,
@@ -98,10 +98,10 @@ fn start_removals<M: RecordMemory>(
     }
 }
 
-/// Deletes all copies of obsolete backups, and returns their number. If the target does not know
-/// this metadata incarnation, only backups above `before` are deleted, and none without it. A
-/// reinitialised service numbers backups from 1, and would treat as obsolete those needed to
-/// restore the lost one.
+/// Deletes all copies of obsolete backups, and returns their number. If the disk does not know this
+/// metadata incarnation, only backups numbered above `before` are deleted, and none if `before` is
+/// `None`. A reinitialised service numbers backups from 1, and would otherwise delete the backups
+/// needed to restore the lost metadata.
 async fn remove_obsolete<M: RecordMemory>(
     target: &Arc<Target<M>>,
     backups: &BackupSeries,
@@ -182,7 +182,7 @@ mod tests {
         Verified::verify(memory, start + 4096).unwrap_or_else(|(_, error)| panic!("{error}"))
     }
 
-    /// Creates a target with one shard of each of backups 2 to 5.
+    /// Creates a disk with one shard of each of backups 2 to 5.
     async fn target(disk: FaultyDisk) -> Arc<Target<AlignedBuffer>> {
         let settings = TargetSettings {
             cluster: ClusterId([9; 16]),
@@ -260,7 +260,7 @@ mod tests {
         assert_eq!(
             remove_obsolete(&target, &backups, 1, None).await,
             0,
-            "the target knows no metadata incarnation"
+            "the disk knows no metadata incarnation"
         );
         target
             .save_incarnation(&MetadataIncarnation {
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(
             remove_obsolete(&target, &backups, 1, None).await,
             0,
-            "the target knows a different incarnation"
+            "the disk knows a different incarnation"
         );
         assert_eq!(
             remove_obsolete(&target, &backups, 1, Some(3)).await,

@@ -61,7 +61,7 @@ impl RepairConfig {
 /// Default scan rate of garbage collection.
 pub const COLLECT_COPIES_PER_SECOND_DEFAULT: u64 = 20_000;
 
-/// Default compaction rate per target.
+/// Default compaction rate per disk.
 pub const MOVED_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 /// Default pause between garbage collection rounds.
 pub const COLLECT_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
@@ -69,9 +69,9 @@ pub const COLLECT_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 /// Resource limits of garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GcConfig {
-    /// Copies checked against the metadata per second, over all targets; 0 for unlimited.
+    /// Copies checked against the metadata per second, over all disks; 0 for unlimited.
     pub copies_per_second: u64,
-    /// Compaction rate per target while it is not nearly full; 0 for unlimited.
+    /// Compaction rate per disk while it is not nearly full; 0 for unlimited.
     pub moved_bytes_per_second: u64,
     /// Pause between rounds, and between checks whether a round is needed.
     pub pause: Duration,
@@ -89,7 +89,7 @@ impl Default for GcConfig {
 
 /// Default time in which scrub verifies every shard.
 pub const SCRUB_CYCLE_DEFAULT: Duration = Duration::from_secs(14 * 24 * 3600);
-/// Default maximum read rate of scrub per target.
+/// Default maximum read rate of scrub per disk.
 pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 
 /// Configuration of periodic scrubbing.
@@ -97,7 +97,7 @@ pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 pub struct ScrubConfig {
     /// Time in which every shard is verified; `None` scrubs only on an operator's request.
     pub cycle: Option<Duration>,
-    /// Maximum read rate per target; 0 for unlimited.
+    /// Maximum read rate per disk; 0 for unlimited.
     pub bytes_per_second: u64,
 }
 
@@ -132,13 +132,13 @@ pub struct NodeConfig {
     pub staging_bytes: usize,
     /// Staging slots per peer while memory lasts; later peers get fewer, down to one.
     pub slots_per_peer: u16,
-    /// Length of the segments of new targets.
+    /// Segment size of new disks.
     pub segment_bytes: u32,
-    /// How long an existing target's disk may be missing after startup before the target is lost.
-    /// By default, the time after which a silent node is marked out.
+    /// How long a known disk may be missing after startup before it is marked lost. By default, the
+    /// time after which a silent node is marked out.
     pub missing_disk_timeout: Duration,
-    /// How long a disk may be unresponsive while being opened before its target is lost. A disk
-    /// that makes progress has no time limit.
+    /// How long a disk may be unresponsive while being opened before it is marked lost. A disk that
+    /// makes progress has no time limit.
     pub hung_after: Duration,
     /// Serve only metadata backups, for a restore while the metadata service is down
     /// ([`crate::offline_recovery`]).
@@ -154,13 +154,13 @@ pub struct NodeConfig {
 #[derive(Clone, Debug)]
 pub struct TargetConfig {
     pub id: TargetId,
-    /// The target's directory, which must exist.
+    /// The disk's directory, which must exist.
     pub dir: PathBuf,
     /// Maximum total size of its segments.
     pub capacity_bytes: u64,
-    /// Set if the id was never used, so that an empty directory may become this target. Otherwise
-    /// an empty directory is rejected, since it could be a wiped or unmounted disk. A directory
-    /// that already holds this target is always opened.
+    /// Set if the id was never used, so that an empty directory may be initialised as this disk.
+    /// Otherwise an empty directory is rejected, since it could be a wiped or unmounted disk. A
+    /// directory that already holds this disk id is always opened.
     pub create: bool,
 }
 

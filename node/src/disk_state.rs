@@ -11,11 +11,11 @@ use tenfour_types::TargetId;
 pub(crate) enum DiskState {
     /// Opening is in progress.
     Opening(Arc<Progress>),
-    /// Still opening, but unresponsive for so long that the target counts as lost.
+    /// Still opening, but unresponsive for so long that the disk counts as lost.
     Hung,
     /// The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
-    /// Its directory holds a different target, of this node or another.
+    /// The directory holds a different disk, of this node or another.
     Misplaced(TargetId, String),
 }
 

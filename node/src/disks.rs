@@ -1,9 +1,9 @@
 //! Opens a node's disks independently: an open disk is served however long the others take, and a
-//! missing one is awaited.
+//! missing disk is awaited.
 //!
 //! Opening takes seconds, or many minutes if all segment headers must be read. A disk is marked as
 //! lost only after a long time without a response, and without affecting the others. Invariant: a
-//! disk that appears in time is never reported as lost, since a lost target is never trusted again.
+//! disk that appears in time is never reported as lost, since a lost disk is never trusted again.
 
 use crate::StartError;
 use crate::config::{NodeConfig, TargetConfig};
@@ -25,24 +25,24 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// How long to retry a target that is locked: the node's previous process may not have released it
+/// How long to retry a disk that is locked: the node's previous process may not have released it
 /// yet.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry interval after `IN_USE_TIMEOUT`. A killed process exits, and releases its disks, only once
-/// all of them have responded.
+/// all of its disks have responded.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
-/// Once the first target is open, the node waits this long for the others before it starts serving.
+/// Once the first disk is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
 /// If no disk is open after this long, the node starts without one. A node that cannot start and is
 /// being restarted in a loop exits sooner.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time allowed for detecting a target in another disk's directory, however long that disk takes to
-/// open.
+/// Time allowed for detecting a disk in another disk's directory, however long that directory takes
+/// to open.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the index lacks more segments than this, the disk is served while they are replayed. A crash
-/// leaves fewer.
+/// leaves fewer segments unindexed.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of a disk's reason in a heartbeat.
 const REASON_CHARS_MAX: usize = 300;
@@ -103,7 +103,7 @@ fn describe_progress(activity: &str, progress: &Progress) -> String {
     }
 }
 
-/// Opens a node's disks in the background. Dropping it stops that.
+/// Opens a node's disks in the background, until dropped.
 pub(crate) struct DiskOpener {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
@@ -111,7 +111,7 @@ pub(crate) struct DiskOpener {
 
 struct Shared {
     node_state: Arc<NodeState>,
-    /// Open errors by position in the configuration; reported if no target opens.
+    /// Open errors by position in the configuration; reported if no disk opens.
     errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
     open: Box<OpenFn>,
     on_poison: OnPoison,
@@ -120,7 +120,7 @@ struct Shared {
 }
 
 impl DiskOpener {
-    /// Starts opening all targets concurrently.
+    /// Starts opening all disks concurrently.
     pub(crate) fn open<D: Disk>(
         config: &NodeConfig,
         node_state: &Arc<NodeState>,
@@ -189,7 +189,7 @@ impl DiskOpener {
 }
 
 impl Shared {
-    /// Returns the error to report if no target is open.
+    /// Returns the error to report if no disk is open.
     fn startup_error(&self) -> Option<StartError> {
         if !self.node_state.targets().is_empty() {
             return None;
@@ -214,7 +214,7 @@ impl Shared {
             .await;
     }
 
-    /// Opens a target, retrying while its disk is missing, read-only or in use.
+    /// Opens a disk, retrying while it is missing, read-only or in use.
     async fn open_with_retries(self: Arc<Self>, position: usize, target: TargetConfig) {
         let (mut read_only_since, mut is_transient) = (None, false);
         loop {
@@ -272,8 +272,8 @@ impl Shared {
             .send_modify(|states| drop(states.insert(target.id, state)));
     }
 
-    /// Returns whether a missing disk appears in time. If not, marks the target as lost, unless it
-    /// is in another target's directory.
+    /// Returns whether a missing disk appears in time. If not, marks it as lost, unless it is in
+    /// another disk's directory.
     async fn wait_for_disk(&self, target: &TargetConfig) -> bool {
         if timeout(self.missing_for, wait_for_any_disk(from_ref(target)))
             .await
@@ -285,8 +285,8 @@ impl Shared {
         false
     }
 
-    /// Marks a target as lost, unless it is in another target's directory. Waits briefly for the
-    /// other disks, since opening them reveals that.
+    /// Marks a disk as lost, unless it is in another disk's directory. Waits briefly for the other
+    /// disks to open, which reveals such a mix-up.
     async fn mark_lost(&self, target: &TargetConfig) {
         let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
         let is_misplaced = |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
@@ -306,7 +306,7 @@ impl Shared {
         }
     }
 
-    /// Opens a target on its own thread, with no time limit while it makes progress. A disk that
+    /// Opens a disk on its own thread, with no time limit while it makes progress. A disk that
     /// hangs is marked as lost, but is still served if it opens later, since it may hold the last
     /// good copy of a shard.
     async fn open_in_thread(

@@ -67,9 +67,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the targets and starts serving, on the current runtime. A failed, slow or missing
-    /// target does not block the others, and is served once it opens. Fails if no target can be
-    /// opened.
+    /// Opens the disks and starts serving, on the current runtime. A failed, slow or missing disk
+    /// does not block the others, and is served once it opens. Fails if no disk can be opened.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_on(config, |target| RealDisk::open(&target.dir)))
     }
@@ -102,7 +101,7 @@ impl Node {
         &self.listeners.endpoints
     }
 
-    /// Returns the status of the node's targets.
+    /// Returns the status of the node's disks.
     pub fn targets(&self) -> Vec<TargetStatus> {
         self.state.statuses()
     }
@@ -119,7 +118,7 @@ impl Node {
         metrics
     }
 
-    /// Returns why a target is out of service, or `None` if it is in service.
+    /// Returns why a disk is out of service, or `None` if it is in service.
     pub fn poison_reason(&self, target: TargetId) -> Option<String> {
         match self.state.target(target) {
             Some(open) => open.poison_reason().map(str::to_owned),
@@ -131,9 +130,9 @@ impl Node {
         }
     }
 
-    /// Returns the targets that failed to open, with the reasons. Those whose shards are lost are
-    /// also in [`Node::poisoned`]; the others wait for their disks, or for a corrected
-    /// configuration and a restart.
+    /// Returns the disks that failed to open, with the reasons. Those whose shards are lost are
+    /// also in [`Node::poisoned`]; the others wait to be mounted, or for a corrected configuration
+    /// and a restart.
     pub fn unopened_targets(&self) -> Vec<(TargetId, String)> {
         let unopened_targets = self
             .offline_disks()
@@ -150,7 +149,7 @@ impl Node {
         closed.map(describe).collect()
     }
 
-    /// Returns targets found in directories that are configured for other targets. They are neither
+    /// Returns disks found in directories that are configured for other disks. They are neither
     /// served nor lost.
     pub fn misplaced(&self) -> Vec<TargetId> {
         let disk_states = self.state.disk_states.borrow();
@@ -182,24 +181,24 @@ impl Node {
         self.disks.all_failed().await
     }
 
-    /// Watches the set of open targets.
+    /// Watches the set of open disks.
     pub fn open_targets(&self) -> watch::Receiver<HashMap<TargetId, Arc<Target<Buffer>>>> {
         self.state.watch_targets()
     }
 
-    /// Watches the targets that were lost at startup or poisoned since. A target whose disk is
-    /// missing is lost only after [`NodeConfig::missing_disk_timeout`].
+    /// Watches the disks that were lost at startup or poisoned since. A missing disk counts as lost
+    /// only after [`NodeConfig::missing_for`].
     pub fn poisoned(&self) -> watch::Receiver<Vec<TargetId>> {
         self.poisoned.clone()
     }
 
-    /// Applies a newer map; older ones are ignored. Requests based on older maps are then rejected
-    /// where that saves work, and targets that were marked out stop serving.
+    /// Applies a newer map; older maps are ignored. Requests based on older maps are then rejected
+    /// where that saves work, and disks that were marked out stop serving.
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map(map);
     }
 
-    /// Sets the cluster's level, which allows that level's storage formats from now on.
+    /// Sets the cluster feature level, which allows that level's storage formats from now on.
     pub fn set_level(&self, level: Level) {
         self.state
             .targets()
@@ -207,9 +206,9 @@ impl Node {
             .for_each(|target| target.set_level(level));
     }
 
-    /// Returns a target that served this cluster before, but is unknown to a metadata service that
-    /// was reinitialized. If there is one, the node must not join that service or keep running with
-    /// it.
+    /// Returns a disk that served this cluster before, but is unknown to a metadata service that
+    /// was reinitialized. If there is such a disk, the node must not join that service or keep
+    /// running with it.
     pub async fn unknown_to_metadata(
         &self,
         metadata: &Metadata,
@@ -217,7 +216,7 @@ impl Node {
         collect::unknown_to_metadata(&self.state.targets(), metadata).await
     }
 
-    /// Returns an open target, for scrub, repair and garbage collection.
+    /// Returns an open disk, for scrub, repair and garbage collection.
     pub fn target(&self, id: TargetId) -> Option<Arc<Target<Buffer>>> {
         self.state.target(id)
     }
@@ -235,13 +234,13 @@ impl Node {
         Collector::start(&self.config, self.state.watch_targets(), metadata)
     }
 
-    /// Removes old metadata backups from its targets, until the result is dropped.
+    /// Removes old metadata backups from the node's disks, until the result is dropped.
     pub fn retain_backups(&self, metadata: Metadata) -> BackupRetention {
         BackupRetention::start(self.state.watch_targets(), metadata)
     }
 
-    /// Keeps the addresses of all nodes and metadata replicas on its targets, until the result is
-    /// dropped.
+    /// Records the addresses of all nodes and metadata replicas on the node's disks, until the
+    /// result is dropped.
     pub fn record_topology(&self, metadata: Metadata) -> TopologyRecorder {
         TopologyRecorder::start(Arc::clone(&self.state), metadata)
     }
@@ -252,7 +251,7 @@ impl Node {
         Scrub::start(&self.config, self.state.watch_targets(), metadata)
     }
 
-    /// Stops listening, closes the connections, commits pending writes, and closes the targets.
+    /// Stops listening, closes the connections, commits pending writes, and closes the disks.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop())
     }
@@ -273,7 +272,7 @@ impl Node {
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No target can be opened. This is the first error, preferring disks that are not merely
+    /// No disk can be opened. This is the first error, preferring disks that are not merely
     /// missing.
     #[error("failed to open disk {target} in {}: {source}", dir.display())]
     Target {
@@ -293,7 +292,7 @@ pub enum StartError {
         endpoint: Endpoint,
         source: tenfour_rdma::ListenError,
     },
-    /// A bug: opening a target panicked.
+    /// A bug: opening a disk panicked.
     #[error("panicked while opening a disk")]
     Panicked,
 }
@@ -325,5 +324,5 @@ impl StartError {
     }
 }
 
-/// The open targets of a node.
+/// The open disks of a node.
 pub(crate) type Targets = HashMap<TargetId, Arc<Target<Buffer>>>;

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Resolves when the disk of any of these targets is present.
+/// Resolves when any of these disks is present.
 pub async fn wait_for_any_disk(targets: &[TargetConfig]) {
     while !is_any_present(targets.to_vec()).await {
         sleep(POLL_INTERVAL.scaled()).await;

@@ -30,7 +30,7 @@ use thiserror::Error;
 /// Page size for long listings of copies.
 const BATCH_COPIES: usize = 4096;
 
-/// Why a local or remote target cannot be read.
+/// Why a local or remote disk cannot be read.
 #[derive(Debug, thiserror::Error)]
 enum TargetError {
     #[error(transparent)]
@@ -41,7 +41,7 @@ enum TargetError {
     Remote(FetchError),
 }
 
-/// A target that can be read without metadata. All methods block.
+/// A disk that can be read without metadata. All methods block.
 trait RecoverySource: Send + Sync {
     fn id(&self) -> (NodeId, TargetId);
     /// Returns about `limit` copies after the key `after`, in order.
@@ -107,7 +107,7 @@ pub enum IncompleteBackup {
 }
 
 impl RecoveryDisks {
-    /// Opens the targets in these directories; also returns those that failed to open. Blocks.
+    /// Opens the disks in these directories; also returns those that failed to open. Blocks.
     pub fn open(
         cluster: ClusterId,
         key: ClusterKey,
@@ -130,7 +130,7 @@ impl RecoveryDisks {
         )
     }
 
-    /// Returns the number of open targets.
+    /// Returns the number of open disks.
     pub fn count(&self) -> usize {
         self.targets.len()
     }
@@ -287,7 +287,7 @@ impl RecoveryDisks {
     }
 }
 
-/// Iterates over a target's copies from stripe `from` on, `batch_size` at a time. An index error is
+/// Iterates over a disk's copies from stripe `from` on, `batch_size` at a time. An index error is
 /// logged and ends the iteration. Blocks.
 fn copies_from(
     target: &dyn RecoverySource,
@@ -322,7 +322,7 @@ fn copies_from(
     })
 }
 
-/// Iterates over a target's object shards, in stripe order.
+/// Iterates over a disk's object shards, in stripe order.
 fn copy(target: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
     let (_, id) = target.id();
     let copies = copies_from(

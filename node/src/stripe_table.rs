@@ -132,8 +132,8 @@ impl RowScan {
         self.groups.last().copied()
     }
 
-    /// Returns `None` if the cluster's level has no secondary index, if the index is incomplete, or
-    /// if too many placement groups are selected.
+    /// Returns `None` if the cluster feature level has no secondary index, if the index is
+    /// incomplete, or if too many placement groups are selected.
     async fn by_selectors(
         &self,
         group: MetaGroupId,

@@ -1,5 +1,5 @@
-//! Keeps the addresses of all nodes and metadata replicas on each of the node's disks, so that they
-//! outlive the metadata.
+//! Stores the addresses of all nodes and metadata replicas on each of the node's disks, so that the
+//! addresses can be recovered if the metadata service is lost.
 
 use crate::background::BackgroundTask;
 use crate::service::NodeState;

@@ -1,9 +1,9 @@
 //! Estimates how much can still be stored, given each node's free space.
 //!
-//! This is less than the total free space: a stripe has one shard on each of 14 nodes, so the
-//! smallest ones limit it. New stripes are spread as widely as the nodes with free space allow,
-//! down to the minimum tolerance ([`min_node_tolerance`]). After that, PUTs are rejected even if
-//! other nodes have space.
+//! This is less than the total free space: a stripe has one shard on each of 14 nodes, so the nodes
+//! with the least free space limit the capacity. New stripes are spread as widely as the nodes with
+//! free space allow, down to the minimum tolerance ([`min_node_tolerance`]). After that, PUTs are
+//! rejected even if other nodes have space.
 
 use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
@@ -29,8 +29,8 @@ pub fn free_capacity(free: &[u64]) -> FreeCapacity {
 }
 
 /// Like `free_capacity`, given the free bytes of each disk of each node. In small clusters a few
-/// full disks can stop writes although every node has free space, because stripes must also keep
-/// the [floor](Tolerance::floor) for disks.
+/// full disks can stop writes although every node has free space, because stripes must also meet
+/// the [minimum disk failure tolerance](Tolerance::floor).
 pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     let sum = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
     let by_nodes = free_capacity(&free.iter().map(sum).collect::<Vec<_>>());
@@ -64,8 +64,8 @@ pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     }
 }
 
-/// Returns the capacity of one kind of failure domain: `full_tolerance_bytes` while stripes survive
-/// `widest` losses, and `shard_bytes` while they survive `min_tolerance`.
+/// Given the free bytes per failure domain (node or disk), returns how much fits at the maximum and
+/// at the minimum tolerance.
 fn capacity_for_tolerances(
     free: &[u64],
     max_tolerance: usize,

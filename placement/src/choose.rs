@@ -1,8 +1,8 @@
 //! A gateway's placement choices for one stripe: its placement group, and substitutes for
-//! unavailable targets.
+//! unavailable disks.
 //!
-//! Nothing here blocks or does I/O. The map says which targets are usable, and the caller says
-//! which have just failed.
+//! Nothing here blocks or does I/O. The map says which disks are usable, and the caller says which
+//! have just failed.
 
 use crate::map::{ClusterMap, NodeState, PlacementGroup, Target, TargetState};
 use crate::mix;
@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{GroupId, NodeId, ShardIndex, TargetId};
 
-/// Number of placement groups sampled before settling for one with unusable targets.
+/// Number of placement groups sampled before settling for one with unusable disks.
 const ROWS_TRIED_MAX: u64 = 16;
 
 impl ClusterMap {
-    /// Chooses the placement group for a new stripe, uniformly among those whose 14 targets are all
-    /// usable. If a few samples find none, returns the sample with the most usable targets. Returns
+    /// Chooses the placement group for a new stripe, uniformly among groups whose 14 disks are all
+    /// usable. If a few samples find none, returns the sample with the most usable disks. Returns
     /// `None` if there are no groups.
     pub fn choose_group(&self, seed: u64) -> Option<GroupId> {
         let group_count = self.groups.len() as u64;
@@ -41,9 +41,8 @@ impl ClusterMap {
         best.map(|(_, group)| group)
     }
 
-    /// Returns the shards that must be placed elsewhere to spread a stripe on these targets as
-    /// evenly as possible over the nodes with space. Non-empty while slots are still moving to new
-    /// nodes.
+    /// Returns the shards that must be placed elsewhere to spread a stripe on these disks as evenly
+    /// as possible over the nodes with space. Non-empty while slots are still moving to new nodes.
     pub fn overcrowded_shards(
         &self,
         targets: &[TargetId; TOTAL_SHARDS],
@@ -79,14 +78,14 @@ impl ClusterMap {
             .collect()
     }
 
-    /// Chooses a substitute target for each shard in `absent`, given that the stripe's other shards
-    /// are on `others`. Each goes to the available target that spreads the stripe most widely: by
-    /// nodes first, then racks, then targets. Ties are broken at random, in proportion to weight
+    /// Chooses a substitute disk for each shard in `absent`, given that the stripe's other shards
+    /// are on `others`. Each shard goes to the available disk that spreads the stripe most widely:
+    /// by nodes first, then racks, then disks. Ties are broken at random, in proportion to weight
     /// times the free fraction reported by `space`.
     ///
-    /// A target for which `space` returns 0 is never chosen. Returns `None` if no target is left.
-    /// `others` may include targets that only might hold a shard; their nodes are avoided while
-    /// there are alternatives.
+    /// A disk for which `space` returns 0 is never chosen. Returns `None` if no disk is left.
+    /// `others` may include disks that only might hold a shard; their nodes are avoided while there
+    /// are alternatives.
     pub fn substitutes(
         &self,
         others: &[TargetId],
@@ -126,7 +125,7 @@ impl ClusterMap {
     }
 }
 
-/// A target, and its failure domains.
+/// A disk and its failure domains.
 #[derive(Clone, Copy)]
 struct Location<'a> {
     target: TargetId,
@@ -135,8 +134,8 @@ struct Location<'a> {
 }
 
 impl Location<'_> {
-    /// Counts the stripe's shards on this node, rack and target. Iterates over the shards, since a
-    /// stripe has few and a map has many targets.
+    /// Counts the stripe's shards on this node, rack and disk. Iterates over the shards, since a
+    /// stripe has few shards and a map has many disks.
     fn crowding(&self, used: &[Location<'_>]) -> Crowding {
         let in_rack = used.iter().filter(|other| other.rack == self.rack);
         in_rack.fold((0, 0, 0), |(on_node, in_rack, on_target), other| {
@@ -150,7 +149,7 @@ impl Location<'_> {
     }
 }
 
-/// Picks the least crowded target. Ties are broken at random, in proportion to the shares.
+/// Picks the least crowded disk. Ties are broken at random, in proportion to the shares.
 fn pick_least_crowded<'a>(
     shares: &[(Location<'a>, u64)],
     used: &[Location<'_>],

@@ -4,29 +4,29 @@ use tenfour_types::Level;
 use tenfour_types::level::MANY_GROUPS;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Minimum slots per target, so that its share can be adjusted in steps of one percent.
+/// Minimum slots per disk, so that its share can be adjusted in steps of one percent.
 const SLOTS_PER_TARGET: usize = 100;
 const GROUPS_MIN: usize = 64;
 const GROUPS_MAX: usize = 8192;
 /// Maximum number of groups that metadata replicas of every version accept.
 const LEGACY_GROUPS_MAX: usize = 16_384;
-/// Maximum from level [`MANY_GROUPS`] on.
+/// Maximum number of groups from cluster feature level [`MANY_GROUPS`] on.
 const MANY_GROUPS_MAX: usize = 131_072;
 /// Counts above the legacy maximum are rounded up to a multiple of this, not to a power of two,
 /// because every process holds the map.
 const MANY_GROUPS_STEP: usize = 1024;
 
 /// Returns the default number of placement groups for a new cluster: a power of two from 64 to
-/// 8,192, with at least 100 slots per target where that range allows.
+/// 8,192, with at least 100 slots per disk where that range allows.
 pub fn default_group_count(targets: usize) -> usize {
     recommended_group_count(targets, Level::FIRST).min(GROUPS_MAX)
 }
 
 /// Like `default_group_count`, but up to [`group_count_max`]. For callers that request an explicit
-/// count: the default cannot change, because replicas of all versions must compute the same one.
+/// count: the default cannot change, because replicas of all versions must compute the same value.
 ///
-/// A lost target is rebuilt by as many targets as it had slots. With too few groups for the
-/// cluster, adding nodes would make that slower.
+/// A lost disk is rebuilt by as many disks as it had slots. With too few groups for the cluster,
+/// adding nodes would make rebuilds slower.
 pub fn recommended_group_count(targets: usize, level: Level) -> usize {
     let count = targets
         .saturating_mul(SLOTS_PER_TARGET)
@@ -37,7 +37,7 @@ pub fn recommended_group_count(targets: usize, level: Level) -> usize {
     }
 }
 
-/// Returns the maximum number of placement groups at this level.
+/// Returns the maximum number of placement groups at this cluster feature level.
 pub fn group_count_max(level: Level) -> usize {
     if level < MANY_GROUPS {
         LEGACY_GROUPS_MAX

@@ -18,7 +18,7 @@ pub struct MapDelta {
     to_epoch: Epoch,
     /// Added or changed nodes; `None` for removed ones.
     nodes: BTreeMap<NodeId, Option<Node>>,
-    /// Added or changed targets; `None` for removed ones.
+    /// Added or changed disks; `None` for removed disks.
     targets: BTreeMap<TargetId, Option<Target>>,
     /// Number of placement groups in the later map.
     group_count: u32,

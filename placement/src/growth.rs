@@ -2,14 +2,14 @@
 //! traffic never floods the cluster.
 //!
 //! Lost slots are reassigned immediately ([`crate::refill`]). For all other changes (new or
-//! draining targets, new weights or racks), [`rebalance`] defines the goal, and [`next_moves`]
-//! returns the next batch towards it. It is called again with the current map when that batch is
-//! repaired. [`replace_node`] and [`return_slots`] handle the two changes whose destinations are
-//! known in advance.
+//! draining disks, new weights or racks), [`rebalance`] defines the goal, and [`next_moves`]
+//! returns the next batch towards it. `next_moves` is called again with the current map when that
+//! batch is repaired. [`replace_node`] and [`return_slots`] handle the two changes whose
+//! destinations are known in advance.
 //!
-//! Invariants: the slots of one row move together, so that no row is narrower in between than
-//! before or after. A slot does not move again until it is repaired, so that no data is copied
-//! twice. Nothing moves to a node that is down.
+//! Invariants: the slots of one row (placement group) move together, so that a row is never spread
+//! less widely during the change than before or after it. A slot does not move again until it is
+//! repaired, so that no data is copied twice. Nothing moves to a node that is down.
 
 use crate::map::{ClusterMap, NodeState, PlacementGroup, Slot, TargetState};
 use crate::moves::{Move, diff};
@@ -63,8 +63,8 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
 }
 
 /// Returns a few moves beyond the concurrency limit, because moves in progress may be stuck on full
-/// targets or unreadable stripes. To bound them, they go only to targets with fewer incoming slots
-/// than half of an equal share of `max_concurrent`.
+/// disks or unreadable stripes. To bound their number, the extra moves go only to disks with fewer
+/// incoming slots than half of an equal share of `max_concurrent`.
 pub fn extra_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     let mut incoming_slots: BTreeMap<TargetId, usize> = BTreeMap::new();
     let moving = map
@@ -97,8 +97,8 @@ fn select_moves(
         let is_repaired = map
             .row(step.group)
             .is_some_and(|row| row.slot(step.index).sources.is_empty());
-        // Moving off an unusable target means reading ten shards instead of one. That is worth it
-        // for a drain, but not for balance.
+        // Moving off an unusable disk means reading ten shards instead of one. That is worth it for
+        // a drain, but not for balance.
         let is_leaving = map
             .targets
             .get(&step.from)
@@ -132,8 +132,8 @@ fn select_moves(
 }
 
 /// Returns the rows after node `to` replaces node `from`. The slots of `from` are distributed over
-/// the targets of `to` by weight, and nothing else moves. If `to` has no suitable target, the rows
-/// are unchanged.
+/// the disks of `to` by weight, and nothing else moves. If `to` has no suitable disk, the rows are
+/// unchanged.
 pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<PlacementGroup> {
     let replacements: Vec<_> = map
         .targets

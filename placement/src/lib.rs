@@ -2,10 +2,11 @@
 //!
 //! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
 //!
-//! A stripe's placement group is a row of 14 targets; shard *i* is stored on target *i*. This crate
-//! computes the initial rows ([`plan`]), and how they change when targets are lost ([`refill`]) or
-//! added and removed ([`rebalance`], or step by step with [`next_moves`]). It also chooses the row
-//! for a new stripe ([`ClusterMap::choose_group`]), substitutes for unavailable targets
+//! In this crate, a *target* is one disk of one node. A stripe's placement group is a *row* of 14
+//! targets; shard *i* is stored on target *i*. This crate computes the initial rows ([`plan`]), and
+//! how they change when targets are lost ([`refill`]) or added and removed ([`rebalance`], or step
+//! by step with [`next_moves`]). It also chooses the row for a new stripe
+//! ([`ClusterMap::choose_group`]), substitutes for unavailable targets
 //! ([`ClusterMap::substitutes`]), and where to read a shard ([`ClusterMap::holders`]). Map changes
 //! are sent as [`MapDelta`]s.
 //!

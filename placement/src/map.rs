@@ -1,7 +1,7 @@
-//! The cluster map: nodes, targets and placement groups, versioned by an epoch.
+//! The cluster map: nodes, disks (called targets) and placement groups, versioned by an epoch.
 //!
 //! The map is a plain value; the metadata service changes and distributes it. A decoded map may
-//! reference targets or nodes that it does not contain. These count as unusable, and never cause a
+//! reference disks or nodes that it does not contain. These count as unusable, and never cause a
 //! panic.
 
 use serde::{Deserialize, Serialize};
@@ -49,19 +49,19 @@ pub enum NodeState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Target {
     pub node: NodeId,
-    /// Its share of the data relative to other targets; at least 1. By convention, its capacity in
-    /// GiB.
+    /// The disk's share of the data relative to other disks; at least 1. By convention, its
+    /// capacity in GiB.
     pub weight: u32,
     pub state: TargetState,
 }
 
-/// Service state of a target.
+/// Service state of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TargetState {
     /// In service.
     Up,
-    /// A flush failed, or its directory disappeared. It is never written again, and its slots move
-    /// elsewhere.
+    /// A flush failed, or the disk's directory disappeared. The disk is never written again, and
+    /// its slots move elsewhere.
     Poisoned,
     /// Taken out deliberately; its slots move elsewhere.
     Out,
@@ -73,7 +73,7 @@ pub enum TargetState {
 }
 
 impl TargetState {
-    /// Whether the target serves its shards. Includes draining and held targets.
+    /// Whether the disk serves its shards. Includes draining and held disks.
     pub fn is_in_service(self) -> bool {
         matches!(self, Self::Up | Self::Draining | Self::Held)
     }
@@ -103,8 +103,7 @@ pub struct Slot {
 }
 
 impl ClusterMap {
-    /// Whether a target can serve requests: it is in service (possibly draining), and its node is
-    /// up.
+    /// Whether a disk can serve requests: it is in service (possibly draining), and its node is up.
     pub fn is_usable(&self, target: TargetId) -> bool {
         self.targets.get(&target).is_some_and(|target| {
             target.state.is_in_service()
@@ -115,7 +114,7 @@ impl ClusterMap {
         })
     }
 
-    /// Whether a target can take shards as a substitute for another.
+    /// Whether a disk can take shards as a substitute for another.
     pub fn accepts_shards(&self, target: TargetId) -> bool {
         self.is_usable(target)
             && self
@@ -138,7 +137,7 @@ impl ClusterMap {
             .count()
     }
 
-    /// Returns the node that a target belongs to.
+    /// Returns the node that a disk belongs to.
     pub fn node_of(&self, target: TargetId) -> Option<NodeId> {
         self.targets.get(&target).map(|target| target.node)
     }
@@ -147,9 +146,9 @@ impl ClusterMap {
         self.groups.get(group.0 as usize)
     }
 
-    /// Returns the targets on which a shard may be found, best first: the stripe's override if
-    /// there is one, otherwise the slot's target followed by its sources. They may be unusable;
-    /// poisoned ones come last.
+    /// Returns the disks on which a shard may be found, best first: the stripe's override if there
+    /// is one, otherwise the slot's target followed by its sources. The disks may be unusable;
+    /// poisoned disks come last.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = TargetId> {
         let overridden = row.override_for(index);
         let slot = if overridden.is_none() {
@@ -172,7 +171,7 @@ impl ClusterMap {
         self.row(row.group).map(|row| row.slot(index).target)
     }
 
-    /// Whether a target's shards count as lost. Its disk may still be readable, and is tried as a
+    /// Whether a disk's shards count as lost. The disk may still be readable, and is tried as a
     /// last resort.
     pub fn is_lost(&self, target: TargetId) -> bool {
         self.targets
@@ -191,7 +190,7 @@ impl ClusterMap {
             .then_some(*first)
     }
 
-    /// The number of groups with all 14 targets usable and no slot moving.
+    /// Returns the number of groups with all 14 disks usable and no slot moving.
     pub fn groups_at_full_width(&self) -> usize {
         let is_full_width = |row: &&PlacementGroup| {
             row.slots

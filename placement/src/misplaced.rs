@@ -1,8 +1,8 @@
-//! Decides which misplaced shards (those not on their slot's target) may stay where they are, and
+//! Decides which misplaced shards (those not on their slot's disk) may stay where they are, and
 //! which should move.
 //!
-//! A shard returns to its slot's target as soon as that has space. Until then, many shards of one
-//! stripe may be concentrated on a few nodes, and be lost together.
+//! A shard returns to its slot's disk, its home, as soon as that disk has space. Until then, many
+//! shards of one stripe may be concentrated on a few nodes, and be lost together.
 
 use crate::map::{ClusterMap, NodeState, TargetState};
 use crate::redundancy::node_tolerance;
@@ -11,7 +11,7 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
 
 impl ClusterMap {
-    /// Whether a misplaced shard should stay where it is: its current target still accepts shards,
+    /// Whether a misplaced shard should stay where it is: its current disk still accepts shards,
     /// and the stripe would tolerate fewer node losses with all shards at home. This can happen
     /// while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
@@ -96,7 +96,7 @@ impl ClusterMap {
         }
     }
 
-    /// Whether a target's shards must be rebuilt elsewhere. False while its node is only down.
+    /// Whether a disk's shards must be rebuilt elsewhere. False while its node is only down.
     fn needs_rebuild(&self, target: TargetId) -> bool {
         self.targets.get(&target).is_none_or(|target| {
             matches!(target.state, TargetState::Poisoned | TargetState::Out)
@@ -107,8 +107,8 @@ impl ClusterMap {
         })
     }
 
-    /// Picks the next move: a shard on a lost target, to any target; otherwise a shard from the
-    /// node with the most shards of this stripe, to a node with at least two fewer.
+    /// Picks the next move. A shard on a lost disk moves first, to any disk. Otherwise a shard
+    /// moves from the node with the most shards of this stripe to a node with at least two fewer.
     fn next_respread_move(
         &self,
         row: &StripeRow,

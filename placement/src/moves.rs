@@ -3,7 +3,7 @@
 use crate::map::PlacementGroup;
 use tenfour_types::{GroupId, ShardIndex, TargetId};
 
-/// A slot's move from one target to another.
+/// A slot's move from one disk to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
     pub group: GroupId,

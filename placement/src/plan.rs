@@ -26,11 +26,12 @@ use tenfour_types::limits::TOTAL_SHARDS;
 /// A slot with this many sources is no longer moved just for balance.
 const SOURCES_MAX: usize = 4;
 /// Loads within a sixteenth of each other count as balanced. Evening out the rest could cause
-/// nearly 50% more moves, where unequal racks restrict which targets can exchange slots.
+/// nearly 50% more moves, where unequal racks restrict which disks can exchange slots.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
 /// Maximum number of exchanges in one balancing path.
 const PATH_MAX: usize = 3;
-/// Maximum number of balancing rounds. Typically the second finds little, and the last nothing.
+/// Maximum number of balancing rounds. Typically the second round moves few slots, and the last
+/// moves none.
 const BALANCE_ROUNDS_MAX: usize = 4;
 const VACANT: u32 = u32::MAX;
 
@@ -293,7 +294,7 @@ impl<'a> Table<'a> {
             let mut moved = false;
             while let Some(source) = self.most_loaded(&stuck) {
                 if !self.can_unload(source) {
-                    // If so, no less loaded target can be unloaded either.
+                    // If this disk cannot be unloaded, no less loaded disk can be either.
                     stuck[source] = true;
                     break;
                 }
@@ -455,7 +456,7 @@ impl<'a> Table<'a> {
         row.for_each(|number| counts.add(*number as usize));
     }
 
-    /// Removes a row's shards from `counts`. Cheaper than resetting it, since its size is that of
+    /// Removes a row's shards from `counts`. Cheaper than resetting `counts`, whose size grows with
     /// the cluster.
     fn remove_row_counts(&self, group: usize, counts: &mut Counts<'_>) {
         let row = self.rows[group].iter().filter(|number| **number != VACANT);

@@ -1,7 +1,8 @@
-//! Ranks targets by load, so that filling a row does not scan all targets for each slot.
+//! Ranks disks by load, so that filling a row does not scan all disks for each slot. A disk is open
+//! if it may get new slots.
 //!
-//! Invariant: [`Ranking::next`] returns either `None` or the same open target as a full scan: the
-//! least crowded, then the least loaded, then the one with the lowest draw.
+//! Invariant: [`Ranking::next`] returns either `None` or the same open disk as a full scan: the
+//! least crowded, then the least loaded, then the disk with the lowest pseudo-random draw.
 
 use crate::spread::{Counts, Domains};
 use crate::{mix, mix_in};

@@ -1,9 +1,9 @@
 //! A stripe's redundancy according to the map: how many shards are missing, and how many more nodes
 //! may fail.
 //!
-//! The map knows the state of targets, not of shards, so undetected damage is not counted. While a
-//! slot is moving, a shard may be on its target or on a source, and counts only if it is certain to
-//! be available.
+//! The map knows the state of disks, not of shards, so undetected damage is not counted. While a
+//! slot is moving, a shard may be on the slot's new disk or on a previous one, and counts only if
+//! it is certain to be available.
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
@@ -17,9 +17,9 @@ pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 /// The redundancy of one stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Redundancy {
-    /// Shards that no usable target is certain to hold.
+    /// Number of shards that no usable disk is certain to hold.
     pub missing: usize,
-    /// Shards that are not on their slot's target.
+    /// Number of shards that are not on their slot's disk.
     pub misplaced: usize,
     /// Number of further arbitrary nodes that may be lost; `None` if the stripe is unreadable now.
     pub survives: Option<usize>,
@@ -48,7 +48,7 @@ impl ClusterMap {
         }
     }
 
-    /// Returns a usable target that holds the shard, as far as the map can tell.
+    /// Returns a usable disk that holds the shard, as far as the map can tell.
     fn shard_holder(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
         match row.override_for(index) {
             Some(misplaced) => Some(misplaced).filter(|target| self.is_usable(*target)),
@@ -86,7 +86,7 @@ pub fn tolerance_with_even_spread(nodes: usize) -> usize {
 }
 
 /// Returns the minimum number of node losses that a new stripe must survive with `nodes_up` nodes
-/// up, full or not. Full disks may narrow a stripe only this far.
+/// up, whether or not they are full. Full disks may reduce a stripe's tolerance only this far.
 pub fn min_node_tolerance(nodes_up: usize) -> usize {
     tolerance_with_even_spread(nodes_up).min(MIN_TOLERANCE_WHEN_FULL)
 }

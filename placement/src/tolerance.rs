@@ -126,8 +126,9 @@ impl ClusterMap {
             .reduce(|a, b| Some(a?.lowest(b?)))?
     }
 
-    /// While slots move, older stripes are on their sources and newer ones on their targets, so the
-    /// worse of the two counts.
+    /// Returns a placement group's current tolerance. While slots move, older stripes are on the
+    /// previous disks and newer stripes on the new disks, so the lower of the two tolerances
+    /// applies.
     fn group_tolerance(&self, group: &PlacementGroup, overrides: &[Override]) -> Option<Tolerance> {
         let tolerance_with = |holder: &dyn Fn(&Slot) -> Option<TargetId>| {
             self.tolerance_on(ShardIndex::all().filter_map(|index| {

@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 /// after at most a second.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
-    /// Used to tell the connection that a task is waiting. Taken once that is done or no longer
-    /// needed.
+    /// Used to tell the connection that a task is waiting. `None` once the connection has been
+    /// notified or the operation has completed.
     interest: Option<Interest>,
 }
 

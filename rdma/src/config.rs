@@ -10,7 +10,8 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// Maximum private data in a connection request or response, in bytes. This is the limit of RDMA
 /// connection management.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
-/// Expiry value for a grant without a time limit, which lasts until its connection ends.
+/// Expiry value for a grant (a peer's permission to access local memory) that has no time limit and
+/// lasts until its connection ends.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
 /// Maximum outstanding operations per connection. Further posts wait.
 pub(crate) const SEND_QUEUE_OPERATIONS: usize = 128;
@@ -44,7 +45,8 @@ pub struct DomainConfig {
     pub encryption: WireEncryption,
     /// Whether `shm` and `verbs` connections can be encrypted too; off by default. On such a
     /// connection, WRITEs need exclusively owned memory, no byte can be sent twice, and read grants
-    /// are unavailable. With `encryption = auto`, this happens only if the peer asks for it.
+    /// are unavailable. With `encryption = auto`, a connection is encrypted only if the peer
+    /// requests it.
     pub encrypts_payloads: bool,
     /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
@@ -97,8 +99,8 @@ pub struct Tunables {
     /// process-wide setting, initially [`TRAFFIC_CLASS`].
     pub traffic_class: u8,
     /// `verbs` on InfiniBand: the service level of connections negotiated through HTTP headers.
-    /// Others get theirs from the subnet manager. Defaults to the process-wide setting, initially
-    /// 0.
+    /// Other connections get their service level from the subnet manager. Defaults to the
+    /// process-wide setting, initially 0.
     pub service_level: u8,
 }
 

@@ -46,8 +46,8 @@ impl Domain {
         let deadline = options.deadline.scaled();
         let result = timeout(deadline, async {
             let endpoints = peer_endpoint.resolved().await?;
-            // Split the deadline among the addresses, so that one that drops packets cannot use all
-            // of it.
+            // Split the deadline among the addresses, so that an unresponsive address cannot use
+            // all of it.
             let per_address_timeout = deadline / endpoints.len().max(1) as u32;
             let mut result = Err(ConnectError::Timeout);
             for endpoint in &endpoints {

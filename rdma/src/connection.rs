@@ -241,8 +241,8 @@ impl Connection {
     }
 
     /// Returns the next message or immediate, in the order the peer posted them. Anything that
-    /// arrived before a connection failure is still delivered. Meant for a single consumer: two
-    /// would each get some of the messages. Cancel safe.
+    /// arrived before a connection failure is still delivered. Meant for a single consumer:
+    /// concurrent consumers would each get only some of the messages. Cancel safe.
     pub async fn recv(&self) -> Result<Received, ConnectionError> {
         let queue_pair = self.queue_pair();
         loop {
@@ -291,7 +291,7 @@ impl Connection {
         self.channel_binding().is_some()
     }
 
-    /// Whether this end asked for encryption. If the peer supports it, the connection is then
+    /// Whether this end requested encryption. If the peer supports it, the connection is then
     /// encrypted, unless the handshake was tampered with.
     pub fn wanted_encryption(&self) -> bool {
         self.queue_pair()

@@ -1,8 +1,8 @@
 //! Fuzz targets for everything that a fabric peer sends. Ordinary tests replay them over
 //! `fuzz/corpus`.
 //!
-//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether
-//! they could be decoded. Input protected by a MAC is also tried with a valid one, since a peer
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
+//! input could be decoded. Input protected by a MAC is also tried with a valid MAC, since a peer
 //! with the key must not be able to cause harm either.
 
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_first_message};
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn openings_parse_but_never_authenticate() {
-        // The format of `handshake::opening`, with a fixed nonce.
+        // The format of the handshake's first message, with a fixed nonce.
         let encode = |hello: &[u8], after: &[u8]| {
             let bytes = u16::try_from(hello.len()).unwrap().to_le_bytes();
             [b"10-4 v1\n", &[9; 32][..], &bytes, hello, after].concat()

@@ -167,7 +167,8 @@ impl Session {
         })
     }
 
-    /// There is no fallback: the authenticated openings alone select the protocol.
+    /// The TLS flag in the authenticated nonces selects the protocol; a TLS failure never falls
+    /// back to the legacy exchange.
     async fn exchange_keys<S>(self, stream: &mut S) -> Result<KeyExchange, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -284,7 +285,7 @@ fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> 
     Ok((bytes, ephemeral))
 }
 
-/// Reads the peer's opening. Returns all its bytes, and the hello within it.
+/// Reads the peer's first message. Returns all its bytes, and the hello within it.
 pub(crate) async fn read_first_message<S: AsyncRead + Unpin>(
     stream: &mut S,
 ) -> Result<(Vec<u8>, Vec<u8>), HandshakeError> {
@@ -310,7 +311,7 @@ struct Proofs {
 
 impl Proofs {
     fn new(key: &ClusterKey, initiator_opening: &[u8], acceptor_opening: &[u8]) -> Self {
-        // Each opening contains its own length, so the concatenation is unambiguous.
+        // Each message contains its own length, so the concatenation is unambiguous.
         let transcript = blake3::Hasher::new_derive_key(CONTEXT)
             .update(initiator_opening)
             .update(acceptor_opening)
@@ -476,7 +477,8 @@ mod tests {
     }
 
     /// The key of the client listener is public, so a relay can complete both handshakes. The login
-    /// then fails, because it covers the binding.
+    /// then fails, because its proof includes the channel binding, which differs between the two
+    /// connections.
     #[tokio::test]
     async fn relay_with_key_causes_different_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
@@ -516,7 +518,7 @@ mod tests {
         let key = ClusterKey::generate();
         let (mut left, mut wire) = duplex(4096);
         let attack = async {
-            // Reflect the initiator's opening back to it, with a bogus proof.
+            // Reflect the initiator's first message back to it, with a bogus proof.
             let mut opening = [0; OPENING_BYTES];
             wire.read_exact(&mut opening).await.unwrap();
             wire.write_all(&opening).await.unwrap();

@@ -1,4 +1,5 @@
-//! The tenfour fabric: registered memory, grants, connections and one-sided operations.
+//! The tenfour fabric: registered memory, grants (a peer's permission to access a memory range),
+//! connections and one-sided operations.
 //!
 //! Start at `domain` and `connection` for the API, and at `engine` for its semantics.
 //!
@@ -6,8 +7,8 @@
 //! providers. A [`Connection`] behaves like an RC queue pair. Operations execute in the order they
 //! were posted. The responder checks every access against the grants of that connection (key, exact
 //! range, one right, expiry). The first failed operation moves both ends into the error state, and
-//! all others are flushed. An operation owns its memory until it completes: dropping a future stops
-//! waiting, but never cancels a transfer.
+//! all other operations are flushed. An operation owns its memory until it completes: dropping a
+//! future stops waiting, but never cancels a transfer.
 //!
 //! Three providers share one engine and one conformance suite (`tests/conformance.rs`): `shm` for
 //! processes on one host, `verbs` for RDMA devices (cargo feature `verbs`), and `tcp` for

@@ -51,8 +51,8 @@ impl Link {
         }
     }
 
-    /// Signals that a task is waiting for the operation with this sequence number, or for all
-    /// posted so far if there are fewer.
+    /// Signals that a task is waiting for the operation with this sequence number. A number beyond
+    /// the last posted operation means all posted operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),

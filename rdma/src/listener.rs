@@ -1,6 +1,6 @@
-//! Accepts fabric connections. Each one authenticates with the cluster key in its own task, so that
-//! a slow or silent peer delays no other, and only then reaches `accept` with its private data. If
-//! too many are unauthenticated, the oldest is evicted.
+//! Accepts fabric connections. Each connection authenticates with the cluster key in its own task,
+//! so that a slow or silent peer does not delay others, and only then reaches `accept` with its
+//! private data. If too many connections are unauthenticated, the oldest is evicted.
 
 use crate::config::{HANDSHAKE_DEADLINE, INCOMING_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;

@@ -14,7 +14,7 @@ pub(crate) fn queue_entries(chain: &[(Operation, Completer)]) -> u32 {
     chain.len() as u32 + u32::from(is_write)
 }
 
-/// Encrypts a chain. It must be posted before the next one is sealed.
+/// Encrypts a chain of operations. The result must be posted before the next chain is encrypted.
 pub(crate) fn seal(
     sealing: &mut SealGuard<'_>,
     chain: Vec<(Operation, Completer)>,

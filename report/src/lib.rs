@@ -44,7 +44,7 @@ pub enum ReportError {
     Unexpected(String),
 }
 
-/// Returns the metadata service's view of all nodes, targets and gateways, with the disks
+/// Returns the metadata service's view of all nodes, disks and gateways, with the disks
 /// [reconciled](disks::reconcile).
 pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {

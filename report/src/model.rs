@@ -71,7 +71,7 @@ impl TimeBudget {
 /// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) rates it.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// Group 0's view of nodes, disks and gateways.
+    /// The view of nodes, disks and gateways held by the cluster configuration group (group 0).
     pub status: ClusterStatus,
     /// Nodes that are up in the map, but sent no heartbeat in time.
     pub silent_nodes: BTreeSet<NodeId>,

@@ -142,8 +142,8 @@ pub async fn drain(
     commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
     let slot_count = map.slots_referencing(&targets_of(&map, node)) as u64;
     Ok(format!(
-        "draining node {number}: {slot_count} of {} slots will move, about {}; it keeps serving until \
-         they are complete on other nodes",
+        "draining node {number}: {slot_count} of {} slots will move, about {}; it keeps serving \
+         until they are complete on other nodes",
         slots(&map),
         ByteSize(stored / (slots(&map) as u64).max(1) * slot_count)
     ))
@@ -246,7 +246,7 @@ pub async fn declare_lost(
 }
 
 /// Closes a node that no placement group uses, so that no new object can have a shard on it.
-/// Returns its targets.
+/// Returns its disks.
 pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, NodeActionError> {
     let number = node.0;
     let map = metadata.refresh_map().await?;
@@ -275,7 +275,7 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, N
     Ok(targets)
 }
 
-/// Fails if these targets hold misplaced shards, for example as substitutes for a node that is
+/// Fails if these disks hold misplaced shards, for example as substitutes for a node that is
 /// briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
@@ -364,7 +364,7 @@ fn slots(map: &ClusterMap) -> usize {
     map.groups.len() * TOTAL_SHARDS
 }
 
-/// Returns the usable capacity of the targets that accept shards, taking their weights as GiB.
+/// Returns the usable capacity of the disks that accept shards, taking their weights as GiB.
 fn capacity(map: &ClusterMap) -> u64 {
     let mut nodes: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (_, target) in map

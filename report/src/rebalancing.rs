@@ -112,7 +112,7 @@ pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError
     }
 }
 
-/// Returns the nodes with targets that are waiting for admission.
+/// Returns the nodes with disks that are waiting for admission.
 pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
     let pending_disks = map
         .targets

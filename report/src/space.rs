@@ -1,7 +1,7 @@
 //! Disk space usage, and how much of the free space is usable.
 //!
-//! Every node reports its targets' usage to the metadata service. A stripe is spread over many
-//! nodes, so free space on a few large disks is unusable once the others are full.
+//! Every node reports its disks' usage to the metadata service. A stripe is spread over many nodes,
+//! so free space on a few large disks is unusable once the others are full.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
@@ -15,19 +15,19 @@ use tenfour_types::{NodeId, TargetId};
 /// fit at the end of a segment goes into the next.
 const UNUSABLE_DIVISOR: u64 = 64;
 
-/// Combined usage of a set of targets, excluding those that are out of service.
+/// Combined usage of a set of disks, excluding those that are out of service.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SpaceUsage<'a> {
     /// Bytes used by shards.
     pub used_bytes: u64,
     /// Total bytes available for shards.
     pub capacity_bytes: u64,
-    /// The target with the highest fill ratio, and its node.
+    /// The disk with the highest fill ratio, and its node.
     pub fullest: Option<(NodeId, &'a TargetStatus)>,
 }
 
 impl<'a> SpaceUsage<'a> {
-    /// Covers the targets that accept shards: not those that are draining, out or waiting for
+    /// Covers the disks that accept shards, excluding those that are draining, out or waiting for
     /// admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
         Self::sum(status, |node, target| {
@@ -35,7 +35,7 @@ impl<'a> SpaceUsage<'a> {
         })
     }
 
-    /// Covers the targets of one node.
+    /// Covers the disks of one node.
     pub fn for_node(status: &'a ClusterStatus, node: NodeId) -> Self {
         Self::sum(status, |reported, _| reported == node)
     }
@@ -61,7 +61,7 @@ impl<'a> SpaceUsage<'a> {
         usage
     }
 
-    /// Returns the percentage used, or `None` if no target is in service.
+    /// Returns the percentage used, or `None` if no disk is in service.
     pub fn used_percent(&self) -> Option<f64> {
         self.fullest
             .map(|_| used_fraction(self.used_bytes, self.capacity_bytes) * 100.0)
@@ -110,7 +110,7 @@ pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
     }
 }
 
-/// Returns a target's free bytes, minus the allowance for unused segment ends.
+/// Returns a disk's free bytes, minus the allowance for unused segment ends.
 fn free_bytes(target: &TargetStatus) -> u64 {
     let unusable = target.capacity_bytes / UNUSABLE_DIVISOR;
     target
@@ -119,7 +119,7 @@ fn free_bytes(target: &TargetStatus) -> u64 {
         .saturating_sub(unusable)
 }
 
-/// Returns a target's fill ratio, from 0 to 1. A target with zero capacity counts as full.
+/// Returns a disk's fill ratio, from 0 to 1. A disk with zero capacity counts as full.
 fn fill_ratio(target: &TargetStatus) -> f64 {
     used_fraction(target.used_bytes, target.capacity_bytes)
 }

@@ -76,7 +76,7 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     Ok(bytes)
 }
 
-/// Counts the misplaced shards on these targets.
+/// Counts the misplaced shards on these disks.
 pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<usize, ReportError> {
     loop {
         let (mut count, groups) = (0, metadata.index_groups());

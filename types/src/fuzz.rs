@@ -1,7 +1,7 @@
 //! Fuzz targets for this crate's decoders. Ordinary tests replay them over `fuzz/corpus`.
 //!
-//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether
-//! they could be decoded. The fuzz target for shard records is in `node`, which has the checksum
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
+//! input could be decoded. The fuzz target for shard records is in `node`, which has the checksum
 //! implementation.
 
 use crate::native::frame::{self, Opener, Sealer};

@@ -1,4 +1,4 @@
-//! Identifier types. Each is a distinct newtype, so that a node id cannot be mistaken for a target
+//! Identifier types. Each is a distinct newtype, so that a node id cannot be mistaken for a disk
 //! id.
 
 use crate::limits::{DATA_SHARDS, DIGEST_BYTES, KEY_SLOTS, TOTAL_SHARDS};
@@ -33,7 +33,7 @@ number_id!(
     TargetId(u32), "t"
 );
 number_id!(
-    /// A placement group: a row of 14 targets.
+    /// A placement group: a row of 14 disks.
     GroupId(u32), "pg"
 );
 number_id!(

@@ -55,9 +55,9 @@ pub struct ShardHeader {
     pub index: ShardIndex,
     /// Payload length.
     pub payload_bytes: u32,
-    /// The epoch of the map that chose the target.
+    /// The epoch of the map that chose the disk.
     pub epoch: Epoch,
-    /// The target this copy is for.
+    /// The disk that this copy is for.
     pub target: TargetId,
     /// [`shard_digest`] of stripe, index, length and table.
     pub digest: Digest,
@@ -68,7 +68,7 @@ pub struct ShardHeader {
 pub struct Stamp {
     /// The generation of the segment that holds the record. A recycled segment has a new one.
     pub segment: u64,
-    /// Increases over all records of the target.
+    /// Increases over all records of the disk.
     pub sequence: u64,
     /// Length of the whole record.
     pub record_bytes: u32,
@@ -252,8 +252,8 @@ impl Stamp {
     }
 }
 
-/// Copies `bytes` to `out[at..]`, truncating if they do not fit. The callers' fixed offsets ensure
-/// that they do.
+/// Copies `bytes` into `out` at the given offset, truncating if they do not fit. The callers' fixed
+/// offsets ensure that they fit.
 fn put(out: &mut [u8], offset: usize, bytes: &[u8]) {
     for (dest, byte) in out.iter_mut().skip(offset).zip(bytes) {
         *dest = *byte;

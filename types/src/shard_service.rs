@@ -84,12 +84,12 @@ impl Wire for Hello {
     }
 }
 
-/// Identifies a shard on a target.
+/// Identifies a shard on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ShardRef {
     pub stripe: StripeId,
     pub index: ShardIndex,
-    /// The target that should hold it.
+    /// The disk that should hold the shard.
     pub target: TargetId,
     /// Distinguishes different contents under the same stripe and index.
     pub digest: Digest,
@@ -117,7 +117,7 @@ pub enum ToNode {
         /// At most 256.
         shards: Vec<ShardRef>,
     },
-    /// Requests the status of the node's targets.
+    /// Requests the status of the node's disks.
     Status {
         /// Echoed in the response.
         request: u32,
@@ -153,8 +153,8 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         into: Remote,
     },
-    /// Lists the copies on a target. Used when the metadata is lost. Nodes of earlier levels do not
-    /// support it.
+    /// Lists the copies on a disk. Used when the metadata is lost. Nodes of earlier feature levels
+    /// do not support this request.
     ListCopies {
         /// Echoed in the response.
         request: u32,
@@ -176,8 +176,8 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly the shard's length.
         into: Remote,
     },
-    /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than level 4 close the
-    /// connection.
+    /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than feature level 4 close
+    /// the connection.
     Topology {
         /// Echoed in the response.
         request: u32,
@@ -279,7 +279,7 @@ impl Wire for Topology {
     const NAME: &'static str = "cluster topology";
 }
 
-/// The key that identifies and orders the copies on a target.
+/// The key that identifies and orders the copies on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyKey {
     pub stripe: StripeId,
@@ -287,7 +287,7 @@ pub struct CopyKey {
     pub digest: Digest,
 }
 
-/// One page of a target's copies.
+/// One page of a disk's copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Copies {
     /// Keys in order, with their payload lengths. May be empty even if more follow.
@@ -314,16 +314,16 @@ pub enum ShardError {
     /// The received data does not match its header.
     #[error("checksum mismatch on arrival")]
     ChecksumMismatch,
-    /// The target is not on this node.
+    /// The disk is not on this node.
     #[error("no such disk on this node")]
     UnknownTarget,
-    /// The target was poisoned (failed flush, lost directory) or is being closed.
+    /// The disk was poisoned (failed flush, lost directory) or is being closed.
     #[error("the disk is out of service")]
     TargetOut,
-    /// No space on the target.
+    /// No space on the disk.
     #[error("the disk is full")]
     TargetFull,
-    /// The target has no shard with this stripe, index and digest.
+    /// The disk has no shard with this stripe, index and digest.
     #[error("not found")]
     NotFound,
     /// The shard exists, but failed verification when read from disk.
@@ -341,7 +341,7 @@ pub enum ShardError {
     StaleEpoch,
 }
 
-/// One target as `tenfour status` shows it.
+/// The status of one disk, as `tenfour status` shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TargetStatus {
     pub target: TargetId,

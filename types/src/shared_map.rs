@@ -83,7 +83,7 @@ fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> 
         .saturating_sub(1)
 }
 
-/// Restores the invariants after the child at `at` was changed.
+/// Restores the invariants after the child at the given position was changed.
 fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
     let Slot {
         key,

@@ -4,11 +4,12 @@ use crate::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use crate::{Digest, Epoch, GroupId, ShardIndex, StripeId, TargetId, Wire};
 use serde::{Deserialize, Serialize};
 
-/// The location of a shard that is not on its home target.
+/// The location of a shard that is not on its home disk (the disk that its placement group
+/// assigns).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Override {
     pub index: ShardIndex,
-    /// The target that holds it.
+    /// The disk that holds the shard.
     pub target: TargetId,
 }
 
@@ -16,7 +17,7 @@ pub struct Override {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripeRow {
     pub id: StripeId,
-    /// The placement group. Shard *i* is on the group's target *i*, unless it has an override.
+    /// The placement group. Shard *i* is on the group's disk *i*, unless it has an override.
     pub group: GroupId,
     /// The map epoch at which the stripe was written.
     pub epoch: Epoch,
@@ -27,7 +28,7 @@ pub struct StripeRow {
     pub live_bytes: u32,
     /// The digest of each shard.
     pub digests: [Digest; TOTAL_SHARDS],
-    /// The shards that are not on their home targets.
+    /// The shards that are not on their home disks.
     pub overrides: Vec<Override>,
 }
 
@@ -36,7 +37,7 @@ impl StripeRow {
     pub fn shard_bytes(&self) -> usize {
         shard_bytes(self.data_bytes as usize)
     }
-    /// Returns the target of the shard's override, if it has one.
+    /// Returns the disk of the shard's override, if it has one.
     pub fn override_for(&self, index: ShardIndex) -> Option<TargetId> {
         self.overrides
             .iter()

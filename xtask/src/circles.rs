@@ -7,7 +7,7 @@
 use crate::source::{files, split};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The simulated kernel is exempt: as in a real one, everything calls everything.
+/// The simulated kernel is exempt: as in a real kernel, its modules depend on each other.
 const EXCLUDED: &[&str] = &["chaos/sim/kernel"];
 
 /// A module's path within its crate; empty for the crate root.

@@ -21,8 +21,8 @@ pub enum KeyChange {
     /// Records the new name of the key's user.
     Rename(String),
     Remove,
-    /// Disables the key and destroys its secret. The record stays, because the key is its user's
-    /// owner id.
+    /// Disables the key and destroys its secret. The record is kept, because the access key also
+    /// serves as the user's owner id.
     Retire,
 }
 

@@ -88,8 +88,8 @@ pub struct User {
     pub groups: BTreeSet<String>,
     /// Access keys and their creation times, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
-    /// The owner id of a user created by `tenfour admin user add`: its first access key, even after
-    /// that key is deleted. Buckets, quotas, ACLs and `CanonicalUser` refer to it.
+    /// The owner id of a user created by `tenfour admin user add`: the user's first access key,
+    /// even after that key is deleted. Buckets, quotas, ACLs and `CanonicalUser` refer to this id.
     pub owner: Option<String>,
 }
 

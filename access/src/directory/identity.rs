@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum number of cached session identities. The cache is cleared when it is full.
 const SESSIONS_MAX: usize = 10_000;
-/// Replaces a policy that cannot be parsed, since it might have denied anything.
+/// Substitute for an unparsable policy. Denies everything, because the original's deny statements
+/// are unknown.
 const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
 /// Allows nothing, and denies nothing.
@@ -29,8 +30,8 @@ pub struct Identity {
     pub boundary: Option<Arc<NamedPolicy>>,
     /// The session policies.
     pub session_policies: Vec<Arc<NamedPolicy>>,
-    /// The access key under which this identity owns buckets. IAM users have none: their buckets
-    /// belong to root, as on Amazon S3 they belong to the account.
+    /// The access key under which this identity owns buckets. `None` for IAM users, whose buckets
+    /// belong to root (the equivalent of the account on Amazon S3).
     pub owner: Option<String>,
 }
 
@@ -203,7 +204,7 @@ impl Directory {
         })
     }
 
-    /// A federated user, with the policies and buckets of its issuer.
+    /// Returns the identity of a federated user, which inherits its issuer's policies and buckets.
     fn federated_identity(&self, access_key: &str, name: &str) -> Option<Identity> {
         let issuer = (*self.identity_for_key(access_key)?).clone();
         let principal = Principal {

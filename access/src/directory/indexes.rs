@@ -27,16 +27,16 @@ impl Relation {
 pub(super) struct Indexes {
     /// All access keys.
     pub(super) credentials: SharedMap<String, StoredCredential>,
-    /// From an access key to the users whose documents list it.
+    /// Maps an access key to the users whose documents list it.
     pub(super) users_by_key: Relation,
-    /// From a name to the unlisted keys (those in no user's document) whose display name or access
-    /// key equals it.
+    /// Maps a name to the unlisted keys (those in no user's document) that have it as their display
+    /// name or access key.
     pub(super) unlisted_keys_by_name: Relation,
-    /// From an unlisted key to the entry of its implicit user.
+    /// Maps an unlisted key to the entry of its implicit user (a user without a document).
     pub(super) implicit_users: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
     pub(super) unparsable_users: SharedMap<String, ()>,
-    /// From a group to its users.
+    /// Maps a group to its members.
     pub(super) members: Relation,
     /// Attachment count and boundary count of each managed policy, by ARN.
     pub(super) policy_usage: SharedMap<String, (usize, usize)>,
@@ -64,7 +64,8 @@ impl Indexes {
         })
     }
 
-    /// Whether the key needs an implicit user.
+    /// Whether the key is a non-root key that no user's document lists, and so needs an implicit
+    /// user.
     pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
         !key.is_root && self.users_by_key.get(key.access_key).next().is_none()
     }

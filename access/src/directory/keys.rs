@@ -40,8 +40,8 @@ impl User {
 }
 
 impl Directory {
-    /// Resolves the holder of each key. `keys` must be sorted, and include every key that competes
-    /// for a name with one of them.
+    /// Resolves the user of each key. `keys` must be sorted and, for each key, must include all
+    /// other keys that claim the same user name.
     pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
         let mut name_counts: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
@@ -122,14 +122,14 @@ impl Directory {
             .map(|entry| &entry.document)
     }
 
-    /// The id under which the holder of a key owns buckets; `None` for IAM users, whose buckets are
-    /// root's.
+    /// Returns the id under which the key's user owns buckets, or `None` for IAM users, whose
+    /// buckets belong to root.
     pub fn owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
         self.user_for_key(access_key)
             .map_or(Some(access_key), |holder| holder.owner.as_deref())
     }
 
-    /// The stored key records of a user, including a retired key.
+    /// Returns a user's stored access keys, including a retired key.
     pub(super) fn stored_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
         user.key_records()
             .map(String::as_str)
@@ -186,9 +186,9 @@ impl Directory {
         Ok(Changes::default().and_key(access_key, KeyChange::SetEnabled(is_enabled)))
     }
 
-    /// Removes an access key. The key that is the user's owner id is retired instead, so that the
-    /// user keeps its buckets, quota and grants. Any other key cannot be removed while buckets name
-    /// it as their owner (`owns_buckets`): they would become root's.
+    /// Removes an access key. A key that serves as the user's owner id is retired instead, so that
+    /// the user keeps its buckets, quota and grants. Removing any other key fails if it owns
+    /// buckets (`owns_buckets`), because those buckets would pass to root.
     pub fn remove_key(
         &self,
         user: &str,

@@ -60,11 +60,11 @@ struct Entry<D, C> {
     compiled: Compiled<C>,
 }
 
-/// Identifies a directory by the address of its allocation.
+/// Identifies a directory snapshot. Compared by pointer.
 type Generation = Arc<()>;
 
-/// A cached value that may depend on other documents. Entries are shared between directories, so it
-/// is valid only for the directory that computed it.
+/// A cached value that may depend on other documents. Entries are shared between directory
+/// snapshots, so the value is valid only for the snapshot that computed it.
 #[derive(Debug)]
 struct Compiled<C>(RwLock<Option<(Generation, C)>>);
 
@@ -113,7 +113,7 @@ pub struct Directory {
     sessions: SessionCache,
 }
 
-/// The holder and state of an access key.
+/// The user and state of an access key.
 #[derive(Debug)]
 struct KeyHolder {
     /// The user's name in lower case; `None` for root.
@@ -134,8 +134,8 @@ impl Directory {
         }
     }
 
-    /// Returns the identity of a session, or `None` if its subject no longer exists or has revoked
-    /// it.
+    /// Returns the identity of a session, or `None` if the session's subject no longer exists or
+    /// the session was revoked.
     pub fn identity_for_session(&self, session: &Session) -> Option<Arc<Identity>> {
         self.sessions
             .get_or_insert_with(session, || self.session_identity(session))

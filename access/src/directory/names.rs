@@ -23,8 +23,8 @@ pub fn is_user_name(name: &str) -> bool {
     is_valid_name(name, NAME_MAX)
 }
 
-/// Escapes the characters that control a terminal, reorder or break a line, or are not allowed in
-/// XML. Stored display names may contain them.
+/// Escapes characters that control a terminal, reorder text, break a line, or are not allowed in
+/// XML. Stored display names may contain such characters.
 pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     let is_unsafe = |character: char| {
         character.is_control()

@@ -143,7 +143,7 @@ impl Directory {
         Ok((Changes::put(&policy)?, policy))
     }
 
-    /// Adds a version to a policy, and returns its number with the changes.
+    /// Adds a version to a policy. Returns the changes and the new version number.
     pub fn add_version(
         &self,
         arn: &str,

@@ -13,7 +13,8 @@ use serde_json::Value;
 enum ResolvedPrincipal {
     /// A user, role or role session, identified by its `aws:userid`.
     Id(String),
-    /// A federated user. It has no record: its name is chosen when its token is issued.
+    /// A federated user. Federated users are not stored; the name is chosen when the token is
+    /// issued.
     FederatedUser,
     OtherAccount,
     /// No principal has this ARN. The message suggests a similar one, if any.
@@ -129,8 +130,8 @@ impl Directory {
         Ok(ids)
     }
 
-    /// Like [`Self::bind_principals`], but also rejects other accounts, as S3 rejects accounts that do not
-    /// exist.
+    /// Like [`Self::bind_principals`], but also rejects other accounts, as S3 rejects accounts that
+    /// do not exist.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut accounts = policy.principals().filter(|principal| {
             matches!(
@@ -145,8 +146,8 @@ impl Directory {
     }
 
     /// Renders a stored policy for clients: renamed users appear with their new ARNs, and deleted
-    /// principals with their ids. Otherwise, storing it again could bind it to a new principal that
-    /// has taken the old name.
+    /// principals with their ids. Otherwise, a client that writes the policy back could bind it to
+    /// a new principal that has taken the old name.
     pub fn with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
         let current = ids.iter().map(|(arn, id)| {
             (
@@ -240,7 +241,7 @@ impl Directory {
 }
 
 impl Role {
-    /// The parsed trust policy, bound to its principals.
+    /// Parses the trust policy and binds it to the stored principal ids.
     pub fn trust_policy(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_trust(&self.trust)?.with_principal_ids(&self.trust_ids))
     }

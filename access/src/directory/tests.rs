@@ -9,7 +9,7 @@ const READ: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Act
 const DENY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"s3:GetObject","Resource":"*"}}"#;
 const TRUST: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
 
-/// Mocks the keys and documents stored in group 0.
+/// Mocks the access keys and IAM documents stored in the cluster configuration group.
 #[derive(Default)]
 struct MockStore {
     /// Display name and enabled flag, by access key.

@@ -31,8 +31,8 @@ impl Directory {
         Self::default().with_updates(keys.map(|key| (key.access_key, Some(key))), documents)
     }
 
-    /// Returns a copy with the given access keys and documents replaced, or removed where they are
-    /// `None`. Each may occur only once.
+    /// Returns a copy with the given access keys and documents replaced, or removed where the value
+    /// is `None`. Each key or document may be listed only once.
     pub fn with_updates<'a>(
         &self,
         keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
@@ -119,8 +119,8 @@ impl Directory {
         next
     }
 
-    /// Returns the keys whose holders may change. Unlisted keys compete for user names, so this
-    /// transitively includes all keys that claim the same name.
+    /// Returns the keys whose user may change. Unlisted keys (those in no user's document) compete
+    /// for user names, so the result transitively includes all keys that claim the same name.
     fn affected_keys<'a>(
         &'a self,
         mut keys: Vec<&'a str>,

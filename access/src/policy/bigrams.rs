@@ -1,10 +1,10 @@
-//! A fast negative filter, since most statements of a user's policies concern resources other than
-//! the requested one.
+//! A Bloom filter that quickly skips statements whose resources cannot match the request, which is
+//! the common case.
 //!
 //! A string that matches a pattern contains all of the pattern's literals, and therefore all of
 //! their bigrams (pairs of adjacent bytes). A statement's bigrams are computed when the policy is
-//! parsed, and the requested resource's once per decision. They are kept in a single-hash Bloom
-//! filter, so false positives are possible and a hit still needs a full match.
+//! parsed, and the requested resource's bigrams once per decision. The filter uses a single hash.
+//! False positives are possible, so a hit still needs a full match.
 
 use crate::Request;
 

@@ -13,15 +13,15 @@ use crate::condition_keys::{Availability, availability, is_provider_key, with_de
 pub struct Finding {
     /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
     pub statement: String,
-    /// Whether its effect is `Deny`.
+    /// Whether the statement's effect is `Deny`.
     pub is_deny: bool,
-    /// Why it has no effect.
+    /// Why the statement has no effect.
     pub problem: String,
 }
 
 impl Policy {
-    /// Rejects the conditions that S3 rejects in a new bucket policy. Stored policies are not
-    /// subject to this.
+    /// Rejects the conditions that S3 rejects in a new bucket policy. Policies that are already
+    /// stored are not checked.
     pub fn check_bucket_conditions(&self) -> Result<(), PolicyError> {
         for statement in &self.statements {
             for condition in &statement.conditions {
@@ -50,7 +50,7 @@ impl Policy {
         Ok(())
     }
 
-    /// Returns the ineffective statements. `missing` explains why a principal can match no
+    /// Returns the ineffective statements. `missing_reason` explains why a principal can match no
     /// requester, or returns `None` if it can match.
     pub(crate) fn findings(
         &self,

@@ -132,8 +132,8 @@ impl Condition {
         })
     }
 
-    /// Evaluates the condition. If a request value has the wrong type for the operator, it fails
-    /// closed: an `Allow` does not apply, and a `Deny` does.
+    /// Evaluates the condition. Fails closed if a request value has the wrong type for the
+    /// operator: an `Allow` does not apply, and a `Deny` does.
     pub(super) fn holds(&self, request: &Request<'_>, is_allow_statement: bool) -> bool {
         let values = request
             .values(&self.key)

@@ -14,7 +14,7 @@ pub const GROUP: usize = 5_120;
 pub const ROLE: usize = 10_240;
 /// A role's trust policy.
 pub const TRUST: usize = 2_048;
-/// All policies of a session combined.
+/// All session policies of one session combined.
 pub const SESSION: usize = 2_048;
 
 /// Maximum raw length of any policy in bytes, including whitespace.

@@ -93,7 +93,8 @@ impl Pattern {
             }))
     }
 
-    /// A variable that has no value matches nothing.
+    /// Whether `text` matches the pattern. A pattern never matches if one of its variables has no
+    /// value.
     pub(super) fn matches(&self, text: &str, request: &Request<'_>) -> bool {
         match self {
             Self::All => true,
@@ -231,8 +232,8 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
         return false;
     }
     let (mut tokens, mut text) = (tokens, text);
-    // Backtracking point: the tokens after the last `*`, and the position at which they were last
-    // tried.
+    // Backtracking point: the tokens after the last `*`, and the text position of the last attempt
+    // to match them.
     let mut backtrack: Option<(&[Token], &str)> = None;
     loop {
         let next = match tokens.split_first() {

@@ -9,12 +9,13 @@ use crate::{ACCOUNT, Principal, PrincipalKind};
 pub(crate) enum PolicyPrincipal {
     /// `*`
     Wildcard,
-    /// Any principal of this cluster. An `Allow` for it delegates to the requester's identity
-    /// policies.
+    /// Any principal of this cluster. An `Allow` for the account delegates the decision to the
+    /// requester's identity policies.
     Account,
     /// A user, role or role session, identified by ARN.
     Arn(Box<str>),
-    /// Like `Arn`, but matched by the unique id that the ARN had when the policy was stored.
+    /// Like `Arn`, but matched by the unique id of the user or role that the ARN named when the
+    /// policy was stored.
     Bound { arn: Box<str>, id: Box<str> },
     /// A bucket owner's canonical id.
     Canonical(Box<str>),
@@ -134,8 +135,8 @@ impl PolicyPrincipal {
                 }
                 _ => None,
             },
-            // A federated user carries its issuer's canonical id so that it can own what it writes.
-            // That id does not name the session.
+            // A federated user carries its issuer's canonical id only so that its objects have an
+            // owner, so that id is not a direct match.
             Self::Canonical(id) => direct_match_if(
                 principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
             ),
@@ -163,9 +164,9 @@ pub(super) fn strongest_match(
         .max()
 }
 
-/// Whether a `NotPrincipal` list exempts `principal`. Policies list the account alongside the
-/// individual principals to exempt, so it exempts the whole account only if no individual is named.
-/// A session is not exempted through its role or user: it must be named itself.
+/// Whether a `NotPrincipal` list exempts `principal`. Such lists usually name the account alongside
+/// individual principals, so an account entry exempts the whole account only if no individual is
+/// named. A session is exempt only if it is named itself, not through its role or user.
 pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> bool {
     match strongest_match(entries, principal) {
         Some(PrincipalMatch::Direct | PrincipalMatch::Wildcard) => true,

@@ -9,7 +9,7 @@ use super::pattern::{Pattern, Syntax};
 use super::principals::{PolicyPrincipal, PrincipalMatch, is_exempt, strongest_match};
 use crate::Request;
 
-/// What a policy is attached to.
+/// The kind of entity that a policy is attached to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PolicyKind {
     /// A user, group, role or session. The policy names no principal.
@@ -35,17 +35,19 @@ impl<T> MatchList<T> {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Statement {
-    /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
+    /// Identifies the statement in messages: `statement "ReadOnly"`, or `statement 2` if it has no
+    /// `Sid`.
     pub(super) label: Box<str>,
     pub(super) sid: Option<Box<str>>,
     pub(super) is_allow: bool,
-    /// `None` in identity policies, which apply to their holder.
+    /// `None` in identity policies, which apply to the identity that they are attached to.
     pub(super) principals: Option<MatchList<PolicyPrincipal>>,
-    /// In lower case; the request's action must be too.
+    /// Lower-case patterns. The request's action must also be in lower case.
     pub(super) actions: MatchList<Pattern>,
     /// `None` in trust policies, which apply to their role.
     pub(super) resources: Option<MatchList<Arn>>,
-    /// Bigrams that occur in every matching resource.
+    /// Bigrams (pairs of adjacent characters) that occur in every matching resource, used to reject
+    /// non-matching requests early.
     resource_bigrams: Bigrams,
     pub(super) conditions: Box<[Condition]>,
 }

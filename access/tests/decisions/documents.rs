@@ -7,8 +7,8 @@ fn error(result: Result<Policy, PolicyError>) -> String {
     result.map_or_else(|error| error.to_string(), |_| "no error".to_owned())
 }
 
-/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>. The messages
-/// are Amazon's where it has any.
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>. The error
+/// messages match Amazon's where an equivalent exists.
 #[test]
 fn invalid_identity_policies_are_rejected() {
     let base_fields = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;

@@ -301,8 +301,7 @@ fn caller() -> impl Strategy<Value = Caller> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The one exception is a bucket policy that grants something to a federated user by its own
-    /// ARN.
+    /// The only exception is a bucket policy that grants access to a federated user by its own ARN.
     #[test]
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
         prop_assert_eq!(case.allows(Caller::SessionToken), case.allows(Caller::User));

@@ -220,7 +220,8 @@ fn bucket_policy_applies_to_named_principals() {
         Principal::anonymous(),
     );
     let account = "000000000000";
-    // The principal, and whether it admits alice, bob, the role session and an anonymous requester.
+    // Each case has a `Principal` element, and whether it allows alice, bob, the role session and
+    // an anonymous requester.
     let cases = [
         (r#""*""#.to_owned(), [true, true, true, true]),
         (r#"{"AWS": "*"}"#.to_owned(), [true, true, true, true]),
@@ -340,7 +341,7 @@ fn not_principal_denies_everyone_else() {
         r#"["arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
     assert!(
         !is_allowed(role_without_session, &session()),
-        "a session has to be named itself"
+        "a session must be named by its own ARN to be exempt"
     );
     assert!(
         is_allowed(r#""000000000000""#, &user("bob")),

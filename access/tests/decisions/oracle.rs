@@ -58,8 +58,8 @@ impl TestRequest {
             .collect()
     }
 
-    /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern uses it and the
-    /// principal has no name.
+    /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern contains that variable
+    /// and the principal has no name.
     fn substitute(&self, pattern: &str) -> Option<String> {
         match &self.principal.name {
             Some(name) => Some(pattern.replace("${aws:username}", name)),

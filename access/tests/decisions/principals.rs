@@ -1,5 +1,5 @@
-//! Tests that principals are bound to ids when a policy is stored, and that statements that can
-//! never apply are reported.
+//! Tests that principals are bound to ids when a policy is stored, and that ineffective statements
+//! are reported.
 
 use crate::scenario::document;
 use std::collections::BTreeMap;

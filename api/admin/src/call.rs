@@ -106,7 +106,7 @@ impl Parameters {
     }
 
     /// Returns the given fields of each structure in a list (`Name.member.1.Field` and so on).
-    /// Stops at the first member that has none of them.
+    /// Stops at the first member that has none of the fields.
     pub fn structures<const N: usize>(
         &self,
         name: &str,

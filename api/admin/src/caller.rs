@@ -8,8 +8,8 @@ use tenfour_access::{
 };
 use tenfour_ops::requester::Verdict;
 
-/// In a session, lists the tags that chained sessions inherit. In a call, lists the tags to mark as
-/// transitive in the new session.
+/// Condition key for transitive tags. In a session, it lists the tags that chained sessions
+/// inherit. In a call, it lists the tags to mark as transitive in the new session.
 pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
 /// Returns the call's condition keys, extended with the signing session's keys and the principal's

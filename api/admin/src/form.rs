@@ -1,5 +1,5 @@
-//! Reads the body of an API call. It is size-limited and fully buffered, because the signature
-//! covers all of it.
+//! Reads the body of an API call. The body is size-limited and fully buffered, because the
+//! signature covers all of it.
 
 use crate::call::Parameters;
 use crate::response::ApiError;
@@ -29,7 +29,8 @@ pub struct Form {
     _body_state: Option<Arc<BodyState>>,
 }
 
-/// Reads the parameters of the query and, for a POST, those of the body. A signature covers both.
+/// Reads the parameters from the query string and, for a POST, from the body. The signature covers
+/// both.
 pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
     let (bytes, body_state) = read_limited_body(parts, body, memory).await?;
     let query = parts.uri.query().unwrap_or_default().as_bytes();

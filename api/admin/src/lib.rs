@@ -78,9 +78,9 @@ impl Api {
         &*self.backend
     }
 
-    /// Whether a request is an API call. This is unambiguous: S3 has no such forms, no `Action`
-    /// parameter on ListBuckets, and no bucket named `-`. In a virtual-hosted request, the path is
-    /// an object key.
+    /// Whether a request is an API call rather than an S3 request. The two cannot be confused: S3
+    /// has no URL-encoded form posts, no `Action` parameter on ListBuckets, and no bucket named
+    /// `-`. A virtual-hosted request is never an admin API call, because its path is an object key.
     pub fn is_api_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
@@ -108,7 +108,6 @@ impl Api {
                 || parts.method == Method::GET && query_has("Action") && query_has("Version"))
     }
 
-    /// Handles a call.
     pub async fn handle(
         &self,
         mut parts: Parts,
@@ -182,7 +181,8 @@ impl Api {
         })
     }
 
-    /// Looks up the caller in the cached configuration, refreshing it if that fails.
+    /// Looks up the caller in the cached configuration. If the lookup fails, refreshes the
+    /// configuration and tries again.
     async fn resolve_identity(
         &self,
         requester: &Requester,

@@ -19,8 +19,8 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 pub struct Xml(String);
 
 impl Xml {
-    /// Creates a text node. Characters that XML forbids are replaced, because one of them in a
-    /// stored description would break a whole listing.
+    /// Creates a text node. Characters that XML forbids are replaced, because a single such
+    /// character in a stored description would make a whole listing unparsable.
     pub fn text_node(text: &str) -> Self {
         let is_forbidden = |character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
         Self(escape(text).replace(is_forbidden, "\u{fffd}"))

@@ -16,10 +16,11 @@ use tenfour_s3::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 /// Configures the routes that a listener serves in addition to S3.
 #[derive(Debug, Clone, Default)]
 pub struct AdminConfig {
-    /// Whether identity providers' host names may resolve to loopback or link-local addresses; off
+    /// Whether identity providers' host names may resolve to loopback or link-local addresses. Off
     /// by default.
     pub local_identity_providers: bool,
-    /// Connection settings of identity providers with a private CA or a token; none by default.
+    /// Connection settings for identity providers that need a private CA or a bearer token. Empty
+    /// by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
     /// Set if this is the console's listener.
     pub console: Option<ConsoleConfig>,

@@ -28,7 +28,7 @@ pub struct Signer {
     pub secret_key: String,
 }
 
-/// The signature fields of a request.
+/// The signature parameters of a request, not yet verified.
 struct SignatureParams {
     access_key: String,
     /// `date/region/service/aws4_request`.
@@ -174,7 +174,7 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
             "Sign with {ALGORITHM}, and do not repeat query parameters."
         )));
     }
-    // The default is the same as in AWS.
+    // Defaults to 15 minutes, as in AWS.
     let expires = query
         .get("X-Amz-Expires")
         .map_or(Some(900), |text| text.parse::<u32>().ok());

@@ -30,7 +30,8 @@ pub fn acl_controls(settings: &BucketSettings) -> AclControls {
     }
 }
 
-/// Rejects grants to unknown users, and to access keys of IAM users, which only policies can name.
+/// Rejects grants to unknown users. Also rejects grants to access keys of IAM users, because IAM
+/// users get access only through policies.
 fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclError> {
     let is_known = |id: &str| {
         let identity = directory(config).identity_for_key(id);
@@ -44,8 +45,8 @@ fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclEr
     }
 }
 
-/// Validates the requested ACL of a new object and adds it to `headers`. Without one, the object
-/// gets its writer's private ACL.
+/// Validates the requested ACL of a new object and adds it to `headers`. If no ACL is requested,
+/// the object is private to its writer.
 pub async fn apply_new_object_acl(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -119,7 +120,7 @@ pub async fn init_bucket(
 ) -> Result<(), Rejection> {
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
-    // Authorize this first, because the audit log names a request by its first action.
+    // Authorize `s3:CreateBucket` first, because the audit log names a request by its first action.
     requester.authorize(&config, "s3:CreateBucket", &resource)?;
     let extra_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),

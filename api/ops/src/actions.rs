@@ -6,9 +6,9 @@ use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, TAGGING};
 /// The actions that an operation requires. All of them must be allowed.
 pub type Actions = &'static [&'static str];
 
-/// Also covers copies and multipart uploads.
+/// Allows writing objects, including copies and multipart uploads.
 pub const PUT_OBJECT: &str = "s3:PutObject";
-/// Also needed by writes that compare the object's ETag.
+/// Allows reading objects. Also required for conditional writes that compare the object's ETag.
 pub const GET_OBJECT: &str = "s3:GetObject";
 /// Allows the requester to learn which keys exist.
 pub const LIST_BUCKET: &str = "s3:ListBucket";
@@ -17,8 +17,7 @@ pub const LIST_VERSIONS: &str = "s3:ListBucketVersions";
 /// Allows removing or shortening a governance-mode retention.
 pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
-/// Returns the actions that an operation requires. `is_version` is true if the request names a
-/// version id.
+/// Returns the actions that an operation requires, or `None` if the operation is unlisted.
 pub fn for_operation(operation: &str, has_version_id: bool) -> Option<Actions> {
     let version_actions = if has_version_id {
         for_version_operation(operation)
@@ -112,7 +111,8 @@ fn for_bucket_operation(operation: &str) -> Option<Actions> {
     })
 }
 
-/// Operations whose action names differ from their own.
+/// Returns the actions of bucket configuration operations, whose action names differ from the
+/// operation names.
 fn for_configuration_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],

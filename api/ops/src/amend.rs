@@ -8,12 +8,12 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of attempts. A retry is needed when policies start to depend on the object's tags
-/// in the meantime.
+/// Maximum number of attempts. A retry is needed if a concurrent policy change makes authorization
+/// depend on the object's tags.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Applies `change` to a version, or to the current one if `change_attributes` is `None`. Returns the version
-/// id if the bucket is versioned.
+/// Applies `change` to `version`, or to the current version if `version` is `None`. Returns the
+/// version id if the bucket is versioned.
 pub async fn change_attributes(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -25,7 +25,8 @@ pub async fn change_attributes(
     loop {
         let access = &*reading::with_object_state(backend, access, key, version).await?;
         let result = if access.is_object_absent() {
-            // Any object that exists now is not the one that was authorized.
+            // The request was authorized while the object did not exist, so it must not modify an
+            // object created since then.
             Err(not_found_error(backend, access, key, version).await)
         } else {
             commit_attribute_change(backend, access, key, version, &change).await
@@ -72,7 +73,7 @@ async fn commit_attribute_change(
     version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    // Taken from the bucket state against which the command was last authorized.
+    // Set from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
     let command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);

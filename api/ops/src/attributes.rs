@@ -1,6 +1,5 @@
 //! The mutable attributes of an object version: tags, retention, legal hold and storage class.
-//! Clients send them as headers, and they are carried among the object's headers until it is
-//! stored.
+//! Clients send attributes as headers, and they stay in that form until the object is stored.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
@@ -10,31 +9,31 @@ use tenfour_types::level::VERSIONS;
 use tenfour_types::{Attributes, Encryption, Headers, Level, Retention, RetentionMode, VersionId};
 use thiserror::Error;
 
-/// Tags, encoded as a URL query.
+/// Header with the object's tags, encoded as a URL query.
 pub const TAGGING: &str = "x-amz-tagging";
-/// `GOVERNANCE` or `COMPLIANCE`.
+/// Header with the retention mode: `GOVERNANCE` or `COMPLIANCE`.
 pub const LOCK_MODE: &str = "x-amz-object-lock-mode";
-/// The retain-until date.
+/// Header with the retain-until date.
 pub const LOCK_UNTIL: &str = "x-amz-object-lock-retain-until-date";
-/// `ON` or `OFF`.
+/// Header with the legal hold status: `ON` or `OFF`.
 pub const LEGAL_HOLD: &str = "x-amz-object-lock-legal-hold";
 pub const STORAGE_CLASS: &str = "x-amz-storage-class";
 const VERSION_ID: &str = "x-amz-version-id";
 const TAGGING_COUNT: &str = "x-amz-tagging-count";
-/// Internal header with the object's owner and ACL. Clients specify ACLs in other headers, and
-/// cannot send this one, since it is not among the headers that objects store.
+/// Internal header with the object's owner and ACL. Clients cannot set it, because it is not in the
+/// list of request headers that are stored with an object.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Internal header with the encryption parameters and wrapped key. Clients cannot send it.
 const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
-/// Internal header with the SSE-KMS key as the client named it, against which an upload's parts are
-/// checked. It is not stored with the object, and clients cannot send it.
+/// Internal header with the SSE-KMS key name that the client specified, used to check the parts of
+/// a multipart upload. The header is not stored with the object, and clients cannot send it.
 const KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
 const ATTRIBUTE_HEADERS: [&str; 5] = [TAGGING, LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD, STORAGE_CLASS];
 
 /// The default storage class.
 pub const STANDARD: &str = "STANDARD";
-/// Accepted storage classes, which are all served alike. Archive classes are rejected, because
-/// clients do not expect to read from them directly.
+/// Accepted storage classes. Objects of all classes are stored and served the same way. Archive
+/// classes are rejected, because clients expect to restore such objects before reading them.
 const STORAGE_CLASSES: [&str; 7] = [
     STANDARD,
     "REDUCED_REDUNDANCY",
@@ -58,8 +57,8 @@ pub fn is_attribute(name: &str) -> bool {
 }
 
 /// Separates the attributes from the headers that an object stores. Invalid attributes are dropped,
-/// since client headers have already been [checked](parse_attributes). The encryption parameters are always
-/// kept, because the object is unreadable without them.
+/// since client headers have already been validated by `parse_attributes`. The encryption
+/// parameters are always kept, because the object is unreadable without them.
 pub fn split(mut headers: Headers) -> (Headers, Attributes) {
     let attributes = parse_attributes(&headers).unwrap_or_else(|_| Attributes {
         encryption: encryption(&headers).map(Box::new),
@@ -114,7 +113,7 @@ pub fn encryption(headers: &Headers) -> Option<Encryption> {
     })
 }
 
-/// Records the SSE-KMS key as the client named it.
+/// Records the SSE-KMS key name that the client specified.
 pub fn put_key_name(headers: &mut Headers, key_name: &str) {
     headers.0.retain(|(name, _)| name != KEY_NAME_HEADER);
     headers
@@ -127,8 +126,8 @@ pub fn key_name(headers: &Headers) -> Option<&str> {
     headers.get(KEY_NAME_HEADER)
 }
 
-/// Rejects attributes while the cluster has older processes, which would treat them as ordinary
-/// headers.
+/// Rejects attributes if the cluster feature level is too low, because older processes would treat
+/// them as ordinary headers.
 pub fn check_feature_level(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split(headers.clone()).1 != Attributes::default();
     let needs_level = |name: &str| is_attribute(name) || name == ENCRYPTION_HEADER;
@@ -141,7 +140,7 @@ pub fn check_feature_level(headers: &Headers, level: Level) -> Result<(), LevelT
     Ok(())
 }
 
-/// The cluster's level does not support attributes yet.
+/// The cluster feature level is too low for attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "Tags, locks, storage classes and encryption need level {needed}, but the cluster is at level \
@@ -152,7 +151,7 @@ pub struct LevelTooLow {
     level: Level,
 }
 
-/// The inverse of `split`.
+/// Encodes `attributes` into `headers`. The inverse of `split`.
 pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     let mut add = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
@@ -184,8 +183,7 @@ pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     headers
 }
 
-/// Returns the response headers for a version's attributes. Of the tags, only the count is
-/// reported.
+/// Returns the response headers for a version's attributes. Tags are reported only as a count.
 pub fn response_headers(
     attributes: &Attributes,
     version_id: Option<VersionId>,
@@ -367,7 +365,7 @@ pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejecti
     Ok(())
 }
 
-/// Whether an earlier tag has the same name as the one at `at`.
+/// Whether an earlier tag has the same name as the tag at `index`.
 fn is_duplicate_tag(tags: &[(String, String)], index: usize) -> bool {
     let name = tags.get(index).map(|(name, _)| name);
     tags.iter()

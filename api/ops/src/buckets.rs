@@ -38,7 +38,8 @@ pub async fn list(
     requester: &Requester,
 ) -> Result<(User, Vec<Bucket>), OpError> {
     if requester.is_anonymous() {
-        // No configuration allows this anonymously, so reject it without a refresh.
+        // Anonymous users can never list buckets, so reject the request without refreshing the
+        // configuration.
         requester.authorize(&backend.config(), "s3:ListAllMyBuckets", "*")?;
     }
     let config = backend.refresh_config().await?;
@@ -77,7 +78,7 @@ pub async fn create(
     }
     let owner = bucket_owner(&config, &identity)?.access_key;
     let created_ms = now_ms();
-    // Use the plain command if possible, since every level supports it.
+    // Prefer `CreateBucket`, which every cluster feature level supports.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket {
             name,
@@ -125,10 +126,10 @@ pub async fn change(
         .map(drop)
 }
 
-/// Deletes a bucket that has no objects, and aborts its uploads in progress, as S3 does. Closes the
-/// bucket (nothing can be committed to it after the fence), checks every index group, and then
-/// removes or reopens it. If this gateway dies in between, the bucket stays closed until the next
-/// delete.
+/// Deletes a bucket that has no objects, and aborts its uploads in progress, as S3 does. First
+/// closes the bucket, which blocks further commits to it. Then checks that it is empty in every
+/// index group, and removes or reopens it. If this gateway crashes in between, the bucket stays
+/// closed until the next DeleteBucket.
 pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
     let Bucket {
         id: bucket, state, ..
@@ -182,9 +183,9 @@ async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Res
     }
 }
 
-/// Aborts all uploads, stopping as soon as an object exists. An upload that completes concurrently
-/// keeps the bucket alive, but uploads aborted by then are lost. Closing the bucket first would
-/// prevent that, but a closed bucket also rejects aborts.
+/// Aborts all uploads, stopping as soon as the bucket contains an object. If an upload completes
+/// concurrently, the bucket is not deleted, but the uploads already aborted are lost. Closing the
+/// bucket first would prevent this race, but a closed bucket also rejects aborts.
 async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
     let mut request = UploadsRequest {
         limit: LIST_KEYS_MAX as u32,

@@ -178,8 +178,8 @@ pub fn multipart_etag(parts: impl IntoIterator<Item = ETag>) -> ETag {
 }
 
 /// Computes a multipart object's checksum from the length and checksum of each part, or returns
-/// `None` if one is missing. With `full_object` it covers all bytes, which only CRCs allow;
-/// otherwise it is a checksum of the parts' checksums.
+/// `None` if a part has no checksum. With `full_object`, the result is the checksum of the object's
+/// data (CRCs only); otherwise it is a checksum of the part checksums.
 pub fn from_parts(
     kind: ChecksumKind,
     full_object: bool,

@@ -73,7 +73,7 @@ pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<Co
         ));
     }
     let tags = header(TAGGING).unwrap_or_default();
-    // Stop just past the limit: no object can have more tags, and any client can send many.
+    // Parse at most one tag beyond the limit, to bound the work that any client can cause.
     let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
     values.extend(from_tags(
         tags.map(|(name, value)| (name.into_owned(), value.into_owned())),

@@ -7,7 +7,7 @@ use tenfour_types::{ETag, Manifest};
 pub enum ETagMatch {
     /// `*`
     Any,
-    /// Any of these ETags. Values that no object here could have are omitted.
+    /// Matches any of these ETags. Values that are not in this store's ETag format are omitted.
     OneOf(Vec<ETag>),
 }
 

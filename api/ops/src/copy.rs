@@ -5,9 +5,9 @@
 //! do not share stripes. The data is verified on reading and hashed again on writing, so the copy's
 //! ETag and checksums are always recomputed.
 //!
-//! A copy is the only request that holds one pipeline's memory while it waits for the other's. To
-//! avoid deadlock, concurrency is limited to what the memory can hold, and the first stripe is read
-//! and its memory released before the PUT pipeline takes any.
+//! A copy is the only request that holds memory in one pipeline while waiting for memory in the
+//! other. To avoid deadlock, the number of concurrent copies is limited by the pipeline memory, and
+//! the first stripe is copied out of the GET pipeline's buffers before the PUT pipeline allocates.
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
@@ -53,8 +53,8 @@ pub struct CopyOrigin {
 }
 
 impl CopyOrigin {
-    /// Returns the source's current tags, or none if it cannot be read. The copy itself then
-    /// reports the error.
+    /// Returns the source's current tags. If the source cannot be read, returns an empty list and
+    /// leaves the error for the copy to report.
     pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
         let source = open(
             backend,
@@ -70,8 +70,8 @@ impl CopyOrigin {
     }
 }
 
-/// Returns the access request for a copy that inherits `tags` from its source. Conditions see them
-/// instead of the ignored `x-amz-tagging` header.
+/// Returns the access request for a copy that inherits `tags` from its source. Policy conditions
+/// are evaluated against these tags instead of the ignored `x-amz-tagging` header.
 pub fn with_source_tags(access: &AccessRequest, tags: &[(String, String)]) -> AccessRequest {
     access.replacing_condition_keys(
         &["s3:requestobjecttag"],
@@ -214,8 +214,7 @@ impl Relay {
         }
     }
 
-    /// Returns the read error that caused a failed write if there was one, and otherwise the write
-    /// error.
+    /// Returns the read error if one caused the write to fail, and otherwise `error`.
     pub fn root_cause(self, error: WriteError) -> OpError {
         self.read_error.map_or(error.into(), OpError::Read)
     }

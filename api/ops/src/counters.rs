@@ -29,25 +29,26 @@ pub struct Counters {
     pub receive: Stage,
     /// Encoding and checksums.
     pub encode: Stage,
-    /// MD5 hashing, mostly on dedicated threads. Counts one per multi-stream step.
+    /// MD5 hashing, mostly on dedicated threads. Each step hashes several streams in parallel and
+    /// counts once.
     pub hash: Stage,
-    /// Bytes hashed in that stage.
+    /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
     /// Bytes per stream, summed over all steps. `hash_bytes` divided by this is the average number
     /// of parallel streams.
     pub hash_step_bytes: AtomicU64,
-    /// From an encoded stripe to 14 durable shards and the MD5 of its data. For a small object:
-    /// until it is durable, including the wait for the previous stripe.
+    /// Time from the end of encoding until 14 shards are durable and the MD5 is computed. For a
+    /// small object, time until it is durable, including the wait for the previous stripe.
     pub fanout: Stage,
     /// Writing stripes that are shared by small objects.
     pub pack: Stage,
-    /// The commit at the metadata service.
+    /// Commits to the metadata service.
     pub commit: Stage,
     /// Manifest reads.
     pub lookup: Stage,
     /// Manifest reads that shared a concurrent identical lookup.
     pub shared_lookups: AtomicU64,
-    /// From the manifest to verified bytes of a stripe.
+    /// Fetching and verifying a stripe's data after the manifest lookup.
     pub gather: Stage,
     /// Objects and parts stored.
     pub puts: AtomicU64,
@@ -63,15 +64,15 @@ pub struct Counters {
     pub packed_objects: AtomicU64,
     /// Small objects that were repacked into new stripes.
     pub repacked_objects: AtomicU64,
-    /// Shards written to a second target because the first was slow.
+    /// Shards written to a second disk because the first was slow.
     pub write_hedges: AtomicU64,
-    /// Shards written to a substitute for an absent, failed or slow target.
+    /// Shards written to a substitute for an absent, failed or slow disk.
     pub substitutes: AtomicU64,
-    /// Additional shards fetched because another was slow.
+    /// Extra shard reads issued because a shard read was slow.
     pub read_hedges: AtomicU64,
     /// Stripe reads that reconstructed a data shard.
     pub reconstructions: AtomicU64,
-    /// Shards found missing, damaged or different from their digest.
+    /// Shards that were missing, damaged or did not match their digest.
     pub bad_shards: AtomicU64,
     /// Reads served from the cache.
     pub cache_hits: AtomicU64,
@@ -87,11 +88,11 @@ pub struct Counters {
     pub encrypted_bytes: AtomicU64,
     /// Object bytes decrypted.
     pub decrypted_bytes: AtomicU64,
-    /// Packages that failed to decrypt, because of damage or a wrong key. None of their data was
-    /// served.
+    /// Encrypted chunks that failed to decrypt, because of corruption or a wrong key. None of their
+    /// data was served.
     pub damaged_packages: AtomicU64,
-    /// Requests that nodes rejected because this gateway's map was stale. Each was retried with a
-    /// newer map.
+    /// Requests that nodes rejected because this gateway's cluster map was stale. Each was retried
+    /// with a newer map.
     pub stale_views: AtomicU64,
     /// Requests that timed out waiting for memory.
     pub overloads: AtomicU64,
@@ -109,7 +110,7 @@ pub struct Counters {
     pub lifecycle_objects: AtomicU64,
     /// Noncurrent versions that expired.
     pub lifecycle_versions: AtomicU64,
-    /// Delete markers removed because no versions were left behind them.
+    /// Delete markers removed because their key had no other versions.
     pub lifecycle_markers: AtomicU64,
     /// Incomplete uploads aborted by lifecycle rules.
     pub lifecycle_uploads: AtomicU64,

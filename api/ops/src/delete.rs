@@ -57,7 +57,8 @@ impl Deletion {
             EventKind::Deleted
         };
         let notification = bucket.notification(kind, &key, deleted_ms);
-        // The plain command suffices in unversioned buckets, and every level supports it.
+        // `DeleteObject` suffices in unversioned buckets, and every cluster feature level supports
+        // it.
         if notification.is_none()
             && !bucket.has_versions()
             && has_only_object_precondition
@@ -98,7 +99,8 @@ pub struct DeleteOutcome {
     pub is_marker: bool,
 }
 
-/// Deletes an object or version. Succeeds if it does not exist, unless the conditions require it.
+/// Deletes an object or version. Deleting a missing object succeeds, unless a precondition requires
+/// it to exist.
 pub async fn delete_one(
     backend: &dyn Backend,
     access: &AccessRequest,

@@ -1,5 +1,5 @@
-//! Explains whether a user may perform an action, and which statement decides. Uses the same code
-//! path as real requests.
+//! Simulates a request to explain whether a user may perform an action, and which policy statement
+//! decides the outcome. Uses the same code path as real requests.
 
 use crate::requester::{RequestContext, Requester, Verdict, directory};
 use crate::transfer::{AccessError, Authorize as _};

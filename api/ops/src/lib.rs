@@ -3,11 +3,11 @@
 //! ends share.
 //!
 //! Start with [`Backend`], the interface between the front ends and the data path, and with
-//! [`transfer`], the types that cross it. [`requester`] authorizes requests.
+//! [`transfer`], the types used in that interface. [`requester`] authorizes requests.
 //!
-//! Invariant: a request is never authorized against an older version of the configuration (buckets
-//! and users) than the one that its result reflects. Every command and query is reauthorized when a
-//! newer version is seen; [`Backend`] does this for requests to the index groups.
+//! Invariant: the configuration (buckets and users) that authorizes a request is at least as new as
+//! the configuration that its result reflects. Every command and query is reauthorized when a newer
+//! version is seen; [`Backend`] does this for requests to the index groups.
 
 pub mod acls;
 pub mod actions;
@@ -99,7 +99,7 @@ pub trait Backend: Send + Sync + 'static {
     fn encryption_settings(&self) -> EncryptionSettings {
         EncryptionSettings::default()
     }
-    /// Returns the level that all processes of the cluster support.
+    /// Returns the cluster feature level, which all processes of the cluster support.
     fn level(&self) -> Level {
         Level::NEWEST
     }
@@ -107,8 +107,8 @@ pub trait Backend: Send + Sync + 'static {
     fn config(&self) -> Arc<Config>;
     /// Fetches the latest configuration with a linearizable read.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
-    /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted
-    /// as they were uploaded.
+    /// Rejects completing an upload to `key` if the new object would exceed an object quota. The
+    /// upload's bytes were already counted with its parts.
     async fn admit_completion(
         &self,
         _authorizer: &dyn Authorize,
@@ -157,15 +157,17 @@ pub trait Backend: Send + Sync + 'static {
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError>;
-    /// Returns one page of a listing across all groups, and the newest configuration version that
-    /// they had seen.
+    /// Returns one page of a listing across all groups, and the newest configuration version seen
+    /// by those groups.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// Like `list`, for object versions.
     async fn list_versions(
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError>;
-    /// Commits a command to group 0, and returns once all groups have committed its fences.
+    /// Commits a command to the cluster configuration group (group 0). Returns once every index
+    /// group has committed the resulting fences, which make it reject requests authorized against
+    /// an older configuration.
     async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
@@ -199,7 +201,8 @@ pub enum IndexGroup<'a> {
     Id(MetaGroupId),
 }
 
-/// Why an operation failed. It had no effect, unless the error says that the outcome is unknown.
+/// The error of a failed operation. The operation had no effect, unless the error says that the
+/// outcome is unknown.
 #[derive(Debug, Clone, Error)]
 pub enum OpError {
     #[error(transparent)]
@@ -208,7 +211,7 @@ pub enum OpError {
     Read(#[from] ReadError),
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// Group 0 rejected the command.
+    /// The cluster configuration group rejected the command.
     #[error(transparent)]
     Cluster(#[from] ClusterRejection),
     /// An object cannot be encrypted or decrypted.
@@ -243,7 +246,7 @@ pub enum OpError {
     TooLarge,
     #[error("the object's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
-    /// The request needs a level that the cluster has not reached yet.
+    /// The request needs a cluster feature level that has not been reached yet.
     #[error("{0}")]
     LevelTooLow(String),
     /// The request is inconsistent or cannot be satisfied.

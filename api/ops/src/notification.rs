@@ -1,4 +1,5 @@
-//! S3 bucket notification configuration: which changes produce events, and for which targets.
+//! S3 bucket notification configuration: selects the changes that produce events, and their event
+//! targets.
 //!
 //! Invariant: no two rules of a bucket match the same change.
 
@@ -20,7 +21,7 @@ const FILTER_BYTES_MAX: usize = 1024;
 /// Maximum length of a rule id, in characters.
 const ID_CHARS_MAX: usize = 255;
 
-/// All event names that S3 defines. Rules may also name those that never occur here.
+/// All event names that S3 defines. Rules may also name events that tenfour never emits.
 const KNOWN_EVENTS: &[&str] = &[
     "s3:ObjectCreated:*",
     "s3:ObjectCreated:Put",
@@ -108,8 +109,8 @@ pub enum RuleError {
     TooMany,
 }
 
-/// Returns a target's ARN. It has the form of a queue ARN, the kind of target for which S3 accepts
-/// any name.
+/// Returns an event target's ARN. It has the form of an SQS queue ARN, because S3 accepts any name
+/// for a queue.
 pub fn arn(target: &str, kind: &str) -> String {
     format!("arn:tenfour:sqs::{target}:{kind}")
 }

@@ -1,5 +1,5 @@
-//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction while
-//! others wait for resources.
+//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction during a
+//! shortage (while other requests are stalled waiting for memory or connections).
 //!
 //! Only time spent waiting for the client counts, not time spent waiting for storage.
 
@@ -56,7 +56,8 @@ impl SlowClientGuard {
         }
     }
 
-    /// Makes the body subject to eviction while others wait for the resource that it holds.
+    /// Makes the body subject to eviction while other requests wait for the resource that the body
+    /// holds.
     pub fn with_shortage(self, shortage: Shortage) -> Self {
         Self {
             shortage: Some(shortage),
@@ -131,7 +132,8 @@ fn bytes_in(time: Duration, rate: u64) -> u64 {
         / 1000
 }
 
-/// Signals to holders of memory or connections that other requests are stalled waiting for them.
+/// Signals that requests are stalled waiting for memory or connections, so that slow clients can be
+/// evicted.
 #[derive(Debug, Clone, Default)]
 pub struct Shortage {
     stalled_waiters: Arc<AtomicUsize>,

@@ -1,13 +1,12 @@
-//! Scans all stored policies for statements that can never apply, and for those that a rename would
-//! disable.
+//! Scans all stored policies for statements that can never apply, or that a rename would disable.
 
 use crate::requester::{StoredPolicy, directory};
 use tenfour_access::policy::Finding;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::Config;
 
-/// The findings in bucket, inline, managed and trust policies, each with a description of its
-/// policy.
+/// Returns the findings in bucket, inline, managed and trust policies, each with a description of
+/// its policy.
 pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     let directory = directory(config);
     let mut all = Vec::new();

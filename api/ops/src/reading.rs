@@ -103,7 +103,7 @@ impl ReadRequest {
             .await
     }
 
-    /// Opens the range `to_read.0`, or `to_read.1` if `If-Range` does not match.
+    /// Opens the first of the two ranges, or the second if `If-Range` does not match.
     async fn open(
         &self,
         backend: &dyn Backend,
@@ -236,8 +236,8 @@ pub async fn authorize_early(
     result.map(|_| access)
 }
 
-/// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so
-/// it requires `s3:GetObject`.
+/// Adds the permission that a conditional write or delete needs. `If-Match` reveals the object's
+/// ETag, so it requires `s3:GetObject`.
 pub async fn with_conditional_access(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -256,8 +256,8 @@ pub async fn with_conditional_access(
         None,
     )
     .await?;
-    // The commit is authorized again, and cannot look the object up if a newer policy depends on
-    // its tags.
+    // Attach the attributes now: the commit is reauthorized, and cannot look up the object if a
+    // newer policy depends on its tags.
     Ok(access.with_prerequisite(read_access.with_object(read_access.object_attributes().cloned())))
 }
 

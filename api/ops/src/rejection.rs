@@ -173,7 +173,7 @@ fn outcome_unknown() -> Rejection {
 impl From<KeyError> for Rejection {
     fn from(error: KeyError) -> Self {
         match error {
-            // Operators learn of this from the gateway's log and from `tenfour status`.
+            // Operators see this error in the gateway's log and in `tenfour status`.
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
                 rejection("NotImplemented", error.to_string())
             }

@@ -1,9 +1,9 @@
-//! The requester and its authorization. Every request, over any protocol, is decided here.
+//! Requester identity and authorization. Every request, over any protocol, is authorized here.
 //!
-//! `tenfour_access` decides from the requester's policies, the bucket policy and the ACLs. Users
-//! own the buckets that they create, and may do anything in them that is not denied; root may do
-//! everything. The decision is bound to the secret that signed the request, so a request signed
-//! with a replaced secret is denied as soon as the newer configuration is seen.
+//! `tenfour_access` evaluates the requester's policies, the bucket policy and the ACLs. Users own
+//! the buckets that they create, and may perform any action on those buckets that is not explicitly
+//! denied; root may do everything. The decision is bound to the secret that signed the request, so
+//! a request signed with a replaced secret is denied as soon as the newer configuration is seen.
 
 mod access_request;
 mod bucket_policies;
@@ -44,8 +44,8 @@ pub struct Requester {
     secret_key: Arc<str>,
     request_context: Option<RequestContext>,
     session: Option<Arc<Session>>,
-    /// Condition keys for all of this requester's decisions. They override those from the request's
-    /// headers.
+    /// Condition keys for all of this requester's decisions, overriding keys derived from the
+    /// request's headers.
     condition_values: Vec<Arc<[ConditionValue]>>,
 }
 
@@ -211,7 +211,6 @@ impl Requester {
         self.session.is_some()
     }
 
-    /// Attaches the request's context.
     pub fn with_request_context(mut self, request_context: Option<&RequestContext>) -> Self {
         self.request_context = request_context.cloned();
         self
@@ -239,7 +238,6 @@ impl Requester {
         }
     }
 
-    /// Returns the request's context, if it has one.
     pub fn request_context(&self) -> Option<&RequestContext> {
         self.request_context.as_ref()
     }
@@ -316,8 +314,8 @@ impl Requester {
         }
     }
 
-    /// Authorizes the use of an encryption key by policies alone: owning buckets grants no right to
-    /// it. Only denials are audited, since the request's own action is the read or write.
+    /// Authorizes the use of an encryption key by policies alone: bucket ownership grants no access
+    /// to keys. Only denials are audited, since the request's own action is the read or write.
     pub fn authorize_key_use(
         &self,
         config: &Config,
@@ -343,7 +341,8 @@ impl Requester {
         Err(AccessError::Denied)
     }
 
-    /// Decides, and records the verdict for the audit log.
+    /// Evaluates the policies, records the verdict for the audit log, and returns whether the
+    /// action is allowed.
     fn decide(
         &self,
         policies: &ApplicablePolicies<'_>,
@@ -392,8 +391,8 @@ impl Requester {
         is_allowed
     }
 
-    /// Builds the condition keys that do not depend on the action. Those that describe the
-    /// principal are supplied during evaluation.
+    /// Builds the condition keys that do not depend on the action. Keys that describe the principal
+    /// are supplied during evaluation.
     fn context(&self, config: &Config, identity: &Identity) -> Context {
         let mut context = base_context();
         if let Some(session) = &self.session {

@@ -44,9 +44,9 @@ pub async fn require_object_lock(
     ))
 }
 
-/// Returns the request to authorize, and whether it bypasses governance retention. Without the
-/// permission, the request proceeds without the bypass. With it, the permission becomes required,
-/// so revoking it mid-request fails the request.
+/// Returns the request to authorize, and whether it bypasses governance retention. If the requester
+/// lacks the bypass permission, the request proceeds without the bypass. Otherwise the permission
+/// becomes required, so revoking it mid-request fails the request.
 pub fn with_governance_bypass(
     backend: &dyn Backend,
     access: &AccessRequest,

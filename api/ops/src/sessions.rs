@@ -55,7 +55,7 @@ pub enum TokenError {
     Invalid,
     #[error("the token has expired")]
     Expired,
-    /// The token was issued under a newer configuration than this gateway has.
+    /// The token was issued under a configuration newer than this gateway's copy.
     #[error("the token is newer than this gateway's copy of the configuration")]
     Newer,
 }
@@ -179,8 +179,8 @@ impl SessionKeyring {
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
     }
 
-    /// Creates the token for a session issued under `config`. Returns `None` if it would be too
-    /// long.
+    /// Creates the token for a session issued under `config`. Returns `None` if the token would be
+    /// too long.
     pub fn issue_token(
         &self,
         session: &Session,

@@ -13,8 +13,8 @@ pub const ACL: &str = "acl";
 /// Name of the bucket document that holds its [`Ownership`] setting.
 pub const OWNERSHIP: &str = "ownershipControls";
 
-/// Returns the bucket's object ownership setting. If the controls were deleted it is
-/// [`Ownership::ObjectWriter`], as on S3.
+/// Returns the bucket's object ownership setting. If the ownership controls were deleted, returns
+/// [`Ownership::ObjectWriter`], as S3 does.
 pub fn ownership(settings: &BucketSettings) -> Ownership {
     match settings.documents.get(OWNERSHIP).map(String::as_str) {
         Some("") => Ownership::ObjectWriter,

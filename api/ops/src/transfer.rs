@@ -17,7 +17,7 @@ use tenfour_types::{
 };
 use thiserror::Error;
 
-/// Authorizes a request against a given configuration (buckets and users). It is called again
+/// Authorizes a request against a given configuration (buckets and users). The check is repeated
 /// whenever that configuration turns out to be stale, so a permission is never used after its
 /// revocation has been acknowledged.
 pub trait Authorize: Send + Sync {
@@ -134,7 +134,8 @@ impl AuthorizedBucket {
     }
 
     /// Returns the version parameters of a new object. Returns `None` if the bucket is unversioned
-    /// and the object has no attributes and raises no event, as in every bucket at level 2.
+    /// and the object has no attributes and raises no event, which is always the case at cluster
+    /// feature level 2.
     pub fn new_version(
         &self,
         key: &ObjectKey,
@@ -185,13 +186,14 @@ pub enum AccessError {
     Denied,
     #[error("the bucket does not exist")]
     NoSuchBucket,
-    /// A quota of the bucket or its owner would be exceeded. The text says which, and by how much.
+    /// A quota of the bucket or its owner would be exceeded. The message names the quota and the
+    /// excess.
     #[error("{0}")]
     QuotaExceeded(String),
 }
 
-/// The body of an incoming object. The source computes the client's checksums as it is read, but
-/// not the MD5, which is faster to compute for many objects in parallel.
+/// The body of an incoming object. The source computes the client's checksums while it is read. The
+/// MD5 is left to the consumer, because hashing many objects in parallel is faster.
 #[async_trait::async_trait]
 pub trait Source: Send {
     /// Returns the total size in bytes.
@@ -206,7 +208,7 @@ pub trait Source: Send {
     async fn ready(&mut self) -> Result<(), SourceError> {
         Ok(())
     }
-    /// Reads at least one byte into `into`, or returns 0 at the end.
+    /// Reads at least one byte into the buffer, or returns 0 at the end of the body.
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError>;
     /// Whether the MD5 must be computed even if the ETag does not use it.
     fn wants_md5(&self) -> bool {
@@ -293,7 +295,6 @@ pub enum Destination {
 }
 
 impl Destination {
-    /// The key of the object.
     pub fn key(&self) -> &ObjectKey {
         match self {
             Self::Object { key, .. } | Self::Part { key, .. } => key,
@@ -355,7 +356,7 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     /// The half-open byte range that `body` yields.
     pub range: (u64, u64),
     /// Transports of the shards that will be fetched first, as known when the object was opened.
-    /// Fetches from other nodes may use others.
+    /// Fetches from other nodes may use other transports.
     pub transports: Transports,
     /// Yields verified bytes in order, or fails; never incorrect data.
     pub body: B,
@@ -422,7 +423,7 @@ pub enum WriteError {
     /// Not all 14 shards can be made durable at the moment.
     #[error("not enough disks are responding to store all 14 shards: {0}")]
     Unavailable(String),
-    /// Too many disks are full. The text names them.
+    /// Too many disks are full. The message lists them.
     #[error("{0}")]
     Full(String),
     /// Too many requests wait for memory.

@@ -100,7 +100,7 @@ impl TransientVerifier {
         }
     }
 
-    /// Verifies the checksum after the last byte. `trailing` reads the expected value if it was
+    /// Verifies the checksum after the last byte. The callback reads the expected value if it was
     /// announced as a trailer.
     pub fn finish(
         self,

@@ -39,8 +39,8 @@ pub async fn create(
         .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
-    // The initiator is recorded even if the bucket has ACLs disabled; it is then dropped on
-    // completion.
+    // Record the initiator even if the bucket has ACLs disabled; in that case the record is dropped
+    // on completion.
     let initiator = access
         .writer(&backend.config())
         .filter(|_| backend.level() >= VERSIONS);
@@ -174,7 +174,7 @@ pub async fn abort(
 /// A part as listed in CompleteMultipartUpload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedPart {
-    /// 1 to 10,000.
+    /// Part number, from 1 to 10,000.
     pub number: u32,
     /// `None` if the client's ETag is malformed, and so matches no part.
     pub etag: Option<ETag>,
@@ -208,8 +208,8 @@ pub struct Completed {
     pub encryption: Option<Box<Encryption>>,
 }
 
-/// Completes an upload. If its encryption key is rejected, the upload is left unchanged. Repeating
-/// a completion succeeds.
+/// Completes an upload. Idempotent. If the upload's encryption key is rejected, the upload is left
+/// unchanged.
 pub async fn complete(
     backend: &dyn Backend,
     access: &AccessRequest,

@@ -1,4 +1,4 @@
-//! Refreshes the cached users when a request names an unknown one.
+//! Refreshes the cached users when a request has an unknown access key.
 //!
 //! Anyone can send unknown access keys, so these queries to the metadata service are coalesced and
 //! rate-limited.
@@ -21,7 +21,7 @@ pub struct ConfigRefresher {
 
 struct RefreshAttempt {
     started_at: Instant,
-    /// When it failed, and why.
+    /// Time and error of the failure, if the attempt failed.
     failure: Option<(Instant, OpError)>,
 }
 

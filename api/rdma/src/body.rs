@@ -1,9 +1,9 @@
-//! Receives the body of a PUT or part: from a slot, from chunks that the client writes (push), or
-//! by READs from its memory (pull).
+//! Receives the body of a PUT or part: from a slot (a buffer granted to the client in advance),
+//! from chunks that the client writes (push), or by RDMA READs from the client's memory (pull).
 //!
 //! In every mode the data ends up in gateway memory that the client can no longer change: a grant
-//! is sealed before its data is used, and a READ makes a copy. From there it is copied once into
-//! the pipeline's buffer, and hashed there.
+//! (the client's write access to a buffer) is sealed before its data is used, and a READ makes a
+//! copy. The data is then copied once into the pipeline's buffer, and hashed there.
 //!
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their BLAKE3
 //! matches the authenticated message, and every digest and checksum from the client is correct.
@@ -203,8 +203,8 @@ impl Push<'_> {
             else {
                 return Ok(());
             };
-            // Zero the buffer, so that a client that skips the write cannot learn its previous
-            // contents by guessing digests.
+            // Zero the buffer, so that a client that skips the write cannot learn the buffer's
+            // previous contents by guessing digests.
             buffer.fill(0);
             let truncated = |_| SourceError::Truncated;
             let grant =
@@ -270,7 +270,7 @@ impl Push<'_> {
 }
 
 impl Pull {
-    /// Posts as many READs as memory allows. Waits for memory only if none is in flight.
+    /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
     async fn post_reads(&mut self, context: &SessionContext) -> Result<(), SourceError> {
         while self.reads.len() < CHUNKS_OPEN_MAX
             && let Some(range) = self.ranges.front_mut()

@@ -41,7 +41,7 @@ use tenfour_types::WireEncryption;
 /// Default size of the registered memory for external clients, in bytes, in addition to the
 /// pipelines' pool.
 pub const CLIENT_MEMORY_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum size of that memory, in bytes.
+/// Minimum size of the registered memory for external clients, in bytes.
 pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
 
 /// Configuration of the RDMA server.

@@ -38,7 +38,8 @@ pub(super) enum LoginError {
     UnexpectedMessage,
     #[error("refused")]
     Rejected,
-    /// Both ends support encryption and this one requested it, but the connection is not encrypted.
+    /// Both ends support encryption and the gateway requested it, but the connection is not
+    /// encrypted.
     #[error("encryption was downgraded by something between the client and this gateway")]
     EncryptionDowngraded,
     #[error("connection error: {0}")]

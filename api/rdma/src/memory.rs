@@ -1,12 +1,12 @@
 //! Registered memory for external clients: one shared pool, except that each `shm` client gets a
 //! private pool.
 //!
-//! Over `tcp` and `verbs`, a client can access only what it was granted. Over `shm` it maps the
-//! whole pool, which therefore must hold no other client's data. The pools together never exceed
-//! the budget; if both kinds are served, half of it is for `shm`.
+//! Over `tcp` and `verbs`, a client can access only the buffers granted to it. Over `shm` a client
+//! maps the whole pool, which therefore must hold no other client's data. The pools together never
+//! exceed the budget; if both kinds of client are served, half of the budget is for `shm`.
 //!
-//! **No request waits for memory while holding some** that would not be released on its own, so
-//! every holder can finish. One user may hold at most half of the shared pool.
+//! To avoid deadlock, **a request never waits for memory while holding memory** that only its own
+//! progress would release. One user may hold at most half of the shared pool.
 
 use crate::RdmaConfig;
 use std::sync::Arc;
@@ -169,7 +169,8 @@ impl ClientAllocator {
         Self { pool, share }
     }
 
-    /// Waits for a buffer. The caller must not hold one that others are waiting for.
+    /// Waits for a buffer. To avoid deadlock, the caller must not hold a buffer that other requests
+    /// are waiting for.
     pub(super) async fn lease(&self, bytes: usize) -> Result<(Buffer, Permit), Exhausted> {
         let leasing = async {
             let permit = match self.share.clone() {

@@ -273,7 +273,8 @@ impl PendingClient {
         }
         connection.close().await;
         drop(connection);
-        // Release the memory before the permit, so that the next client can get it.
+        // Release the memory before the connection permit, so that the next admitted client finds
+        // memory available.
         drop((client_memory, permit));
         tracing::debug!(
             authenticated = is_authenticated.load(Ordering::Relaxed),

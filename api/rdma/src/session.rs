@@ -75,7 +75,8 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
             .ok()
             .map(|peer| peer.ip().to_canonical())
     };
-    // An unparsable address fails closed: an `Allow` on it does not apply, and a `Deny` does.
+    // Fail closed if the address is unknown: an `Allow` conditioned on the source IP does not
+    // apply, and a `Deny` does.
     let address = address.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
     vec![
         (

@@ -1,7 +1,8 @@
-//! A session's slots: buffers into which the client may write one small request per grant.
+//! A session's slots: buffers into which the client may write one small request per grant. A grant
+//! gives the client remote write access to a buffer; sealing revokes that access.
 //!
-//! A slot's cycle: granted → written by the client → sealed → read by the request → granted again,
-//! under a new key, with the response.
+//! A slot's cycle: granted → written by the client → sealed → read by the request handler → granted
+//! again under a new remote key, which is sent with the response.
 
 use crate::memory::ClientAllocator;
 use parking_lot::Mutex;

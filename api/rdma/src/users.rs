@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_MAX: usize = 1024;
-/// Intervals for polling and for refreshing the cached users. Together they are well below the one
-/// second that a revocation may take.
+/// Intervals for polling and for refreshing the cached users. Their sum is well below the
+/// one-second limit for a revocation to take effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -96,8 +96,8 @@ pub(super) async fn watch_config(
         // The server itself holds one receiver.
         if config_sender.receiver_count() > 1 && last_refresh.elapsed() >= REFRESH_INTERVAL {
             last_refresh = Instant::now();
-            // Bound the wait, so that updates that the cache receives on its own are still
-            // forwarded.
+            // Bound the wait, so that a stalled refresh does not block updates that are pushed to
+            // the cache.
             match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {

@@ -26,7 +26,8 @@ pub fn decode(value: &str) -> Cow<'_, str> {
         let (space, after_space) = split_at_first(rest, |ch| !is_space(ch));
         let (token, after_token) = split_at_first(after_space, is_space);
         let word = decode_word(token);
-        // Long text is split into several words, and the whitespace between them is not part of it.
+        // Long text is split into several encoded words. Whitespace between two encoded words is
+        // dropped.
         if !(follows_word && word.is_some()) {
             text.push_str(space);
         }

@@ -1,8 +1,8 @@
-//! This crate's fuzz targets: invariants that must hold for any input from an S3 client. Ordinary
-//! tests replay them over `fuzz/corpus`.
+//! Fuzz targets that check invariants for arbitrary S3 client input. Unit tests replay them over
+//! `fuzz/corpus`.
 //!
 //! Each function accepts arbitrary bytes, panics if an invariant is violated, and returns whether
-//! the input parsed. What the S3 library parses itself (policies, signatures) is not fuzzed here.
+//! the input parsed. Input that the S3 library parses (policies, signatures) is not fuzzed here.
 
 use crate::body::chunk_signer::ChunkVerifier;
 use crate::body::chunked::{Decoder, FramingError, Step};

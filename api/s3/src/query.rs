@@ -1,4 +1,4 @@
-//! Query strings.
+//! Parses URL query strings.
 
 pub use tenfour_outbound::percent::{percent_decode, percent_encode};
 

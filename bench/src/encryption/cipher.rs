@@ -1,5 +1,5 @@
-//! Single-core AES-256-GCM throughput, measured on the packages of a stripe and with
-//! `openssl speed`.
+//! Single-core AES-256-GCM throughput, measured on the encrypted chunks (packages) of a stripe and
+//! with `openssl speed`.
 
 use anyhow::{Context, Result};
 use std::hint::black_box;
@@ -38,8 +38,8 @@ impl CipherThroughput {
     }
 }
 
-/// Calls `stripe` repeatedly for `RUN_DURATION`, and returns bytes per second. Each call must process one
-/// full stripe.
+/// Calls `process_stripe` repeatedly for `RUN_DURATION`, and returns bytes per second. Each call
+/// must process one full stripe.
 fn rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (started, mut bytes) = (Instant::now(), 0);
     while started.elapsed() < RUN_DURATION {

@@ -1,9 +1,9 @@
 //! `tenfour bench encryption`: measures the CPU time that SSE-S3 adds to a PUT and a GET, and
 //! compares it with `openssl speed` for the same number of bytes.
 //!
-//! It uses two buckets that differ only in their default encryption. Each round measures both and
-//! OpenSSL in turn, so that background load affects all three alike. Results are medians over the
-//! rounds; differences and ratios are computed within a round.
+//! The benchmark uses two buckets that differ only in their default encryption. Each round measures
+//! both buckets and OpenSSL in turn, so that background load affects all three alike. Results are
+//! medians over the rounds; differences and ratios are computed within a round.
 
 mod cipher;
 mod report;
@@ -57,7 +57,8 @@ struct Load {
     workers: Vec<Worker>,
 }
 
-/// Measurements of one operation over one transport: a plaintext and an encrypted one per round.
+/// Results of one operation over one transport. Each round has a plaintext and an encrypted
+/// measurement.
 struct Row {
     operation: Operation,
     transport: String,
@@ -171,7 +172,7 @@ async fn transports(
     Ok(transports)
 }
 
-/// Runs both loads, alternating between rounds which one runs first.
+/// Runs the plaintext and the encrypted load, swapping their order in every round.
 async fn run_alternating(
     [plain, encrypted]: &mut [Load; 2],
     operation: Operation,

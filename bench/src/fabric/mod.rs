@@ -1,4 +1,5 @@
-//! `tenfour bench fabric`: measures the fabric alone, between two processes on this machine.
+//! `tenfour bench fabric`: measures the fabric (the RDMA transport layer) alone, between two
+//! processes on this machine.
 //!
 //! The second process is this same binary ([`peer`]). Each operation is run one at a time to
 //! measure latency, and with many outstanding to measure throughput, at each size and over each

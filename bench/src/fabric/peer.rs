@@ -19,7 +19,7 @@ use tenfour_types::WireEncryption;
 
 /// Environment variable that passes the shared key to the peer.
 pub(super) const KEY_VARIABLE: &str = "TENFOUR_BENCH_KEY";
-/// Longer than any measurement.
+/// Lifetime of memory grants; longer than any measurement.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) const PING: u8 = 0;
 pub(super) const NO_REPLY: u8 = 1;

@@ -20,7 +20,8 @@ pub(super) enum OperationKind {
     Read,
     /// A ping-pong of messages.
     Send,
-    /// Requesting a grant, filling it, and receiving confirmation that it was sealed.
+    /// Requests a grant (remote access to a peer buffer), fills the buffer, and waits for
+    /// confirmation that the grant was sealed.
     Grant,
 }
 

@@ -142,8 +142,8 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
     let size = arguments.sizes.iter().max().copied().unwrap_or_default();
     for endpoint in &gateway.rdma_endpoints {
         let previous_count = transports.len();
-        // A gateway may support only one of the two: older versions do not encrypt, and others
-        // reject plaintext.
+        // A gateway may support only one encryption mode: older versions cannot encrypt, and some
+        // gateways reject plaintext.
         let encryptions = match endpoint.provider() {
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
@@ -243,7 +243,7 @@ impl Bench<'_> {
 }
 
 /// Returns the order of the transports in a round. Each order is followed by its reverse, so that
-/// no transport always runs first, or always after the same other one.
+/// no transport always runs first or always has the same predecessor.
 fn round_order(round: usize, count: usize) -> Vec<usize> {
     let order = (0..count).map(|position| (round / 2 + position) % count);
     if round.is_multiple_of(2) {

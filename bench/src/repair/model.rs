@@ -2,7 +2,7 @@
 //! decides where shards move and which disks are read; per-byte costs are measured or given as
 //! options.
 //!
-//! The model assumes that disks, links and cores are otherwise idle, and that the slowest of them
+//! The model assumes that disks, links and cores are otherwise idle, and that the slowest resource
 //! determines the time.
 
 use anyhow::Result;

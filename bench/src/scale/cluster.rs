@@ -1,8 +1,8 @@
-//! Measures group 0, the cluster map and the leader's heartbeat handling as the number of disks
-//! grows.
+//! Measures the cluster configuration group (group 0), the cluster map and the leader's heartbeat
+//! handling as the number of disks grows.
 //!
 //! Nodes are simulated: they register, send heartbeats and lose disks through the same commands and
-//! messages as real ones. Each has a single disk, which is the worst case for the map and the
+//! messages as real nodes. Each node has a single disk, which is the worst case for the map and the
 //! leader at a given disk count.
 
 use super::growth::{GrowthLimit, Measurement};
@@ -28,8 +28,8 @@ const NOISE_FLOOR_MS: f64 = 0.01;
 const REPEATS: usize = 9;
 /// Number of timed failure detector passes.
 const DETECTOR_RUNS: usize = 21;
-/// Number of nodes that stop sending heartbeats. Every placement group tolerates this many, so the
-/// leader has to check all groups.
+/// Number of nodes that stop sending heartbeats. Every placement group tolerates this many
+/// failures, so the leader has to check all groups.
 const SILENT_NODES: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
 /// Times since the leader started: when all nodes have reported, when the silent nodes are marked
 /// down, and when they are marked out.
@@ -100,7 +100,7 @@ fn register_node_command(node: u32) -> ClusterCommand {
     }
 }
 
-/// Returns the map sent to a node or gateway that has epoch `known`, and the size of the response
+/// Returns the map sent to a node or gateway that has the given epoch, and the size of the response
 /// in bytes.
 fn map_since(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
     let reply = group.query(ClusterQuery::Map { known: known_epoch })?;

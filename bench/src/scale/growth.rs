@@ -13,7 +13,7 @@ pub(super) enum GrowthLimit {
     /// A count that must stay constant, apart from encoded numbers that take an extra byte.
     Fixed,
     /// Time or memory of an operation whose work is constant. Small data sets fit in caches and
-    /// have fewer levels, so growth below the square root of ten counts as constant.
+    /// have fewer LSM levels, so growth below the square root of ten counts as constant.
     Constant,
     /// A count that may grow linearly.
     Counted,

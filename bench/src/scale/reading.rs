@@ -71,7 +71,7 @@ impl QueryTotals {
         self.bytes += reply.bytes;
     }
 
-    /// Returns the time, rows and bytes, each divided by `parts`.
+    /// Returns the time, rows and bytes, each divided by `divisor`.
     fn metrics(
         &self,
         label: &str,
@@ -245,8 +245,8 @@ fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
     ))
 }
 
-/// Reads the stripes of one placement group, as repair does. Their number grows tenfold with each
-/// size, so the cost per stripe is reported.
+/// Reads the stripes of one placement group, as repair does. The stripe count grows tenfold with
+/// each size, so the cost per stripe is reported.
 fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
     let (mut totals, mut after, mut stripes) = (QueryTotals::default(), None, 0);
     loop {

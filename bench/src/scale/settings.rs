@@ -1,8 +1,8 @@
-//! Measures the cost of a change, a request, a gateway start and a backup as the number of users
-//! and buckets grows.
+//! Measures the cost of a policy change, a request, a gateway start and a backup as the number of
+//! users and buckets grows.
 //!
-//! A real replica runs in this process, together with a gateway's metadata client and caches. Times
-//! are the CPU time of both together.
+//! A real metadata replica runs in this process, together with a gateway's metadata client and
+//! caches. Times are their combined CPU time.
 
 use super::ScaleRun;
 use super::growth::{GrowthLimit, Measurement};

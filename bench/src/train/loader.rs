@@ -183,7 +183,7 @@ impl BatchBuilder {
     }
 
     async fn send(&self, batch: Result<u64>) {
-        // The receiver is gone if another worker has failed, in which case this task is aborted
+        // The receiver is dropped if another worker has failed, in which case this task is aborted
         // too.
         let _ = self.sender.send(batch).await;
     }
@@ -198,8 +198,8 @@ struct Gpu {
 }
 
 impl Gpu {
-    /// Accepts a batch, or a `fraction` of one, that arrives at `now`. Returns when its computation
-    /// starts, which is when the next batch can be accepted.
+    /// Accepts a batch, or a `fraction` of one, that arrives at `now`. Returns the time at which
+    /// its computation starts, which is also when the next batch can be accepted.
     fn accept_batch(&mut self, now: Instant, fraction: f64) -> Instant {
         self.idle += now.saturating_duration_since(self.free_at);
         let starts_at = now.max(self.free_at);

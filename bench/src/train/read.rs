@@ -37,8 +37,8 @@ impl<'a> ObjectCursor<'a> {
         }
     }
 
-    /// Sends the next GET. Returns the number of images that it completed, or `None` at the end of
-    /// the object.
+    /// Sends the next GET. Returns the number of images completed by the response, or `None` at the
+    /// end of the object.
     pub(super) async fn next(
         &mut self,
         worker: &mut Worker,

@@ -26,8 +26,8 @@ pub(super) struct DataSet {
 }
 
 impl DataSet {
-    /// Creates `images` images of 50% to 150% of the size `image`, grouped into shards of about the
-    /// size `shard`.
+    /// Creates the data set. Image sizes range from 50% to 150% of the given average, and shards
+    /// have about the given size.
     pub(super) fn new(
         seed: u64,
         images: usize,
@@ -92,7 +92,7 @@ impl DataSet {
         Pattern::new(self.seed.rotate_left(32) ^ number as u64, bytes)
     }
 
-    /// The content of a shard.
+    /// Returns the images in a shard.
     pub(super) fn members(&self, shard: usize) -> Vec<Member> {
         let images = self.shards.get(shard).cloned().unwrap_or_default();
         images
@@ -104,7 +104,7 @@ impl DataSet {
     }
 }
 
-/// Splits the images into shards of about `shard` bytes, as equal in size as whole images allow.
+/// Splits the images into shards of about the given size, as equal in size as whole images allow.
 fn split(image_bytes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
     let total: u64 = image_bytes.iter().copied().map(member_bytes).sum();
     let count = (total.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);

@@ -17,8 +17,9 @@ use tenfour_types::bugs::{Bug, COMPILED_IN};
 /// [`CORRUPTION_LOG`]).
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
-/// What a gateway logs when data was corrupted after it was read. Digests hide such corruption from
-/// clients, and the simulated memory and links never cause it.
+/// The message that a gateway logs when data is corrupted after it was read. Digests keep such
+/// corruption from reaching clients. Simulated memory and links never corrupt data, so the message
+/// indicates a bug.
 const CORRUPTION_LOG: &str = "check memory and the network";
 
 const SCENARIOS: [BugScenario; 16] = [
@@ -74,8 +75,8 @@ const SCENARIOS: [BugScenario; 16] = [
          no-metadata@28:500+2300,drain@4:520+3000,drain@5:520+3000,drain@6:520+3000,drain@7:520+3000,drain@8:520+3000,drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
         &["I5", "I7"],
     ),
-    // Shards written to substitutes move back to their home targets slowly, overlapping a garbage
-    // collection scan.
+    // Shards written to substitute disks move back to their home disks slowly, overlapping a
+    // garbage collection scan.
     (
         Bug::NoPin,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
@@ -185,7 +186,7 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
     })
 }
 
-/// Returns the first seed that exposes the bug, with the violation, as a line for the report.
+/// Returns a report line with the first seed that exposes the bug, and the violation.
 fn find_failing_seed(
     (bug, options, invariants): &BugScenario,
     seeds: u64,

@@ -118,8 +118,8 @@ impl Cluster {
         Ok((cluster, metadata))
     }
 
-    /// Adds the spare replica. Disables automatic spreading, so that groups move to it only on
-    /// command.
+    /// Adds the spare replica. Disables automatic rebalancing of metadata groups, so that groups
+    /// move to the spare only on command.
     async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
         let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.boot(machine);
@@ -287,8 +287,8 @@ impl Cluster {
                  \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {number}\nfolder = \
                  \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
-            // Only odd-numbered gateways encrypt, so that each kind reads objects written by the
-            // other.
+            // Only odd-numbered gateways encrypt, so that encrypting and non-encrypting gateways
+            // read each other's objects.
             Role::Gateway => format!(
                 "name = \"gateway-{number}\"\nlisten = \"{listen}\"\nfabric = \"tcp\"\npool = \
                  \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \

@@ -19,7 +19,7 @@ use tenfour_types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Injects all faults, and waits until the last is healed. Returns the errors of those that could
+/// Injects all faults, and waits until the last is healed. Returns the errors of faults that could
 /// not be completed.
 pub async fn inject(
     cluster: &Rc<Cluster>,

@@ -1,10 +1,10 @@
 //! `tenfour-sim`: simulates a whole cluster in one process, from one seed.
 //!
-//! The parent process starts a fresh child for each seed and reports the results. That way no state
-//! of an earlier run, not even its memory layout, can affect the next.
+//! The parent process starts a fresh child for each seed and reports the results, so that no state
+//! of an earlier run, not even its memory layout, can affect the next run.
 //!
-//! Start at `run`, which runs one seed: `cluster` starts the servers, `plan` generates the fault
-//! schedule, and `inject` applies it. `world` spawns the child process.
+//! Start reading at `run`, which runs one seed: `cluster` starts the servers, `plan` generates the
+//! fault schedule, and `inject` applies it. `world` spawns the child process.
 //!
 //! On architectures other than x86-64 the crate is empty, because the simulated kernel does not
 //! support them.
@@ -167,8 +167,8 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     let (first_run, second_run) = (first_run?, second_run?);
     if first_run.digest != second_run.digest {
         bail!(
-            "two runs of seed {first_seed} differ ({} and {}): the simulation is not deterministic, so \
-             its results cannot be reproduced",
+            "two runs of seed {first_seed} differ ({} and {}): the simulation is not \
+             deterministic, so its results cannot be reproduced",
             first_run.digest,
             second_run.digest
         );

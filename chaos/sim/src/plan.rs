@@ -1,9 +1,9 @@
-//! The fault schedule of a run, generated from the seed within the fault budget that the store must
-//! survive.
+//! The fault schedule of a run. It is generated from the seed, and stays within the fault budget:
+//! the set of concurrent faults that the store must survive.
 //!
 //! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
-//! replicas, and all gateways but one. All faults end when the load does; after that, all data must
-//! be served again.
+//! replicas, and all gateways but one. All faults end together with the client load; after that,
+//! all data must be served again.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
@@ -16,8 +16,8 @@ use std::time::Duration;
 
 /// Up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of nodes that lose data. While other nodes are down, one node may receive two
-/// shards of a stripe.
+/// Maximum number of nodes that lose data. Lower than the parity count, because one node may
+/// receive two shards of a stripe while other nodes are down.
 const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP: Duration = Duration::from_millis(300);
@@ -239,8 +239,8 @@ fn random_faults(
             break;
         }
         let machines: Vec<Machine> = cluster.machines().collect();
-        // Pick the role first, so that all roles are hit equally often although there are more
-        // nodes.
+        // Pick the role first, so that each role is chosen equally often even though storage nodes
+        // outnumber the other machines.
         let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
         let role = if kind.targets_nodes() {
             Role::Node
@@ -313,7 +313,8 @@ fn is_within_budget(
     }
     let limit = match role {
         Role::Node => FAULTY_NODES_MAX,
-        // A sole replica or gateway may fail too; the cluster is then unavailable until it is back.
+        // A sole replica or gateway may fail too; the cluster is then unavailable until that
+        // machine recovers.
         Role::Meta => (cluster.voters() - 1) / 2,
         Role::Gateway => role_size - 1,
     };

@@ -23,8 +23,8 @@ fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
     Path::new(&cluster.dir(machine)).join("data")
 }
 
-/// Takes a volume snapshot of a running replica, lets the replica run for `after`, and restarts it
-/// from the snapshot.
+/// Takes a volume snapshot of a running replica, lets the replica run for `snapshot_age`, and
+/// restarts it from the snapshot.
 pub async fn roll_back(cluster: &Cluster, machine: Machine, snapshot_age: Duration) -> Result<()> {
     let data_dir = data_directory(cluster, machine);
     let snapshot = data_dir.with_extension("snapshot");
@@ -75,8 +75,8 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()>
     Ok(())
 }
 
-/// Moves a group to the replica that does not host it, and waits for the move to finish. Does
-/// nothing if another move is in progress.
+/// Moves a metadata group to the replica that does not host it, and waits for the move to finish.
+/// Does nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> Result<()> {
     let (groups, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
     let group = *groups

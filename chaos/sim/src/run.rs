@@ -97,7 +97,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         workers.spawn_local(worker.run(load_start + options.load_duration));
     }
     let load_end = load_start + options.load_duration;
-    // A shorter load would end before any object expires.
+    // A shorter load phase would end before any object expires.
     let expiry_enabled = options.use_versioned_bucket && options.load_duration >= 2 * expiry::DAY;
     let mut day_ticker = JoinSet::new();
     if expiry_enabled {
@@ -158,7 +158,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             .iter()
             .map(|error| Violation::new("I7", format!("{error:#}"))),
     );
-    // Skip this after a violation: lost data does not come back, so the wait would only time out.
+    // Skip the convergence checks after a violation: lost data cannot be repaired, so the wait
+    // would only time out.
     if violations.is_empty() {
         kernel::trace_note("everything was read back; waiting for all stripes to be intact");
         day_ticker.abort_all();
@@ -207,8 +208,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
 /// Waits for the cluster to converge, calls `read` once more, stops the cluster, and compares its
 /// disks with the metadata.
 ///
-/// A disk that corrupted its log may have lost tombstones. The shards that they covered are in no
-/// index, but reappear when the node rebuilds its index, and must then be garbage-collected again.
+/// A disk that corrupted its log may have lost tombstones. The shards that those tombstones deleted
+/// are in no index, but reappear when the node rebuilds its index, and must then be
+/// garbage-collected again.
 async fn verify_quiescent(
     cluster: &Cluster,
     meta_replica_count: usize,
@@ -238,8 +240,8 @@ async fn verify_quiescent(
     }
 }
 
-/// Returns whether there are violations and all of them are uncollected garbage (I6). A retry would
-/// hide any other kind.
+/// Returns whether there are violations and all of them are uncollected garbage (I6). Only these
+/// may be retried, because a retry would hide other violations.
 fn is_only_garbage(violations: &[Violation]) -> bool {
     !violations.is_empty()
         && violations

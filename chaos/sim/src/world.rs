@@ -41,11 +41,12 @@ pub struct Outcome {
 }
 
 impl SeedProcess {
-    /// Spawns the process for a seed. If `trace` is given, its steps are logged to that file.
+    /// Spawns the process for a seed. If `trace` is given, the simulation's steps are logged to
+    /// that file.
     pub fn start(arguments: &Arguments, seed: u64, trace: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         // Use fixed-length arguments and an empty environment, because stack and heap addresses
-        // depend on them.
+        // depend on their size.
         command
             .env_clear()
             .args(["--world", "--seed", &format!("{seed:020}")]);
@@ -140,9 +141,9 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     };
     kernel::host::set_limits(CPU_TIME_MAX.0 + options.load_duration * CPU_TIME_MAX.1);
     tenfour_daemon::log::init("info")?;
-    // AWS-LC seeds itself from CPU jitter on first use, under a process-wide lock that a killed
-    // machine would never release. Its output differs between runs, but only in key shares of a
-    // fixed length.
+    // Seed AWS-LC before the simulation starts. It seeds itself from CPU jitter on first use, under
+    // a process-wide lock that a killed machine would never release. Its output differs between
+    // runs, but affects only fixed-length TLS key shares.
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
@@ -154,7 +155,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
 }
 
 /// Formats a one-line summary. After a violation, adds the affected keys' histories and the command
-/// to reproduce it.
+/// that reproduces the run.
 fn summary(seed: u64, result: &RunResult, elapsed: Duration, arguments: &Arguments) -> String {
     let unknown_count = result
         .history

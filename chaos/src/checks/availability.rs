@@ -19,10 +19,11 @@ use tokio::time::{Instant, sleep};
 
 /// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum retry time for each request, which applies once the whole pass has used up its deadline.
+/// Minimum time for which each request is retried, even after the deadline of the whole pass has
+/// expired.
 const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after a fault during which its victim may still fail. A process that exited twice is
-/// restarted only after several seconds.
+/// Time after a fault during which the affected process may still fail requests. A process that
+/// exited twice is restarted only after several seconds.
 const RESTART_GRACE_US: u64 = 25_000_000;
 /// Grace period for a gateway that exits once more after its restart.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
@@ -36,7 +37,7 @@ const FIRST_WRITER: u16 = 1500;
 /// Delay between retries in the final passes.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Reports all unexcused request failures as one violation, which describes the first.
+/// Reports all unexcused request failures as one violation, which describes the first failure.
 pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_failure = |record: &&Record| {
         record.client < FIRST_PROXIED_CLIENT
@@ -81,7 +82,7 @@ pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
     )
 }
 
-/// Whether the request overlaps one of these faults or the recovery from it.
+/// Whether the request overlaps one of these faults or its recovery period.
 fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>) -> bool {
     faults.filter(|fault| fault.happened).any(|fault| {
         let grace_us = match fault.kind {

@@ -1,5 +1,5 @@
-//! Checks on a running cluster that every live stripe returns to full width without intervention
-//! (I5), and that garbage is collected (I6).
+//! Checks on a running cluster that every live stripe returns to full width (all 14 shards) without
+//! intervention (I5), and that garbage is collected (I6).
 //!
 //! The metadata is checked first, because that is cheap. Once it shows full width, the nodes read
 //! and verify every shard, and repair any damage that they find.
@@ -24,8 +24,8 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// Number of GC rounds after which a node has certainly scanned all its shards: one may have been
-/// in progress, and one not yet reported.
+/// Number of GC rounds after which a node has certainly scanned all its shards. Allows for one
+/// round that was already in progress and one that was not yet reported.
 const GC_ROUNDS_PER_FULL_SCAN: u64 = 3;
 /// Time after the last fault within which every stripe must be back to full width.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -56,7 +56,7 @@ pub struct Convergence {
     pub table: Result<StripeTable>,
     /// Time until every stripe was intact, or the reason for the timeout.
     pub repair_result: Result<Duration>,
-    /// The result of waiting for garbage collection; `Ok` if that was not requested.
+    /// The result of waiting for garbage collection; `Ok` if the wait was not requested.
     pub gc_result: Result<()>,
     /// Differences between the metadata replicas.
     pub replica_mismatches: Vec<Violation>,
@@ -92,7 +92,7 @@ pub fn convergence_violation(error: &anyhow::Error) -> Violation {
 }
 
 /// Polls `pending` until it returns `None`, and returns the elapsed time. On timeout, fails with
-/// the last reason.
+/// the last reason that `pending` returned.
 async fn wait_while(
     timeout: Duration,
     mut pending: impl AsyncFnMut() -> Result<Option<String>>,
@@ -111,8 +111,8 @@ async fn wait_while(
     }
 }
 
-/// Waits until garbage is collected: no replaced data is still held for readers, and every node has
-/// scanned all its shards since.
+/// Waits until garbage is collected: no overwritten data is still retained for readers, and every
+/// node has then scanned all its shards.
 async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
     let mut initial_rounds = BTreeMap::new();
     wait_while(GC_TIMEOUT, async || {
@@ -129,8 +129,8 @@ async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
     .await
 }
 
-/// Describes a node that has not completed a full scan since its round count in `first`, if there
-/// is one.
+/// Describes a node that has not completed a full scan since its round count in `initial_rounds`,
+/// if there is one.
 fn lagging_node(
     initial_rounds: &mut BTreeMap<NodeId, u64>,
     current_rounds: &BTreeMap<NodeId, u64>,
@@ -189,7 +189,7 @@ pub async fn wait(cluster: &Cluster, timeout: Duration, wait_for_gc: bool) -> Re
     Ok(convergence)
 }
 
-/// Waits until every stripe has 14 intact shards on their home targets. Returns the elapsed time.
+/// Waits until every stripe has 14 intact shards on their home disks. Returns the elapsed time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
     let elapsed = wait_while(timeout, async || describe_pending_repair(&gateway).await).await;
@@ -197,12 +197,13 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
     elapsed
 }
 
-/// Waits until the metadata lists every stripe and the nodes that respond verify ten shards of
-/// each. No cache is involved.
+/// Waits until the stripe table can be read and the reachable nodes verify ten shards of each
+/// stripe. No cache is involved.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let section = cluster_section_of(&cluster.dir)?;
     wait_while(timeout, async || {
-        // Start a gateway in each attempt, because starting one also needs the metadata service.
+        // Start a new gateway in each attempt, because gateway startup also needs the metadata
+        // service and may fail.
         let gateway = internal_gateway(&section, Fabric::Auto).await?;
         let stats = async { widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
@@ -213,9 +214,9 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
     .await
 }
 
-/// Waits up to `timeout` until every stripe has 14 intact shards on their home targets, and
-/// optionally until garbage is collected. Then compares the `replicas` metadata replicas. `gateway`
-/// is an internal gateway that serves no clients.
+/// Waits up to `timeout` until every stripe has 14 intact shards on their home disks, and
+/// optionally until garbage is collected. Then compares the state of the metadata replicas, whose
+/// number is `replicas`. `gateway` is an internal gateway that serves no clients.
 pub async fn converge(
     gateway: &Gateway,
     replicas: usize,

@@ -36,7 +36,7 @@ struct ShardCopy {
 pub struct DiskReport {
     /// Number of stripes in the metadata.
     pub stripes: usize,
-    /// Stripes with 14 intact shards on the expected targets.
+    /// Number of stripes with 14 intact shards on the expected disks.
     pub intact: usize,
     /// Shard copies that the metadata does not reference.
     pub orphans: usize,
@@ -92,7 +92,7 @@ pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
     Ok(evaluate(copies_by_disk, table))
 }
 
-/// Returns the target directories of all nodes.
+/// Returns the disk directories of all nodes.
 fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     for node in std::fs::read_dir(cluster_dir)? {
@@ -161,8 +161,7 @@ fn evaluate(
         }
         report.intact += usize::from(intact == row.digests.len());
     }
-    // A lost target gets no more writes, not even tombstones, so its leftover shards are not
-    // orphans.
+    // A lost disk gets no more writes, not even tombstones, so its leftover shards are not orphans.
     copies_by_disk.retain(|target, _| !table.map.is_lost(*target));
     // Metadata backups have no stripe rows, and are not orphans.
     let orphans = copies_by_disk
@@ -183,8 +182,8 @@ impl fmt::Display for DiskReport {
         let (total_mib, orphaned_mib) = (mib(self.bytes), mib(self.orphan_bytes));
         write!(
             out,
-            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, {orphaned_mib} \
-             of {total_mib} MiB"
+            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, \
+             {orphaned_mib} of {total_mib} MiB"
         )
     }
 }
@@ -214,8 +213,8 @@ enum SegmentEvent {
     Tombstoned(Vec<Tombstone>),
 }
 
-/// Returns a target's shard copies that are not tombstoned, as a node would find them when
-/// rebuilding its index.
+/// Returns a disk's shard copies that are not tombstoned, as a node would find them when rebuilding
+/// its index.
 fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
     let mut events = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {

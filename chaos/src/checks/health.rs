@@ -1,11 +1,11 @@
 //! Checks the health model (I13): it never overstates how many losses the cluster survives, and is
 //! never `ok` while all writes fail.
 //!
-//! [`watch`] samples the model during the faults, together with an independent upper bound,
+//! [`watch`] samples the model during the faults. Each sample includes an independent upper bound,
 //! computed from the stripe table and from the processes that `/proc` shows as dead or stopped.
-//! [`check`] compares the two. Slowness can only make the model more pessimistic and the bound more
-//! generous, so a loaded machine raises no false alarm. [`drill`] then stops as many processes as
-//! the model allows.
+//! [`check`] compares the model with the bound. Slowness can only make the model more pessimistic
+//! and the bound more generous, so a loaded machine raises no false alarm. [`drill`] then stops as
+//! many processes as the model claims the cluster can tolerate.
 
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
@@ -37,8 +37,8 @@ const CONSECUTIVE_SAMPLES: usize = 3;
 /// moment to reconnect after a fault.
 const MIN_OUTAGE_US: u64 = 10_000_000;
 
-/// Number of further failures of each kind that the cluster survives; `None` if too many have
-/// already occurred.
+/// Number of additional failures of each kind that the cluster can tolerate; `None` if too many
+/// have already occurred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FailureTolerance {
     pub nodes: Option<usize>,
@@ -47,7 +47,7 @@ pub struct FailureTolerance {
 }
 
 impl FailureTolerance {
-    /// The claim of a model that guarantees nothing.
+    /// No tolerance for any kind of failure.
     pub const NONE: Self = Self {
         nodes: None,
         disks: None,
@@ -55,7 +55,8 @@ impl FailureTolerance {
     };
 
     fn claimed_by(health: &Health) -> Self {
-        // After an incomplete scan the model itself says that its numbers may be too high.
+        // Ignore the tolerance after an incomplete scan, because the model then reports that it may
+        // be too high.
         let tolerance = health.tolerance.filter(|_| health.stripes.complete);
         let (nodes, disks) = tolerance
             .map(|tolerance| (tolerance.nodes, tolerance.disks))
@@ -108,8 +109,8 @@ impl FailureTolerance {
     }
 }
 
-/// Returns how many failure domains can be lost, largest first, with ten shards remaining. Shards
-/// with several possible copies count as never lost.
+/// Returns how many failure domains can be lost, starting with those that hold the most shards,
+/// while ten shards remain. A shard with several possible copies is assumed to survive.
 fn tolerated_losses<D: Ord>(
     shards: &[Vec<TargetId>],
     domain_of: impl Fn(TargetId) -> D,
@@ -144,7 +145,7 @@ pub struct Sample {
     pub bound: FailureTolerance,
 }
 
-/// Samples the model until `end`.
+/// Samples the health model until `deadline`.
 pub async fn watch(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -210,7 +211,7 @@ fn unchanged_stripes<'a>(
     })
 }
 
-/// Returns the dead or stopped processes. Each stopped one is paired with its context switch
+/// Returns the dead or stopped processes. Each stopped process is paired with its context switch
 /// counts, which reveal whether it ran between two samples.
 fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
@@ -230,7 +231,8 @@ fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
     cluster.names.iter().filter_map(down).collect()
 }
 
-/// Reports the first overstatement, and the first outage during which the model was `ok`.
+/// Reports the first time the model overstated the tolerance, and the first outage during which the
+/// model was `ok`.
 pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
     let overstates = |window: &&[Sample]| {
         window
@@ -339,7 +341,8 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
     Ok(names)
 }
 
-/// Waits until the model reports both numbers, and returns how many nodes and replicas may be lost.
+/// Waits until the model reports a tolerance for both nodes and metadata replicas, and returns the
+/// two counts.
 async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize)> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {

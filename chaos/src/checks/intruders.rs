@@ -1,6 +1,6 @@
-//! Misbehaving clients. Requests with a wrong secret or an expired URL must be rejected by every
-//! gateway (I10). Uploads that are aborted mid-body, or trickled a byte at a time and never
-//! finished, must never become visible (I4).
+//! Misbehaving clients ("intruders"). Requests with a wrong secret or an expired URL must be
+//! rejected by every gateway (I10). Uploads that are aborted mid-body, or trickled a byte at a time
+//! and never finished, must never become visible (I4).
 //!
 //! Each client talks to one gateway over plain HTTP, alongside the load and under the same faults.
 //! An unreachable gateway is not a violation.
@@ -87,7 +87,7 @@ impl Intruder {
         })
     }
 
-    /// Sends requests until `end`.
+    /// Sends requests until `deadline`.
     pub async fn run(mut self, deadline: Instant) -> IntruderReport {
         while Instant::now() < deadline {
             match self.random.random_range(0..3) {

@@ -1,4 +1,4 @@
-//! The invariant checkers, and `check`, which runs the history-based ones.
+//! The invariant checkers. `check` runs those that need only the operation history.
 
 pub mod availability;
 pub mod convergence;
@@ -22,7 +22,7 @@ pub struct Violation {
     /// Id of the invariant in `docs/TESTING.md`, such as `I2`.
     pub invariant: &'static str,
     pub text: String,
-    /// Time of the violation in µs, or 0 if it has none.
+    /// Time of the violation in µs, or 0 if no time applies.
     pub at: u64,
 }
 

@@ -1,14 +1,15 @@
-//! Checks that granting or revoking a permission takes effect on all gateways as soon as it is
-//! acknowledged (I12).
+//! Checks that granting or revoking a permission takes effect on all gateways as soon as the change
+//! is acknowledged (I12).
 //!
-//! A request is checked against every permission state that it may have seen: the last one
-//! acknowledged before it started, and any requested before it ended.
+//! A request is checked against every permission state that it may have seen: the last state
+//! acknowledged before the request started, and any state requested before it ended.
 
 use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};
 use std::collections::BTreeMap;
 
-/// Reports each guest or visitor request that was wrongly allowed or wrongly denied.
+/// Reports each request of a test user (guest or visitor) that was wrongly allowed or wrongly
+/// denied.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut buckets: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
     for record in history {
@@ -31,8 +32,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
     changes.sort_by_key(|change| change.began);
     let is_acknowledged = |change: &&Record| change.outcome == Outcome::Done;
-    // A change with an unknown outcome may take effect at any later time, or never, so the changes
-    // after it prove nothing.
+    // A change with an unknown outcome may take effect at any later time, or never, so the
+    // permission state after it cannot be determined.
     let acknowledged_count = changes
         .iter()
         .take_while(|change| is_acknowledged(change))

@@ -2,23 +2,23 @@
 //! conditional write and delete.
 //!
 //! The search walks the history in time order, and tracks every possible register value together
-//! with the open operations that produced it (just-in-time linearization, Lowe 2017; based on Wing
-//! and Gong 1993). An operation with an unknown outcome stays open forever. A search state is
-//! dropped if another has the same value and has applied only a subset of its unknown operations,
-//! since those need never take effect. Unknown writes that no client could tell apart are applied
-//! in the order in which they started.
+//! with the pending operations that produced it (just-in-time linearization, Lowe 2017; based on
+//! Wing and Gong 1993). An operation with an unknown outcome stays pending forever. A search state
+//! is dropped if another state has the same value and has applied only a subset of its
+//! unknown-outcome operations, since such operations need never take effect. Unknown-outcome writes
+//! that no client can distinguish are applied in the order in which they started.
 //!
 //! With versioning, a write hides the previous version. Permanently removing the newest version
-//! exposes an earlier one: any that no other write definitely superseded. A delete marker is a
-//! version that reads as absent. Contents are checked elsewhere: a version that was never stored is
-//! never recorded as observed.
+//! exposes an earlier one, which may be any version that no other write definitely superseded. A
+//! delete marker is a version that reads as absent. Object contents are checked elsewhere: a
+//! version that was never stored is never recorded as observed.
 
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
-/// Maximum number of search states at one point. Beyond it the key is reported as undecided, which
-/// counts as a failure.
+/// Maximum number of search states at one point in the history. If it is exceeded, the key is
+/// reported as undecided, which counts as a failure.
 const STATES_MAX: usize = 200_000;
 
 /// The result of the linearizability search.
@@ -50,11 +50,11 @@ struct Operation<'a> {
     effect: Effect,
     record: &'a Record,
     has_known_outcome: bool,
-    /// The previous unknown operation with the same effect, which must be applied first.
+    /// The previous unknown-outcome operation with the same effect, which must be applied first.
     predecessor: Option<usize>,
 }
 
-/// The register's value, and the open operations that have been applied.
+/// The register's value, and the pending operations that have been applied.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 struct SearchState {
     register_value: Option<Value>,
@@ -170,8 +170,8 @@ fn observed_value(record: &Record) -> Option<Value> {
     }
 }
 
-/// Maps all unobserved versions to one value, and all unobserved markers to another, since no
-/// client can tell them apart.
+/// Maps all unobserved versions to one value, and all unobserved delete markers to another, since
+/// no client can distinguish them.
 fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
     match effect {
         Effect::Write {
@@ -258,8 +258,8 @@ fn apply(
     }
 }
 
-/// Returns the versions that can be the newest after `top` is removed: each remaining one, unless
-/// another write started after it completed.
+/// Returns the versions that can be the newest after `removed_version` is removed. A remaining
+/// version qualifies unless another write started after its own write completed.
 fn underlying_versions(
     operations: &[Operation<'_>],
     completed: &BTreeSet<usize>,
@@ -303,8 +303,8 @@ fn underlying_versions(
     }
 }
 
-/// Returns every state reachable from `states` through open operations in which operation `number`
-/// has been applied, or `None` if there are too many.
+/// Returns every state that is reachable from `states` by applying pending operations and in which
+/// operation `number` has been applied. Returns `None` if there are too many states.
 ///
 /// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to
 /// the same outcomes.
@@ -374,8 +374,8 @@ fn reachable_states(
     Some(reached)
 }
 
-/// The visited search states. A state is dominated by another that has the same value, the same
-/// completing operations, and a subset of its unknown operations.
+/// The visited search states. A state is dominated by another state that has the same value, the
+/// same known-outcome operations, and a subset of its unknown-outcome operations.
 #[derive(Default)]
 struct VisitedStates {
     groups: HashMap<SearchState, Vec<BTreeSet<usize>>>,

@@ -1,8 +1,8 @@
 //! Checks the metadata replicas (I8): no term has two leaders, a faulted replica soon votes again,
 //! and all replicas have the same state at the same log entry.
 //!
-//! The first two are checked by polling every replica during the run, and the last once the cluster
-//! is quiescent.
+//! The first two properties are checked by polling every replica during the run. The third is
+//! checked once the cluster is quiescent.
 
 use crate::checks::Violation;
 use crate::load::workload::Journal;
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// longer.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout and minimum number of attempts for idle replicas to reach the same log entry. Both must
-/// be exceeded, because digests of large tables are slow.
+/// be exceeded, because computing the digest of a large table is slow.
 const CATCH_UP_LIMIT: (Duration, u32) = (Duration::from_secs(20), 4);
 
 /// The observed leader of each group and term.
@@ -36,7 +36,7 @@ impl Elections {
         self.leaders.len()
     }
 
-    /// Polls a metadata service with `replicas` replicas until `end`.
+    /// Polls a metadata service with `replicas` replicas until `deadline`.
     pub async fn watch(
         metadata: Metadata,
         replicas: usize,
@@ -90,7 +90,8 @@ impl Elections {
                 if first_leader != leader {
                     let (group, term) = (group_status.group, group_status.term);
                     let text = format!(
-                        "{group} had two leaders in term {term}: replicas {first_leader} and {leader}"
+                        "{group} had two leaders in term {term}: replicas {first_leader} and \
+                         {leader}"
                     );
                     self.violations.push(Violation {
                         invariant: "I8",
@@ -130,8 +131,8 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
     violations
 }
 
-/// Checks that all digests are equal. Returns `None` if a replica is missing, or if they are at
-/// different log entries.
+/// Checks that all digests are equal. Returns `None` if a replica is missing, or if the replicas
+/// are at different log entries.
 fn compare_digests(
     digests: &[(HostPort, u64, [u8; 16])],
     replicas: usize,

@@ -1,9 +1,9 @@
-//! Checks that object versions never change, and exist for as long as they must, regardless of
-//! other writes to their key.
+//! Checks that an object version never changes and exists until it is removed, regardless of other
+//! writes to its key.
 //!
 //! Each version is modelled as a register that is written once and deleted at most once
-//! ([`version_histories`]). Locked versions are never removed (I11). Version listings, like key
-//! listings, are checked only against what is certain.
+//! ([`version_histories`]). Locked versions are never removed (I11). For version listings, as for
+//! key listings, only definite errors are reported.
 
 use crate::checks::Violation;
 use crate::checks::availability::FIRST_PROXIED_CLIENT;

@@ -1,7 +1,6 @@
 //! Silent disk corruption: bit flips, lost writes and misdirected writes.
 //!
-//! Only segment files are corrupted, because they hold the data that a target cannot rebuild by
-//! itself.
+//! Only segment files are corrupted, because they hold the data that a node cannot rebuild locally.
 
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
@@ -22,7 +21,7 @@ const BLOCK_BYTES: usize = 4096;
 /// Maximum number of blocks lost per fault.
 const MAX_LOST_BLOCKS: usize = 8;
 
-/// Returns a target's segment files, sorted.
+/// Returns a disk's segment files, sorted.
 fn segments(disk_dir: &Path) -> Result<Vec<PathBuf>> {
     let is_segment = |path: &PathBuf| {
         path.file_name()
@@ -77,7 +76,7 @@ pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
     Ok(format!("{flipped} bits in {} segments", segments.len()))
 }
 
-/// A point-in-time copy of a target's segments.
+/// A point-in-time copy of a disk's segments.
 pub struct DiskSnapshot(BTreeMap<PathBuf, Vec<u8>>);
 
 impl DiskSnapshot {

@@ -32,8 +32,8 @@ const THROTTLE_DUTY_CYCLE: (Duration, Duration) =
     (Duration::from_millis(80), Duration::from_millis(20));
 /// Attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// The gateway crashes at a random hit of the crash point, up to this count. Large enough to cover
-/// the 14 shards, which are sent one by one.
+/// The gateway crashes on the Nth hit of its crash point, where N is random and at most this value.
+/// Large enough to cover the 14 shards, which are sent one by one.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
 /// Record of a fault injection.
@@ -44,8 +44,8 @@ pub struct InjectedFault {
     pub victim: String,
     /// Start time in µs.
     pub at: u64,
-    /// End time in µs, for faults that last, such as pauses and partitions; otherwise the start
-    /// time.
+    /// End time in µs for faults with a duration, such as pauses and partitions; otherwise the
+    /// start time.
     pub until: u64,
     /// Details of the fault, or the reason why it was not injected.
     pub note: String,
@@ -53,7 +53,7 @@ pub struct InjectedFault {
     pub happened: bool,
 }
 
-/// The action that ends a lasting fault.
+/// The action that ends a fault with a duration.
 enum Undo {
     None,
     /// The process is alternately paused and resumed until the fault ends.
@@ -153,8 +153,8 @@ fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
     node_tolerance(nodes) >= Some(NODES_DAMAGED_MAX)
 }
 
-/// Returns the process name of the leader of a random group. It is matched by address, because a
-/// wiped replica gets a new id.
+/// Returns the process name of the leader of a random group. The leader is matched by address,
+/// because a wiped replica gets a new id.
 async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> Option<String> {
     let status = metadata.status().await.ok()?;
     let group = *metadata.index_groups().choose(random)?;
@@ -305,8 +305,9 @@ fn cut(
         .filter(|name| *name != victim)
         .collect();
     match random.random_range(0..6) {
-        // Cut off one role only. A leader that is reachable by clients but not by its followers has
-        // stale state; a leader whose responses are dropped has still executed the request.
+        // Partition the process from one role only. A leader that is reachable by clients but not
+        // by its followers has stale state; a leader whose responses are dropped has still executed
+        // the request.
         0..3 => {
             let roles = if victim.starts_with("gateway") {
                 ["meta", "node"]

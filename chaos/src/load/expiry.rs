@@ -16,7 +16,7 @@ pub const DAY: Duration = Duration::from_secs(1);
 pub const PREFIX: &str = "expiring/";
 /// Number of expiring keys.
 pub const KEY_COUNT: u32 = 6;
-/// Timeout for `SetTime`. If it is missed, the cluster catches up at the next midnight.
+/// Timeout for `SetTime`. After a timeout, the cluster's time catches up at the next midnight.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
@@ -24,8 +24,8 @@ pub fn keys() -> impl Iterator<Item = String> {
     (0..KEY_COUNT).map(|number| format!("{PREFIX}{number}"))
 }
 
-/// Returns the keys to write today: every other one. Each key thus has a day without writes, after
-/// which its expiration races with new writes at midnight.
+/// Returns the keys to write today: even and odd keys on alternate days. Each key thus has a day
+/// without writes, after which its expiration races with new writes at midnight.
 pub fn todays_keys() -> Vec<String> {
     let day = now_ms() / DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
@@ -38,8 +38,8 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Advances the cluster's time at each midnight. The leader does so only twice a minute, which is
-/// too rare for such short days.
+/// Advances the cluster's time at each midnight. The metadata leader advances it only twice a
+/// minute, which is too rare for the shortened days.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
@@ -84,7 +84,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     {
         writes.entry(&record.key).or_default().push(record);
     }
-    // Most objects are replaced within their day, and cannot expire. Omitting them spares the
+    // Most objects are overwritten within a day, and so cannot expire. Omitting them saves the
     // checkers thousands of cases.
     let is_replaced = |record: &Record, deadline_us: u64| {
         let mut key_writes = writes.get(record.key.as_str()).into_iter().flatten();

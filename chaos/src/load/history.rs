@@ -23,7 +23,7 @@ pub enum Condition {
 /// Key prefixes in a shared bucket.
 pub const PREFIXES: [u8; 2] = [0, 1];
 
-/// An operation that a visitor may be granted in another user's bucket.
+/// An operation that the visitor (a test user) may be granted in another user's bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VisitorOperation {
@@ -74,7 +74,7 @@ pub enum Action {
     /// Not a client request: a lifecycle rule may expire this value, if it is still the current
     /// object.
     Expire(Value),
-    /// Grant the guest access to its bucket.
+    /// Grant the guest (a test user) access to its bucket.
     Allow,
     /// Revoke the guest's access.
     Forbid,
@@ -230,7 +230,7 @@ pub fn save(path: &Path, history: &[Record]) -> std::io::Result<()> {
     file.flush()
 }
 
-/// Reads what [`save`] wrote.
+/// Reads a history written by [`save`].
 pub fn load(path: &Path) -> std::io::Result<Vec<Record>> {
     let text = std::fs::read_to_string(path)?;
     text.lines()

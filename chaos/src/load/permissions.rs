@@ -1,8 +1,8 @@
 //! Repeatedly revokes and restores a guest user's access to its bucket, while the guest reads
 //! through every gateway.
 //!
-//! A change with an unknown outcome may take effect much later, so after one the workload switches
-//! to a new guest.
+//! A change with an unknown outcome may take effect much later, so the workload switches to a new
+//! guest after such a change.
 
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record};
@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_CLIENT: u16 = 3000;
 const SECRET: &str = "a-guest-and-no-more";
 
-/// Runs the workload until `end`, with one guest client per gateway.
+/// Runs the workload until `deadline`, with one guest client per gateway.
 pub async fn run(
     metadata: Metadata,
     gateways: Vec<String>,

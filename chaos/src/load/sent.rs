@@ -13,7 +13,7 @@ pub struct VersionRegistry(Arc<Mutex<State>>);
 struct State {
     by_etag: HashMap<String, (String, Value)>,
     etags: HashMap<Value, String>,
-    /// Version ids by key, in the order in which they were learned.
+    /// Version ids by key, in the order in which they were recorded.
     ids: HashMap<String, Vec<(Value, String)>>,
 }
 
@@ -45,7 +45,8 @@ impl VersionRegistry {
         }
     }
 
-    /// Returns the versions of `key` whose ids are known, in the order in which they were learned.
+    /// Returns the versions of `key` whose ids are known, in the order in which the ids were
+    /// recorded.
     pub fn version_ids(&self, key: &str) -> Vec<(Value, String)> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.ids.get(key).cloned().unwrap_or_default()
@@ -63,7 +64,8 @@ impl VersionRegistry {
         match state.by_etag.get(&etag.to_string()) {
             Some((stored_key, value)) if stored_key == key && value.bytes() == size => Ok(*value),
             Some((stored_key, value)) => Err(format!(
-                "got {etag} with {size} bytes on {key}, but it was stored on {stored_key} with {} bytes",
+                "got {etag} with {size} bytes on {key}, but it was stored on {stored_key} with {} \
+                 bytes",
                 value.bytes()
             )),
             None => Err(format!(

@@ -1,8 +1,9 @@
-//! Repeatedly changes which operations a bucket policy allows a visitor, while the visitor attempts
-//! all of them through every gateway.
+//! Bucket policy workload. An admin client repeatedly changes which operations the bucket policy
+//! allows to a second user (the visitor), while the visitor attempts all operations through every
+//! gateway.
 //!
-//! A policy change with an unknown outcome may take effect much later, so after one the workload
-//! switches to a new bucket.
+//! A policy change with an unknown outcome may take effect much later, so the workload switches to
+//! a new bucket after such a change.
 
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
@@ -78,9 +79,9 @@ fn s3_client(address: &str, bucket: u32, (access_key, secret_key): (&str, &str))
     .ok()
 }
 
-/// Builds a policy that allows the visitor exactly `allowed`: by allowing each operation or, with
-/// `denies`, by allowing all and denying the others. Returns `None` if there would be no
-/// statements.
+/// Builds a policy that allows the visitor exactly the operations in `allowed`. It has either one
+/// Allow per operation, or a blanket Allow and one Deny for every other operation. Returns `None`
+/// if there would be no statements.
 pub fn policy(
     bucket: &str,
     allowed: &[VisitorOperation],

@@ -166,8 +166,8 @@ impl VersionedBucket {
         }
     }
 
-    /// Reads the current object or the given version. A delete marker counts as seen if the
-    /// response identifies its id as a marker.
+    /// Reads the current object or the given version. A 405 response to a read of a delete marker
+    /// counts as observing that marker.
     pub async fn get(&self, key: &str, version: Option<Value>) -> Outcome {
         self.read("GET", key, version).await
     }
@@ -378,8 +378,7 @@ fn no_body() -> String {
     String::new()
 }
 
-/// Returns the text of the first element with this name. No unescaping is needed for what the
-/// workload stores.
+/// Returns the text of the first element with this name. The workload's keys need no unescaping.
 fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)

@@ -132,8 +132,8 @@ impl Worker {
         }
     }
 
-    /// Returns the action to use for a retry. It gets a fresh value or marker, so that the history
-    /// shows which attempt took effect.
+    /// Returns the action to use for a retry. A write gets a fresh value or marker, so that the
+    /// history shows which attempt took effect.
     pub(super) fn retry_action(&mut self, action: Action) -> Action {
         match action {
             Action::Put {

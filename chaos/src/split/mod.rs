@@ -2,7 +2,7 @@
 //!
 //! Synthetic objects ([`objects`]) are stored while the replicas are stopped ([`tables`]). The
 //! cluster is then restarted under a load whose clients retry failed requests. The split is
-//! requested with the operator's command; [`progress`] monitors it, and [`verify`] checks that
+//! requested with `tenfour admin split-group`; [`progress`] monitors it, and [`verify`] checks that
 //! every object is in one of the two groups.
 
 mod objects;

@@ -2,8 +2,8 @@
 //! through the Raft log.
 //!
 //! The state machine applies the commands to one replica's tables, as if the last leader had
-//! committed them. The tables are then copied to the other replicas. At startup each log resumes
-//! after them, as it does after a snapshot.
+//! committed them. The tables are then copied to the other replicas. At startup, each Raft log
+//! resumes from the tables' applied index, as it does after a snapshot.
 
 use super::objects::SyntheticObjects;
 use crate::cluster::META_REPLICAS;
@@ -21,8 +21,8 @@ const BYTES_PER_OBJECT: u64 = 1400;
 const BASE_BYTES: u64 = 4 << 30;
 /// Number of progress reports.
 const PROGRESS_STEPS: u64 = 10;
-/// Directory of the change log, which records the rows changed by each entry. It is removed, so the
-/// next backup is a full one.
+/// Directory of the change log, which records the rows changed by each entry. It is removed after
+/// filling, which makes the next backup a full backup.
 const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.

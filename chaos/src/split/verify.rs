@@ -60,9 +60,9 @@ pub(super) async fn check(
     Ok((counts, violations))
 }
 
-/// Returns the number of objects that a group lists, and the first key that belongs to another
-/// group. Without such a key there are no duplicates, since each key has one slot and each slot one
-/// group.
+/// Returns the number of objects that a group lists, and the first listed key that belongs to
+/// another group. If no key is misplaced, there are no duplicates across groups, since each key
+/// maps to one slot and each slot to one group.
 async fn list(
     metadata: &Metadata,
     group: MetaGroupId,

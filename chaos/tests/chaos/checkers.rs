@@ -227,8 +227,8 @@ fn unknown_write_applies_at_most_once() {
     );
 }
 
-/// Resembles minutes of faults: writes of every kind with unknown outcomes, and others that
-/// overlap.
+/// Models a long period of faults: writes of every kind with unknown outcomes, mixed with
+/// overlapping acknowledged writes.
 #[test]
 fn many_unknown_outcomes_hide_no_violation() {
     let mut history = Vec::new();
@@ -756,7 +756,8 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
             let (effect_time, ended) = (started + before, started + before + after);
             clock = ended + 1;
             let is_lost = disposition < 3 && kind < 5;
-            // 0: never, 1: late, 2: within the interval.
+            // When a request with a lost response takes effect. 0: never, 1: late, 2: within its
+            // interval.
             let effect_time = match disposition {
                 0 if is_lost => None,
                 1 if is_lost => Some(ended + 100 * u64::from(kind)),
@@ -797,7 +798,8 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
     history
 }
 
-/// Like `simulate_register`, for a versioned key. Clients remove only versions whose ids they can know.
+/// Generates a correct history for a versioned key. Clients remove only versions whose ids were
+/// already acknowledged.
 fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut pending = Vec::new();
     let mut number = 0;

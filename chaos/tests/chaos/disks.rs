@@ -1,4 +1,4 @@
-//! Tests that the disk checker finds intact, damaged, missing and orphaned shards on real targets.
+//! Tests that the disk checker finds intact, damaged, missing and orphaned shards on real disks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
     }
 }
 
-/// Stores the stripes' shards on the targets of the only placement group, each in its node's
+/// Stores the stripes' shards on the disks of the only placement group, each in its node's
 /// directory.
 fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
     for index in ShardIndex::all() {
@@ -182,7 +182,7 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
         8192 + 4096,
     );
     std::fs::write(&segment, bytes).unwrap();
-    // Flip a bit in a block table, after which no node could find the record.
+    // Flip a bit in a block table, which makes the record unreadable for the node.
     let segment = dir.path().join("node-06/target/segment-00000000");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8192 + TABLE_OFFSET] ^= 1;

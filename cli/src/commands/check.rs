@@ -1,4 +1,4 @@
-//! `tenfour status --check N` and `--check-disks N`: the health model as one line and an exit
+//! `tenfour status --check N` and `--check-disks N`: reports cluster health as one line and an exit
 //! status, for monitoring systems.
 
 use anyhow::{Result, anyhow, bail};
@@ -13,15 +13,15 @@ use tenfour_report::repair;
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_types::{NodeId, Scaled};
 
-/// Monitoring systems commonly time out remote checks after 10 s.
+/// Deadline for the whole check. Monitoring systems commonly time out remote checks after 10 s.
 const DEADLINE: Duration = Duration::from_secs(9);
 
 /// Number of further failures that the cluster must tolerate.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredTolerance {
-    /// The value of `--check`.
+    /// Node failures to tolerate (`--check`).
     pub nodes: usize,
-    /// The value of `--check-disks`.
+    /// Disk failures to tolerate (`--check-disks`).
     pub disks: Option<usize>,
 }
 
@@ -97,7 +97,8 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
-        // No replica is missing, so the cluster has fewer than three, as on a single host.
+        // No failure is tolerated although all replicas are up, so the cluster has fewer than three
+        // replicas, as on a single host.
         Some(0) if required.nodes == 0 && health.has_all_replicas() => {}
         Some(0) => problems.push("no other metadata replica may be lost".to_owned()),
         Some(_) => {}

@@ -261,9 +261,9 @@ fn print_welcome(cluster: &LocalCluster) {
         "\ntenfour is up: {} metadata replicas, {} nodes, {} gateway{}\n\n  S3          \
          {}\n{rdma}{console}  region      {region}\n  access key  {}\n  secret key  {}\n  \
          data        {}\n\nTry it:\n\n  export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} \
-         AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first_endpoint}\n  aws s3 mb s3://photos\n  aws s3 \
-         cp README.md s3://photos/\n  aws s3 ls --recursive s3://photos\n\n`tenfour status --data \
-         {}` shows how it fares; Ctrl-C stops it.",
+         AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first_endpoint}\n  aws s3 mb \
+         s3://photos\n  aws s3 cp README.md s3://photos/\n  aws s3 ls --recursive \
+         s3://photos\n\n`tenfour status --data {}` shows how it fares; Ctrl-C stops it.",
         cluster.metas.len(),
         cluster.nodes.len(),
         cluster.gateways.len(),

@@ -45,7 +45,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
         signal_result = tenfour_daemon::process::shutdown_signal(false) => { signal_result?; None }
     };
     let Some(failed_checks) = result else {
-        // The child processes exit with this one, and the temporary directory is removed.
+        // The child processes exit with this process, and the temporary directory is removed.
         bail!("stopped");
     };
     if arguments.keep || !matches!(failed_checks, Ok(0)) {

@@ -277,8 +277,8 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    /// Has the nodes read every shard of the stripes that are not in `known`, and returns the ids
-    /// of those stripes.
+    /// Verifies every shard of the stripes that are not in `known`, and returns the ids of those
+    /// stripes.
     async fn check_widths(
         &mut self,
         label: &str,
@@ -300,8 +300,8 @@ impl<'a> Demo<'a> {
         Ok(rows.iter().map(|row| row.id).collect())
     }
 
-    /// Waits until every shard is on its own node. A shard that a slow node missed stays on a
-    /// substitute until repair moves it, and killing that substitute would lose two shards.
+    /// Waits until every shard is on its assigned node. A shard that a slow node missed stays on a
+    /// substitute node until repair moves it, and killing that substitute would lose two shards.
     async fn wait_for_placement(&self) -> Result<()> {
         let deadline = Instant::now() + STEP_TIMEOUT.scaled();
         loop {

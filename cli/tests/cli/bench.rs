@@ -305,7 +305,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         );
         assert!(
             shards["bytes"].as_u64() > images["bytes"].as_u64(),
-            "tar's headers are read, too"
+            "shard reads should include the tar headers"
         );
         assert!(
             images["gpu_idle_percent"]

@@ -159,7 +159,7 @@ fn two_gateways_read_each_others_writes_at_once() {
             reader
                 .get_compare("hot", &pattern)
                 .await
-                .expect("the other gateway sees what was acknowledged");
+                .expect("the other gateway should see the acknowledged write");
             let listed = reader.list("hot", None, None).await.expect("list");
             assert_eq!(listed.objects, [("hot".to_owned(), pattern.len())]);
             if round % 10 == 9 {

@@ -28,11 +28,12 @@ pub struct TestCluster {
     /// One S3 endpoint per gateway.
     pub endpoints: Vec<String>,
     child: Child,
-    /// Kept open, because the cluster keeps writing to it.
+    /// Kept open, because the cluster keeps writing to its standard output.
     _stdout: BufReader<ChildStdout>,
 }
 
-/// A temporary directory. While it exists, other tests in this binary cannot start a cluster.
+/// A temporary directory that holds the cluster lock, so that no other test in this binary starts a
+/// cluster meanwhile.
 pub struct TestDirectory {
     _guard: MutexGuard<'static, ()>,
     dir: TempDir,
@@ -240,7 +241,7 @@ pub fn signal(pids: &[u32], name: &str) {
 /// Removes the directory of a running process, which may still be creating files in it.
 pub fn wipe(dir: &Path) {
     let renamed = dir.with_extension("wiped");
-    std::fs::rename(dir, &renamed).expect("failed to move it aside");
+    std::fs::rename(dir, &renamed).expect("failed to rename the directory");
     let started = Instant::now();
     while let Err(error) = std::fs::remove_dir_all(&renamed) {
         assert!(

@@ -168,8 +168,8 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 let response = crashing_client.put(key, new).await;
                 assert!(
                     response.is_err(),
-                    "{failpoint}: the PUT was acknowledged although the gateway should have crashed \
-                     first"
+                    "{failpoint}: the PUT was acknowledged although the gateway should have \
+                     crashed first"
                 );
                 assert!(
                     gateway.wait_for_exit(),
@@ -181,7 +181,8 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 assert!(
                     expected_version == ExpectedVersion::Either
                         || (expected_version == ExpectedVersion::New) == is_new,
-                    "{failpoint}: {key}: is_new is {is_new}, but the expected version is {expected_version:?}"
+                    "{failpoint}: {key}: is_new is {is_new}, but the expected version is \
+                     {expected_version:?}"
                 );
                 let listed = client.list(key, None, None).await.expect("list").objects;
                 let entries = |size: Option<u64>| -> Vec<(String, u64)> {
@@ -298,7 +299,7 @@ fn wait_until_traced(pids: &[u32]) {
     while !pids.iter().all(traced) {
         assert!(
             started.elapsed() < Duration::from_secs(10),
-            "strace does not attach"
+            "strace did not attach"
         );
         std::thread::sleep(Duration::from_millis(20));
     }

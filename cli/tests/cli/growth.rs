@@ -80,19 +80,22 @@ fn fresh_status(up: &TestCluster) -> serde_json::Value {
         }) {
             return status;
         }
-        assert!(started.elapsed() < TIMEOUT, "a node is silent: {status:#}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "a node sent no heartbeat: {status:#}"
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-/// Returns the bytes that nodes have written to move shards to their homes.
+/// Returns the bytes that nodes have written to move shards to their assigned disks.
 fn moved_bytes(status: &serde_json::Value) -> f64 {
     status["repair"]["bytes_rebuilt"]
         .as_f64()
         .expect("a number")
 }
 
-/// Overwrites and reads a few keys until `stop` is set, counting the rounds in `done`.
+/// Overwrites and reads a few keys until `stop` is set, and counts the completed rounds.
 async fn run_load(client: &S3, stop: &AtomicBool, completed_rounds: &AtomicU64) {
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -271,7 +274,7 @@ fn metadata_replica_moves_to_another_machine() {
     let config_file = temp_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &file).expect("the new replica's configuration file");
     let mut new_replica_command = Command::new(program());
-    // Its log goes to a full disk.
+    // The new replica logs to `/dev/full`, as on a full disk.
     let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("open /dev/full"));
     new_replica_command
         .arg("meta")
@@ -289,7 +292,8 @@ fn metadata_replica_moves_to_another_machine() {
     };
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
 
-    // The old replica has left, so the cluster survives losing it and one more.
+    // The old replica is no longer a member, so the cluster survives losing it and one more
+    // replica.
     signal(&up.pids_by_name("meta-1"), "-STOP");
     let started = Instant::now();
     loop {
@@ -299,7 +303,8 @@ fn metadata_replica_moves_to_another_machine() {
         }
         assert!(started.elapsed() < TIMEOUT, "{error_text}");
     }
-    let error_text = replica(&["replace", "2", &address]).expect_err("it is already a voter");
+    let error_text =
+        replica(&["replace", "2", &address]).expect_err("the replica is already a voter");
     assert!(
         error_text.contains("give the address of a new replica"),
         "{error_text}"

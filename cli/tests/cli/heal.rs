@@ -67,7 +67,7 @@ fn wait_until(
         }
         assert!(
             started.elapsed() < REPAIR_TIMEOUT,
-            "{description}: not after {REPAIR_TIMEOUT:?}: {status:#}"
+            "{description}: timed out after {REPAIR_TIMEOUT:?}: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(300));
     }
@@ -192,7 +192,7 @@ fn out_node_idles_until_returned_to_service() {
             .cluster(command)
             .await
             .expect("metadata")
-            .expect("the disk should be marked out");
+            .expect("the node should be marked out");
         wait_for_log("was taken out of the cluster");
         client.put("meanwhile", body).await.expect("put");
         client.get_compare("before", &body).await.expect("get");
@@ -364,7 +364,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     signal(&traced, "-KILL");
 }
 
-/// Waits until the log contains `what`, and returns the log.
+/// Waits until the log contains the expected text, and returns the log.
 fn wait_for_log_text(log: &Path, expected_text: &str) -> String {
     let started = Instant::now();
     loop {
@@ -416,7 +416,7 @@ fn wiped_replica_rejoins_and_another_can_fail() {
     signal(&stopped_pids, "-CONT");
 }
 
-/// Simulates bit rot by flipping a bit in every third block of a target's records. Returns the
+/// Simulates bit rot by flipping a bit in every third block of a disk's segments. Returns the
 /// number of flips.
 fn corrupt(dir: &Path) -> usize {
     let mut flipped = 0;
@@ -443,7 +443,7 @@ fn corrupt(dir: &Path) -> usize {
     flipped
 }
 
-/// Depending on the cluster's level, either the node or the gateway verifies fetched data.
+/// Depending on the cluster feature level, either the node or the gateway verifies fetched data.
 #[test]
 fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
     for level in [VERIFY_AT_READER.0 - 1, Level::NEWEST.0] {

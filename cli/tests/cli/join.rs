@@ -310,7 +310,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         "the file is unchanged"
     );
 
-    // No replica is left at the addresses in that file.
+    // No replica is left at the addresses in the original configuration file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {
         signal(&[process.0.id()], "-TERM");
         assert!(

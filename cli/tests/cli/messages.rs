@@ -115,7 +115,7 @@ fn only_journal_output_has_priority_prefix() {
         stderr.starts_with("<3>tenfour: failed to read /no/such/file"),
         "{stderr}"
     );
-    // As for a child process that inherits the variable but has another standard error.
+    // Simulate a child process that inherits the variable but has a different standard error.
     let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino() + 1));
     assert!(
         stderr.starts_with("tenfour: failed to read /no/such/file"),

@@ -98,7 +98,7 @@ fn slow_disk_is_reported_within_a_minute() {
             && top_output.contains("/slow/object"),
         "{top_output}"
     );
-    stop.send(()).expect("failed to run the command");
+    stop.send(()).expect("failed to stop the load thread");
     load.join().expect("the load");
     signal(&[strace.0.id()], "-INT");
 }
@@ -128,7 +128,7 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
             stream
                 .get_mut()
                 .write_all(response)
-                .expect("expected a response");
+                .expect("failed to write the response");
             if sender.send(String::from_utf8(body).expect("text")).is_err() {
                 return;
             }

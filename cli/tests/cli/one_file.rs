@@ -152,7 +152,13 @@ fn three_hosts_run_from_one_config_file() {
     });
     for mut process in processes {
         signal(&[process.0.id()], "-TERM");
-        assert!(process.0.wait().expect("it should terminate").success());
+        assert!(
+            process
+                .0
+                .wait()
+                .expect("the process should terminate")
+                .success()
+        );
     }
 }
 

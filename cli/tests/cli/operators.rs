@@ -78,7 +78,7 @@ fn wait_until(description: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Starts an extra gateway next to those of `cluster`, with its own configuration file.
+/// Starts an extra gateway alongside the test cluster's gateways, with its own configuration file.
 struct ExtraGateway<'a> {
     cluster: &'a TestCluster,
     test_dir: &'a TestDirectory,
@@ -110,7 +110,12 @@ impl ExtraGateway<'_> {
     /// Starts a gateway that must fail, and returns its log.
     fn start_expecting_failure(&self, change: impl FnOnce(&mut GatewayFile)) -> String {
         let (mut child, log) = self.start(change);
-        assert!(!child.wait().expect("it should terminate").success());
+        assert!(
+            !child
+                .wait()
+                .expect("the gateway should terminate")
+                .success()
+        );
         std::fs::read_to_string(log).expect("its log")
     }
 }
@@ -206,11 +211,21 @@ fn gateways_drain_gracefully_and_release_leases() {
     wait_until("it is not", || has_status("HTTP/1.1 503", "/-/ready"));
     assert!(
         has_status("HTTP/1.1 200", "/-/health") && has_status("HTTP/1.1 403", "/"),
-        "it keeps serving while draining"
+        "the gateway should keep serving while draining"
     );
     signal(&[child.0.id()], "-TERM");
-    assert!(child.0.wait().expect("it should terminate").success());
-    assert_eq!(names(), ["gateway-1"], "its lease is released");
+    assert!(
+        child
+            .0
+            .wait()
+            .expect("the gateway should terminate")
+            .success()
+    );
+    assert_eq!(
+        names(),
+        ["gateway-1"],
+        "the gateway's lease should be released"
+    );
 }
 
 #[test]
@@ -588,7 +603,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
     assert_eq!(
         block_on(other_client.get_bytes("plain", None))
-            .expect("it needs no key")
+            .expect("an unencrypted object needs no key")
             .len(),
         9
     );

@@ -255,7 +255,7 @@ fn usage_counts_data_from_first_release() {
         .arg(temp_dir.path().join("data"));
     assert!(unpack.status().expect("python").success());
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    // After a slow start, the level may have been raised already.
+    // After a slow start, the cluster feature level may already have been raised.
     let (succeeded, reason) = admin(&cluster, &["usage"]);
     assert!(
         succeeded || reason.contains("this requires level 3"),

@@ -1,8 +1,8 @@
-//! Scripts and configuration files written against a release keep working, and the data that it
-//! stored opens.
+//! Checks that scripts and configuration files written for a release keep working, and that data
+//! stored by that release can be opened.
 //!
-//! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. They
-//! are frozen: never adapt them to a change. Programs that use the SDKs are in
+//! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. These
+//! files are frozen: never adapt them to a change. Programs that use the SDKs are in
 //! `client/tests/released`.
 
 use crate::common::{TestCluster, TestDirectory, program, python_tool};
@@ -55,8 +55,8 @@ fn released_scripts_keep_working() {
     run_released_script(command);
 }
 
-/// The directory was created elsewhere, so this also shows that a directory of `tenfour up` can be
-/// moved.
+/// The data directory was created elsewhere, so this also checks that a `tenfour up` directory can
+/// be moved.
 #[test]
 fn store_of_be64bb09_opens_intact() {
     let Some(python) = python_tool("python") else {

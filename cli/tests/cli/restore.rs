@@ -106,8 +106,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
             .expect("stored")
     });
-    // Add a node that the backup does not know but that has contacted the current metadata, and
-    // wait for the bootstrap markers.
+    // Add a node that is missing from the backup but has contacted the current metadata service,
+    // and wait for the bootstrap markers.
     let added = admin(&dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(added.status.success(), "{}", output_text(&added));
     let started = Instant::now();
@@ -245,19 +245,19 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         }
         assert!(
             client.get_bytes("new", None).await.is_err(),
-            "it was stored after the backup"
+            "the object was stored after the backup"
         );
         assert_eq!(
             client
                 .get_bytes("secret", None)
                 .await
-                .expect("its key was restored"),
+                .expect("the encryption key should be restored"),
             body(2)
         );
         let history = cluster.client(0, "history");
         assert!(
             history.get_bytes("k", None).await.is_err(),
-            "a delete marker hides it"
+            "a delete marker should hide the object"
         );
         for (key, id) in versions.iter().enumerate().take(2) {
             let version = history
@@ -525,7 +525,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     });
     let (backed_up, text) = hosts.admin(&["backup-metadata"]);
     assert!(backed_up, "{text}");
-    // Lose two of three replicas. The last one has what was stored after the first was lost.
+    // Lose two of three replicas. The survivor has the object stored after the first replica was
+    // lost.
     drop(replicas.remove(0));
     block_on(store("newer", 4));
     let survivor_dir = hosts.test_dir.path().join("meta-3").display().to_string();
@@ -583,7 +584,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         assert_readable("old", 3).await;
         assert!(
             client.get_bytes("newer", None).await.is_err(),
-            "it was stored after the backup"
+            "the object was stored after the backup"
         );
         store("after", 6).await;
         assert_readable("after", 6).await;

@@ -1,8 +1,8 @@
 //! Rolling upgrades and partial rollbacks while clients write and read.
 //!
-//! The upgrade from be64bb09 runs that release's own binary, built by `tools/build-release`. For
-//! older levels, this build is pinned to the level: it advertises that level, and neither sends nor
-//! stores anything newer.
+//! The upgrade from be64bb09 runs that release's own binary, built by `tools/build-release`. Older
+//! releases are simulated by pinning this build to their cluster feature level: it advertises that
+//! level, and neither sends nor stores anything newer.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, eventually, installed_tool, program, signal,
@@ -21,7 +21,7 @@ use tenfour_metadata_client::api::{
 use tenfour_placement::NodeState;
 use tenfour_types::{GroupId, Level, NodeId};
 
-/// The level of release d270f17.
+/// The cluster feature level of release d270f17.
 const RELEASE_LEVEL: Level = Level(2);
 /// Maximum time for a terminated process to serve again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -432,8 +432,8 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
     }
 }
 
-/// Every process goes to this build and back to the release, then all are upgraded. Objects and
-/// settings written in each phase stay usable.
+/// Upgrades all processes but one to this build, rolls them back to the release, and then upgrades
+/// all. Objects and settings written in each phase stay usable.
 #[test]
 fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     let Some(release) = installed_tool("released/be64bb09/tenfour") else {
@@ -470,7 +470,8 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         names("gateway", 2, 1),
     ]
     .concat();
-    // One process stays on the release, which keeps the level down and rollback possible.
+    // One process stays on the release, which prevents the feature level from being raised and
+    // keeps rollback possible.
     let all_but_last = &processes[..processes.len() - 1];
     block_on(async {
         let client = cluster.client(0, "upgraded");

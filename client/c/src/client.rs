@@ -1,8 +1,8 @@
 //! A client's lifecycle, and its buffers.
 //!
 //! Invariant: a client shuts down only after its last call has completed and that call's callback
-//! has returned. When `tenfour_client_free` returns, all calls have completed, except the one from
-//! whose callback it was called.
+//! has returned. When `tenfour_client_free` returns, all calls have completed. If it is called from
+//! a completion callback, that callback's own call is the only exception.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;

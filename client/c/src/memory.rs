@@ -1,10 +1,10 @@
 //! Lends the caller's memory to calls, and detects when the caller owns it again.
 //!
-//! Everything that the fabric derives from the memory (grants, operations, registrations) holds a
-//! reference to its [`CallerMemory`], and waiters are woken when the last holder is dropped.
-//! Reusable memory (`tenfour_buffer`) has one `CallerMemory` for all calls, so that a device
-//! registers it once; each call then waits only for the holders of its own range, regardless of
-//! other calls on the same buffer.
+//! Everything that the transport derives from the memory (remote access grants, operations,
+//! registrations) holds a reference to its [`CallerMemory`], and waiters are woken when the last
+//! holder is dropped. Reusable memory (`tenfour_buffer`) has one `CallerMemory` for all calls, so
+//! that a device registers it once; each call then waits only for the holders of its own range,
+//! regardless of other calls on the same buffer.
 //!
 //! Invariant: the address range of a `CallerMemory` is live memory: either the C caller's, until
 //! the call completes or the buffer is freed, or pages that the `CallerMemory` owns.
@@ -29,7 +29,7 @@ use tokio::time::timeout;
 
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
-/// Interval at which freeing a buffer polls for the end of its last call.
+/// Interval at which freeing a buffer polls for the completion of the last call that uses it.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Time that a gateway has to release the memory before the connection is closed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);

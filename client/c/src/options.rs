@@ -13,7 +13,7 @@ use tenfour_client::native::{
 };
 use tenfour_types::native::VersionSelector;
 
-/// A smaller pool could not read an object of unknown size.
+/// Minimum size of the buffer pool. A smaller pool could not read an object of unknown size.
 const POOL_BYTES_MIN: usize = 64 << 10;
 
 /// `tenfour_client_options`

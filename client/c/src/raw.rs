@@ -107,8 +107,8 @@ impl<T: Options> In<T> {
             }
             let copied_bytes = bytes.min(size_of::<T>());
             let source = self.0.cast::<u8>();
-            // SAFETY: the caller's structure has `bytes` bytes, ours has at least as many as are
-            // copied.
+            // SAFETY: the caller's structure has `bytes` bytes, and `options` has at least
+            // `copied_bytes`.
             unsafe { source.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
             // SAFETY: as above.
             if (copied_bytes..bytes).any(|index| unsafe { *source.add(index) } != 0) {

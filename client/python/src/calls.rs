@@ -275,7 +275,7 @@ impl ClientCore {
         }
     }
 
-    /// Fills the whole of `part` of `region` with the object's bytes from `request.start`.
+    /// Fills the range `part` of `region` with the object's bytes, starting at `request.start`.
     pub async fn read_exact_into(
         &self,
         request: &ReadRequest<'_>,

@@ -33,7 +33,7 @@ fn set_timeout_scale(factor: f64) -> PyResult<()> {
     Ok(())
 }
 
-/// Returns the transports, each with the reason why it is unavailable on this machine, if it is.
+/// Returns each transport's name and, if it is unavailable on this machine, the reason.
 #[pyfunction]
 fn transports() -> Vec<(String, Option<String>)> {
     let describe = |provider: Provider| {

@@ -1,11 +1,11 @@
 //! Exposes the memory of Python objects to the SDK.
 //!
-//! Each object is pinned by a private `memoryview`: while that lives, the exporter cannot free,
-//! move or resize the memory. Dropping the view never blocks, on any thread. On a Python thread, it
-//! is released when that thread next holds the GIL; other threads hand it to a runtime thread that
-//! acquires the GIL.
+//! Each object is pinned by a private `memoryview`: while the view exists, the exporter cannot
+//! free, move or resize the memory. Dropping the view never blocks, on any thread. On a Python
+//! thread, the view is released when that thread next holds the GIL; other threads hand the view to
+//! a runtime thread that acquires the GIL.
 //!
-//! This does not stop other Python threads from accessing the memory during a call. As with
+//! Pinning does not stop other Python threads from accessing the memory during a call. As with
 //! `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET
 //! raises.
 //!
@@ -172,7 +172,8 @@ impl Drop for Owner {
             && is_foreign_thread
             && let Some(owner) = self.0.take()
         {
-            // Attaching fails only if the interpreter has exited, and the object with it.
+            // Attaching fails only if the interpreter has exited, in which case the object no
+            // longer exists.
             drop(runtime.spawn_blocking(move || Python::try_attach(move |_| drop(owner))));
         }
     }

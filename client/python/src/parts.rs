@@ -1,10 +1,10 @@
-//! Multipart uploads, for objects too large for one PUT, or to resend less after a broken
-//! connection.
+//! Multipart uploads, for objects too large for one PUT, or to reduce the data resent after a
+//! broken connection.
 //!
 //! Invariant: a failed upload is aborted before the call returns, since the caller may be about to
 //! exit. If no gateway responds within [`ABORT_TIMEOUT`], or the process is killed, the upload
-//! remains, and any S3 client can abort it. A gateway restart does not fail an upload: each of its
-//! calls is retried until the client's retry timeout.
+//! remains, and any S3 client can abort it. A gateway restart does not fail an upload: each request
+//! is retried until the client's retry timeout.
 
 use std::sync::OnceLock;
 use std::time::Duration;

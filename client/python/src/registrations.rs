@@ -85,7 +85,7 @@ impl RegistrationCache {
         slice
     }
 
-    /// Caches a region, and returns the entries evicted for it.
+    /// Caches a region, and returns the entries evicted to make space.
     fn insert(&self, entries: &mut VecDeque<Entry>, region: &HostRegion) -> Vec<Entry> {
         if region.bytes() > self.bytes_max {
             return Vec::new();

@@ -1,8 +1,8 @@
 //! Blocks a Python thread on a call, or on a client's shutdown.
 //!
 //! Each call runs on its calling thread; the runtime's threads serve the connection. The wait polls
-//! for signals, so Ctrl-C interrupts it, as does a [`Cancellation`] from another thread. Both end
-//! only the wait: the call's memory stays pinned until its transfer has ended.
+//! for signals, so Ctrl-C interrupts it, as does a [`Cancellation`] from another thread. An
+//! interruption ends only the wait: the call's memory stays pinned until its transfer has ended.
 //!
 //! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the
 //! runtime.

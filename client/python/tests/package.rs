@@ -17,8 +17,8 @@ fn build_dir() -> PathBuf {
         .to_path_buf()
 }
 
-/// Returns the Python of the virtual environment that `./check` installs. If it is missing, prints
-/// a skip notice and returns `None`, or fails in CI.
+/// Returns the Python interpreter of the virtual environment that `./check` installs. If the
+/// environment is missing, prints a skip notice and returns `None`, or fails in CI.
 fn python() -> Option<PathBuf> {
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
     let try_import = |modules: &str| {

@@ -16,8 +16,9 @@ pub struct ClientConfig {
     pub access_key: String,
     /// The user's secret key. It is never sent.
     pub secret_key: String,
-    /// The session token of temporary STS credentials; none by default. Once they expire, calls
-    /// fail with `ExpiredToken`, so create a new client with fresh credentials before then.
+    /// The session token of temporary STS credentials; none by default. Once the credentials
+    /// expire, calls fail with `ExpiredToken`, so create a new client with fresh credentials before
+    /// then.
     pub session_token: Option<String>,
     /// The region of the cluster; `us-east-1` by default.
     pub region: String,
@@ -29,8 +30,8 @@ pub struct ClientConfig {
     /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
     /// Timeout for connecting, including login. 10 s by default. Until a gateway has responded for
-    /// the first time, it also bounds client creation and each call, since the addresses may be
-    /// wrong.
+    /// the first time, this timeout also bounds client creation and each call, since the addresses
+    /// may be wrong.
     pub connect_deadline: Duration,
     /// A call that gets no response for this long closes its connection; every message for the call
     /// resets the timer. Calls that transfer data before the response get one more second per 256
@@ -39,13 +40,15 @@ pub struct ClientConfig {
     /// Which calls are retried, and for how long.
     pub retry: RetryPolicy,
     /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the
-    /// gateway is on another host and supports encryption; other connections only if the gateway
-    /// requires it, since over `verbs` and `shm` it costs a pass over all data, and a copy of
-    /// uploaded data. [`WireEncryption::Always`] cannot be combined with `fallback_http`.
+    /// gateway is on another host and supports encryption. Other connections are encrypted only if
+    /// the gateway requires it, since over `verbs` and `shm` encryption costs a pass over all data
+    /// and a copy of uploaded data. [`WireEncryption::Always`] cannot be combined with
+    /// `fallback_http`.
     pub encryption: WireEncryption,
-    /// A customer-provided key (SSE-C) with which all objects are stored and read; none by default.
-    /// The cluster does not keep it, so losing it loses the objects. As on S3, objects stored
-    /// without it cannot be read with it. It implies [`WireEncryption::Always`].
+    /// A customer-provided key (SSE-C) used to store and read all objects; none by default. The
+    /// cluster does not keep the key, so the objects are unreadable if it is lost. As on S3, a
+    /// client with a key cannot read objects stored without one. Implies
+    /// [`WireEncryption::Always`].
     pub customer_key: Option<CustomerKey>,
     /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
@@ -134,13 +137,15 @@ impl Default for RetryPolicy {
 /// How the data of a PUT is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PutMode {
-    /// Small objects are pushed into a slot, in one round trip; others are pulled.
+    /// Small objects are pushed into a slot (a buffer that the gateway grants in advance), in one
+    /// round trip; larger objects are pulled.
     #[default]
     Auto,
     /// The client writes into memory that the gateway grants: small objects in a slot, others chunk
     /// by chunk.
     Push,
-    /// The gateway reads the client's memory. Caller memory that it cannot read is pushed instead.
+    /// The gateway reads the client's memory. Caller memory that the gateway cannot read is pushed
+    /// instead.
     Pull,
 }
 

@@ -2,12 +2,12 @@
 //!
 //! Over an RDMA device, the gateway reads and writes GPU memory in place, and the GPU computes the
 //! digests, so no data passes through the host. This requires a GPU driver that exports its memory
-//! (DMA-BUF) and a NIC that can register it, which is detected by trying. Otherwise, and for small
-//! transfers, data is copied through host memory. The fallback is logged once with its reason, and
-//! [`super::HostMemoryCounters`] counts both paths.
+//! (DMA-BUF) and a NIC that can register that memory; support is detected by attempting the
+//! registration. Otherwise, and for small transfers, data is copied through host memory. The
+//! fallback is logged once with its reason, and [`super::HostMemoryCounters`] counts both paths.
 //!
-//! Invariant: as with host memory (`host`), nothing accesses the memory any more when its owner is
-//! dropped.
+//! Invariant: as with host memory (`host`), the memory's owner is dropped only after all access has
+//! ended.
 
 use super::config::{GetOptions, PutMode, PutOptions, PutTarget};
 use super::error::{Error, Failure, unexpected_response};
@@ -120,8 +120,9 @@ fn gpu_failure(error: &PointerError) -> Failure {
 }
 
 impl Client {
-    /// Makes CUDA device memory usable in this client's calls. Waits for the stream that fills it,
-    /// if one is named; any other work on the memory must finish before a call is made.
+    /// Makes CUDA device memory usable in this client's calls. Waits for the CUDA stream that fills
+    /// the memory, if one is specified; any other work on the memory must finish before a call is
+    /// made.
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
         let memory = Arc::new(self.inner.cuda.region(memory)?);
         let range = 0..memory.bytes();
@@ -452,8 +453,8 @@ impl Client {
         Ok(self.adopt_bytes(copy.into_boxed_slice()).freeze())
     }
 
-    /// Returns the region in a form that can be granted over this connection. Returns `None` if it
-    /// must be copied; unless it is merely small, the reason is logged.
+    /// Returns the region in a form that can be granted over this connection, or `None` if the
+    /// region must be copied. The reason for copying is logged, except for small regions.
     async fn grantable(
         &self,
         link: &Link,

@@ -28,7 +28,8 @@ pub enum Error {
     /// out. The request definitely had no effect.
     #[error("the connection failed or could not be established; nothing was changed")]
     Broken,
-    /// Like `Broken`, but the request may have taken effect: either completely or not at all.
+    /// Like `Broken`, but the outcome is unknown: the request was applied either completely or not
+    /// at all.
     #[error(
         "the connection failed and the outcome is unknown: the change was applied completely or \
          not at all; read it back or resend it"
@@ -50,14 +51,14 @@ pub enum Error {
     /// large for one call.
     #[error("{0}")]
     Buffer(&'static str),
-    /// Another error of the HTTP transport.
+    /// Any other error of the HTTP transport.
     #[error(transparent)]
     Http(ClientError),
 }
 
 impl Error {
-    /// Returns whether retrying the call may succeed. After [`Error::OutcomeUnknown`], it may also
-    /// have succeeded already.
+    /// Returns whether retrying the call may succeed. After [`Error::OutcomeUnknown`], the original
+    /// call may already have succeeded.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Connect(error) => error.is_retryable(),
@@ -204,7 +205,7 @@ impl From<Failure> for Error {
     }
 }
 
-/// The response does not match the request.
+/// Builds the error for a response that does not match its request.
 pub(super) fn unexpected_response() -> Failure {
     Failure::not_applied(Error::Untrusted("its response does not match the request"))
 }

@@ -3,13 +3,14 @@
 //! Over `verbs`, the gateway's device reads and writes the memory in place, with no CPU copy. Over
 //! `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory and
 //! the transport. Over `shm` the gateway cannot read the memory, so a PUT is staged through a
-//! client buffer in chunks; so are PUTs and GETs when a device cannot register it. Objects that fit
-//! in a slot are sent in one.
+//! client buffer in chunks. PUTs and GETs are also staged when the device cannot register the
+//! memory. Small objects are written to a slot, a buffer that the gateway grants in advance.
 //!
-//! Invariant: whatever happens to a call, the memory is held until nothing can access it: by a
-//! grant until the gateway has responded or the connection is dead (`link`), and by the fabric
-//! until its device has released it (`tenfour_rdma::HostRegion`). Dropping a future or interrupting
-//! a thread abandons only the response.
+//! Invariant: however a call ends, the memory is held until nothing can access it: by a grant (the
+//! gateway's remote access right) until the gateway has responded or the connection is dead
+//! (`link`), and by the fabric until its device has released the memory
+//! (`tenfour_rdma::HostRegion`). Dropping a future or interrupting a thread abandons only the
+//! response.
 
 use super::config::GetOptions;
 use super::error::{Failure, unexpected_response};

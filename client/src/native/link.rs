@@ -1,9 +1,9 @@
 //! One connection to a gateway, from login to close. Tracks each outstanding request by id until
 //! its response arrives.
 //!
-//! Invariant: a request's grants stay valid until the gateway has responded or the connection is
-//! dead. Revoking one while the gateway still uses it would fail every other request on the
-//! connection.
+//! Invariant: a request's grants (the gateway's remote access to client memory) stay valid until
+//! the gateway has responded or the connection is dead. Revoking a grant that the gateway still
+//! uses would fail every other request on the connection.
 
 mod call;
 mod encryption;
@@ -34,7 +34,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-/// Lifetime of a request's grant; longer than that of any connection.
+/// Lifetime of a request's grant; longer than any connection lasts.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of one grant, in bytes.
 pub(super) const RANGE_BYTES_MAX: usize = 1 << 30;
@@ -316,7 +316,8 @@ impl Link {
         })
     }
 
-    /// Takes a slot for a small PUT, if one is free.
+    /// Takes a free slot, if any. A slot is a buffer that the gateway grants in advance for small
+    /// PUTs.
     pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
         let slot = self.core.state().slots.pop()?;
         Some(SlotGuard {
@@ -352,8 +353,8 @@ impl Link {
         Ok(())
     }
 
-    /// Writes a message followed by the object's data to a slot. `into` must be exactly as long as
-    /// both.
+    /// Writes a message followed by the object's data to a slot. `staging` must have exactly the
+    /// size of the resulting slot contents.
     async fn write_slot(
         &self,
         mut staging: Buffer,
@@ -400,8 +401,8 @@ impl Link {
     }
 }
 
-/// Reserves a slot for one request. If it is dropped unwritten, the slot returns to the free list,
-/// since the gateway grants a slot again only after it was written.
+/// Reserves a slot for one request. If the guard is dropped before the slot is written, the slot
+/// returns to the free list, since the gateway re-grants only slots that were written.
 pub(super) struct SlotGuard<'a> {
     core: &'a LinkCore,
     slot: Slot,

@@ -33,8 +33,9 @@ impl Client {
         self.with_retries(&mut attempts, call).await
     }
 
-    /// Lists keys, passing each batch to `on_entries`, which applies backpressure to the gateway.
-    /// Not retried after the first batch. Returns the continuation token, if there are more keys.
+    /// Lists keys, passing each batch to `on_entries`; a slow callback applies backpressure to the
+    /// gateway. Not retried after the first batch. Returns the continuation token, if there are
+    /// more keys.
     pub async fn list_each(
         &self,
         bucket: &str,
@@ -84,7 +85,7 @@ impl Client {
     }
 
     /// Streams a listing of objects or versions. `on_entries` returns the number of entries in an
-    /// event, or `None` if it is of the wrong kind.
+    /// event, or `None` for an unexpected kind of event.
     pub(super) async fn stream_over_rdma(
         &self,
         link: &Arc<Link>,

@@ -91,8 +91,8 @@ struct Inner {
 }
 
 impl Client {
-    /// Registers memory and connects to the first reachable gateway. If there is none, falls back
-    /// to HTTP if configured, or else retries like a call for up to
+    /// Registers memory and connects to the first reachable gateway. If no gateway is reachable,
+    /// falls back to HTTP if configured, or else retries for up to
     /// [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;

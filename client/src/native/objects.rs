@@ -37,7 +37,7 @@ impl Client {
     /// The buffer is returned on both success and failure; after a failure its content is
     /// unspecified. If this future is dropped, the buffer goes back to the client's pool once the
     /// gateway has finished with it. A range longer than the buffer is rejected with
-    /// `InvalidRequest`, and an empty one with `InvalidArgument`.
+    /// `InvalidRequest`, and an empty range with `InvalidArgument`.
     pub async fn get_object(
         &self,
         bucket: &str,

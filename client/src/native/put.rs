@@ -1,4 +1,5 @@
-//! Uploads of objects and parts, in one of three modes: inline in a slot, push, or pull.
+//! Uploads of objects and parts, in one of three modes: inline (the body is sent with the request),
+//! push (the client WRITEs the body to the gateway), or pull (the gateway READs it).
 
 use super::config::{PutMode, PutOptions, PutTarget};
 use super::digest::blake3_digest;
@@ -279,7 +280,7 @@ impl PutAttempt<'_> {
     }
 }
 
-/// Waits for the gateway's response once it has access to the whole body.
+/// Waits for the response, after the gateway has been given access to the whole body.
 pub(super) async fn await_stored(
     client: &Client,
     link: &Link,

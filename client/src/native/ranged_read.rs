@@ -10,7 +10,7 @@ use std::ops;
 use std::sync::Arc;
 use tenfour_types::native::{Conditions, Range, Tag};
 
-/// One version of an object, and the range of it to read.
+/// A pinned object version, and the byte range to read from it.
 pub(super) struct PinnedVersion {
     head: Head,
     bytes: usize,

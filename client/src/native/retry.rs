@@ -111,7 +111,7 @@ impl Attempts {
         Ok(())
     }
 
-    /// Whether an attempt had an unknown outcome, and a later one was rejected with this code.
+    /// Whether an attempt had an unknown outcome, and a later attempt was rejected with this code.
     pub(super) fn retry_failed_with(&self, code: &str) -> bool {
         self.may_have_applied && self.last_error_code.as_deref() == Some(code)
     }

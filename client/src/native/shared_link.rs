@@ -1,8 +1,8 @@
-//! The connection shared by all calls of a client: how it is established and replaced.
+//! Establishes and replaces the connection shared by all calls of a client.
 //!
 //! A single task connects on behalf of all waiting calls. A call that has a fallback (HTTP, or the
 //! connection being replaced) waits only briefly. Calls in flight on a replaced connection run to
-//! completion on it.
+//! completion on that connection.
 
 use super::config::ClientConfig;
 use super::error::{Error, Failure};
@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// After a failed connect, calls that have a fallback use it for this long before the next attempt.
+/// Minimum time between a failed connect and the next attempt, for calls that have a fallback.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// Calls that have a fallback wait for a connect until this long after it started.
+/// Maximum time, from the start of a connect, that calls with a fallback wait for it.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Replace a connection one hour before the gateway ends its session, which would abort calls in
 /// flight.
@@ -69,10 +69,10 @@ impl PendingConnect {
 }
 
 impl SharedLink {
-    /// Returns the endpoints to try, starting with the last one that accepted a connection. A
+    /// Returns the endpoints to try, starting with the last endpoint that accepted a connection. A
     /// working connection is replaced only at the same endpoint, even if that gateway has no
-    /// capacity for a second connection. The client retries there until it succeeds or the session
-    /// ends.
+    /// capacity for a second connection; the client retries that endpoint until it connects or the
+    /// session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let count = if self.link.is_some() {
             1
@@ -89,8 +89,8 @@ impl SharedLink {
             .collect()
     }
 
-    /// Switches to the next gateway if the current one has been failing for a while. Rate-limited,
-    /// because the failure may affect all gateways.
+    /// Switches to the next gateway if the current gateway keeps failing. Rate-limited, because the
+    /// failure may affect all gateways.
     fn fail_over_if_unhealthy(&mut self, endpoint_count: usize) {
         let failing_since = self
             .link
@@ -133,7 +133,7 @@ impl Inner {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Spawns a task that connects, and that gives up once no caller is interested in the result.
+    /// Spawns a task that connects. The task stops when no caller waits for its result.
     fn connect(self: &Arc<Self>, shared: &mut SharedLink) -> PendingConnect {
         let (sender, result) = watch::channel(Err(Error::Broken));
         let connecting = PendingConnect {
@@ -179,8 +179,8 @@ impl Client {
     }
 
     /// Returns the file descriptors by which gateways detect that this process has exited. A forked
-    /// child must close them, and must not otherwise use this client: if the parent were killed,
-    /// gateways would consider it alive for as long as the child lives.
+    /// child must close these descriptors, and must not otherwise use this client. If the child
+    /// kept them open, gateways would consider a killed parent alive until the child exits.
     pub fn lifelines(&self) -> Vec<RawFd> {
         // After a fork, the lock may be held by a thread that does not exist in the child.
         let Ok(shared) = self.inner.shared_link.try_lock() else {
@@ -289,7 +289,7 @@ async fn connect_first(
 }
 
 /// Whether a connect error rules out other endpoints and the HTTP fallback. Rejected credentials
-/// would be rejected there too, and an untrusted peer must not be able to force a silent downgrade
+/// would be rejected everywhere, and an untrusted peer must not be able to force a silent downgrade
 /// to HTTP.
 fn is_fatal(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()

@@ -124,7 +124,7 @@ impl Client {
         let resource = version
             .map_or(VersionSelector::Report, VersionSelector::Id)
             .append_to(bucket);
-        // The null version can be written again.
+        // Deleting the null version is not permanent, since a later PUT can recreate it.
         let is_permanent = version.is_some_and(|version| version != "null");
         match self
             .delete_resource(&resource, key, precondition, is_permanent)

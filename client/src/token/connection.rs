@@ -1,5 +1,5 @@
-//! A connection that serves many requests: the gateway reads or writes the memory that each request
-//! names.
+//! A connection that serves many requests. For each request, the gateway reads or writes the client
+//! memory that the request's token describes.
 
 use super::{
     ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred,
@@ -150,7 +150,8 @@ impl TokenConnection<'_> {
             .client
             .call(Method::GET, path, Vec::new(), &request_headers)
             .await;
-        // Ending the exposure makes later writes fail, so the data is stable only from here on.
+        // The data is stable only after the gateway's access has been revoked, which makes later
+        // writes fail.
         let buffer = exposed.end();
         let result = response
             .and_then(check_rdma_reply)

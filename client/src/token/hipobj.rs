@@ -158,7 +158,7 @@ impl TokenClient {
         Ok(headers)
     }
 
-    /// Announces a transfer, and connects this end of it.
+    /// Announces a transfer to the gateway, and connects the local queue pair.
     async fn prepare(
         &self,
         pair: &ForeignPair,

@@ -3,9 +3,9 @@
 //!
 //! There are two protocols: a [`TokenConnection`] for many requests (`/.s3rdma-rc/connect`), and
 //! individually negotiated transfers (`hipobj-rc-v2`, [`TokenClient::put_agreed`],
-//! [`TokenClient::get_agreed`]). Other vendors' clients use them, and this module exists for trying
-//! and testing them. Applications should prefer [`crate::native`], which needs no HTTP,
-//! authenticates every message, and also runs over `shm` and `tcp`.
+//! [`TokenClient::get_agreed`]). Other vendors' clients use these protocols, and this module exists
+//! to test them. Applications should prefer [`crate::native`], which needs no HTTP, authenticates
+//! every message, and also runs over `shm` and `tcp`.
 //!
 //! This client never retries, and never falls back to HTTP bodies: if RDMA is unavailable, calls
 //! fail. [`TokenClient::open`] fails if `tenfour-rdma` was built without the `verbs` feature.

@@ -13,7 +13,7 @@ pub(crate) fn staging() -> ByteSize {
 pub(crate) fn token_memory() -> ByteSize {
     ByteSize::mib(64)
 }
-/// Segment size of a node's targets.
+/// Segment size of a node's disks.
 pub fn segment() -> ByteSize {
     ByteSize(tenfour_node::config::SEGMENT_BYTES_DEFAULT.into())
 }
@@ -91,7 +91,7 @@ pub(crate) fn codec() -> String {
 pub(crate) fn etag() -> String {
     "md5".to_owned()
 }
-/// Where Signature Version 2 is accepted.
+/// Default of `sigv2`, which selects the requests that may use Signature Version 2.
 pub fn sigv2() -> String {
     "presigned".to_owned()
 }

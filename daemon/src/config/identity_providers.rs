@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use tenfour_admin::IdentityProviderConfig;
 
-/// How the gateway reaches one OpenID Connect provider.
+/// Connection settings for one OpenID Connect provider.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IdentityProviderSection {
@@ -17,7 +17,7 @@ pub struct IdentityProviderSection {
     /// A file with a bearer token for the discovery document and the signing keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
-    /// Where to fetch the signing keys without discovery.
+    /// URL from which to fetch the signing keys, bypassing discovery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwks_url: Option<String>,
 }

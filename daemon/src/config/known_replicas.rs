@@ -25,8 +25,8 @@ fn text(cluster: &str, replicas: &[HostPort]) -> String {
     lines.map(|line| line + "\n").collect()
 }
 
-/// Writes the cache if it has changed. If the directory is read-only, as in a container, this fails
-/// and only the configured addresses are used.
+/// Writes the cache if it has changed. Fails if the directory is read-only, as in a container; only
+/// the configured addresses are then used.
 pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
     let (path, text) = (cache_path(config), text(cluster, replicas));
     if std::fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
@@ -47,7 +47,7 @@ pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
 }
 
 impl ClusterSection {
-    /// Prepends the addresses cached next to `config` to the configured ones.
+    /// Prepends the addresses cached next to `config` to the configured addresses.
     pub fn add_known_replicas(&mut self, config: &Path) {
         let mut replicas = known_replicas(config, &self.id);
         let configured = self

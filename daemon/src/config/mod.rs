@@ -1,5 +1,4 @@
-//! TOML configuration files: those of individual processes, and the plan of a single-machine
-//! cluster.
+//! TOML configuration files: per-process files, and the plan of a single-machine cluster.
 //!
 //! Every process option is documented in docs/operations/configuration.md. Unknown options are
 //! errors.
@@ -56,8 +55,8 @@ pub struct ClusterSection {
     /// on slow machines; it must be the same across the cluster.
     #[serde(default)]
     pub timeout_scale: TimeScale,
-    /// Highest level that the process supports, which pins the cluster to that level during an
-    /// upgrade. Defaults to the newest.
+    /// Highest cluster feature level that the process advertises, which pins the cluster to that
+    /// level during an upgrade. Defaults to the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
     /// `auto`, `always` or `never`: whether to encrypt TCP connections within the cluster.

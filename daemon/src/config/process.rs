@@ -46,7 +46,7 @@ pub struct NodeFile {
     /// Limit on shard copies checked by garbage collection per second; 0 for unlimited.
     #[serde(default = "defaults::collect_rate")]
     pub collect_rate: u64,
-    /// Limit on compaction per target, in bytes per second; 0 for unlimited.
+    /// Limit on compaction per disk, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::compact_bandwidth")]
     pub compact_bandwidth: ByteSize,
     /// Period in hours within which every shard is scrubbed. With 0, only `tenfour admin scrub`
@@ -75,15 +75,15 @@ pub struct NodeFile {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetSection {
-    /// The target id, unique in the cluster and never reused.
+    /// The disk id, unique in the cluster and never reused.
     pub id: u32,
     /// The data directory, on a dedicated file system in production.
     pub folder: PathBuf,
     /// Maximum space to use.
     pub capacity: ByteSize,
-    /// Treat an empty directory as a lost disk, and immediately reinitialize it as a new target
-    /// with an id assigned by the metadata service. Unsafe if the directory could be an unmounted
-    /// mount point.
+    /// Treat an empty directory as a lost disk, and immediately reinitialize it as a new disk with
+    /// an id assigned by the metadata service. Unsafe if the directory could be an unmounted mount
+    /// point.
     #[serde(default)]
     pub replace_lost: bool,
 }
@@ -92,7 +92,7 @@ pub struct TargetSection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaFile {
-    /// The `metadata` list of this section is ignored here.
+    /// Metadata replicas ignore this section's `metadata` list.
     pub cluster: ClusterSection,
     /// The replica id, starting at 1 and never reused.
     pub id: u64,
@@ -102,7 +102,7 @@ pub struct MetaFile {
     pub peers: BTreeMap<String, HostPort>,
     /// The data directory.
     pub folder: PathBuf,
-    /// Number of index groups, in addition to group 0.
+    /// Number of index groups, in addition to the cluster configuration group (group 0).
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
     /// Whether this replica may bootstrap the cluster. Set it on exactly one replica; bootstrapping
@@ -112,21 +112,21 @@ pub struct MetaFile {
     /// If the replica's store is lost or damaged, rejoin automatically under a new id.
     #[serde(default)]
     pub replace_lost: bool,
-    /// Id of a permanently lost replica whose place as a voter this one takes on startup.
+    /// Id of a permanently lost replica that this replica replaces as a voter on startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
-    /// Milliseconds of silence after which a node is suspected; half of `node_down_after_ms` by
-    /// default.
+    /// Milliseconds without a heartbeat after which a node is suspected; half of
+    /// `node_down_after_ms` by default.
     pub node_suspect_after_ms: Option<u64>,
-    /// Milliseconds of silence after which a node is marked down.
+    /// Milliseconds without a heartbeat after which a node is marked down.
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
-    /// Milliseconds of silence after which a node is marked out and its shards are rebuilt
+    /// Milliseconds without a heartbeat after which a node is marked out and its shards are rebuilt
     /// elsewhere; 0 for never.
     #[serde(default = "defaults::out_after")]
     pub node_out_after_ms: u64,
-    /// Milliseconds of silence after which a gateway stops holding back garbage collection; 0 for
-    /// never.
+    /// Milliseconds without a heartbeat after which a gateway no longer blocks garbage collection;
+    /// 0 for never.
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
     /// Size of the log archive from which lagging replicas catch up, if disk space permits; 0
@@ -177,7 +177,8 @@ pub struct GatewayFile {
     /// Address of the RDMA device for token transfers. Defaults to the first device address in
     /// `rdma_listen`, or else the first device.
     pub rdma_address: Option<String>,
-    /// DC key of cuObject clients. It must match their own `rdma_dc_key`, and has the same default.
+    /// Dynamically Connected (DC) transport key for cuObject clients. Must match the clients'
+    /// `rdma_dc_key`, and has the same default.
     pub rdma_dc_key: Option<u64>,
     /// `auto`, `always` or `never`: whether to encrypt RDMA client connections that use `tcp`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -226,7 +227,7 @@ pub struct GatewayFile {
     /// Export of request traces; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tracing: Option<TracingSection>,
-    /// Interval between metadata backups; with 0, this gateway takes none.
+    /// Interval between metadata backups; 0 disables backups on this gateway.
     #[serde(default = "defaults::backup_every")]
     pub metadata_backup_every: Period,
     /// Retention period of metadata backups. Must be the same on all gateways.

@@ -9,8 +9,8 @@ use tenfour_ops::trace::TracingConfig;
 pub struct TracingSection {
     /// The collector's OTLP/HTTP URL, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// Fraction of requests to trace, from 0 to 1. Requests that the client traces are always
-    /// traced.
+    /// Fraction of requests to trace, from 0 to 1. Requests that the client marks as sampled are
+    /// always traced.
     #[serde(default = "default_sample_rate")]
     pub sample: f64,
 }

@@ -1,9 +1,9 @@
-//! Joining machines to a running cluster: join tokens, host records, and the bundle that a replica
+//! Joins machines to a running cluster: join tokens, host records, and the bundle that a replica
 //! sends.
 //!
-//! Tokens and host records are documents in group 0, stored with the IAM documents and opaque to
-//! the metadata service. A host record is the host's section of `cluster.toml`, so that each
-//! joining host learns of all that joined before it.
+//! Tokens and host records are documents in group 0 (the cluster configuration group), stored with
+//! the IAM documents and opaque to the metadata service. A host record is the host's section of
+//! `cluster.toml`, so that each joining host learns about all hosts that joined earlier.
 
 mod bundle;
 pub mod tokens;

@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use std::path::Path;
 use tenfour_report::units::ByteSize;
 
-/// Fraction of the free space that all targets together may use.
+/// Fraction of the free space that all disks together may use.
 const CAPACITY_SHARE: f64 = 0.9;
 
 /// Returns the capacity of each of `nodes` nodes that share the file system of `root`.

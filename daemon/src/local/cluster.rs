@@ -21,7 +21,7 @@ use tenfour_report::health::is_unreadable;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// When an existing cluster restarts, the maximum wait for a node that it can run without.
+/// Maximum wait for a node when an existing cluster restarts and can run without that node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the plan is polled for added or removed nodes.
@@ -171,7 +171,7 @@ impl LocalCluster {
             .collect()
     }
 
-    /// Waits until every placement group has its 14 targets in service.
+    /// Waits until every placement group has all 14 disks in service.
     pub async fn wait_for_full_width(&self, max_wait: Duration) -> Result<()> {
         let expires_at = Instant::now() + max_wait;
         loop {
@@ -182,7 +182,8 @@ impl LocalCluster {
             }
             if Instant::now() > expires_at {
                 bail!(
-                    "only {full_groups} of {total_groups} placement groups are at full width after {} s",
+                    "only {full_groups} of {total_groups} placement groups are at full width \
+                     after {} s",
                     max_wait.as_secs()
                 );
             }

@@ -32,8 +32,8 @@ impl FromStr for ConsoleListen {
     }
 }
 
-/// While held, keeps other starting clusters from choosing the same port. It covers the gap between
-/// checking that the port is free and the gateway binding it.
+/// While held, keeps other starting clusters from choosing the same port. Covers the gap between
+/// the check that the port is free and the gateway's bind.
 #[derive(Debug)]
 pub struct PortClaim {
     _socket: UnixListener,

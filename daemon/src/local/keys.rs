@@ -35,9 +35,9 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// Returns the master key file for the cluster in `root`: the explicit one, else the one used at
-/// the last start, else the cluster's own, which is created if missing. Returns `None` if the
-/// gateways get the keys from their environment.
+/// Returns the master key file for the cluster in `root`, in order of precedence: the explicit
+/// file, the file used at the last start, or the cluster's own file, which is created if missing.
+/// Returns `None` if the gateways get the keys from their environment.
 pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<PathBuf>> {
     let default_path = root.join("master.key");
     let last_key_file = last_gateway_keys(root)
@@ -95,8 +95,8 @@ pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
     Ok(keys)
 }
 
-/// Rewrites a path that leads into `root` through `..` or a symlink to start with the canonical
-/// `root`, so that it can later be recognized as inside.
+/// Canonicalizes a path that leads into `root` through `..` or a symlink, so that it can later be
+/// recognized as being inside `root`.
 fn canonicalize_in_root(root: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file)
         .canonicalize()

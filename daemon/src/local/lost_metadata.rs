@@ -6,7 +6,7 @@ use std::path::Path;
 use tenfour_metadata::restore::is_uninitialised;
 use tenfour_node::store::SUPERBLOCK;
 
-/// Counts the nodes that have initialized their targets, which they do only in a bootstrapped
+/// Counts the nodes that have initialized their disks, which happens only in a bootstrapped
 /// cluster.
 pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
     nodes
@@ -15,8 +15,8 @@ pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
         .count()
 }
 
-/// Fails if all metadata is gone but nodes still have targets, since a new cluster would know none
-/// of their shards. Does blocking I/O.
+/// Fails if all metadata is lost but nodes still have initialized disks, since a new cluster would
+/// know none of their shards. Does blocking I/O.
 pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String]) -> Result<()> {
     let initialised = initialised_nodes(root, nodes);
     // An unreadable store does not count as missing.
@@ -36,8 +36,8 @@ pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String])
     );
 }
 
-/// Fails if a majority of `dirs` hold a replica's store, since starting those loses nothing. Does
-/// blocking I/O.
+/// Fails if a majority of `dirs` hold a replica's store, since starting those replicas loses no
+/// data. Does blocking I/O.
 pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
     // An unreadable store does not count as intact.
     let is_present: Vec<bool> = dirs

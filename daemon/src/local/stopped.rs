@@ -1,4 +1,4 @@
-//! Access to the replica and target directories of a stopped single-machine cluster.
+//! Access to the replica and disk directories of a stopped single-machine cluster.
 
 use crate::config::{self, Plan};
 use crate::files::PathContext;
@@ -47,7 +47,7 @@ impl StoppedCluster {
         (1..).zip(&self.plan.metadata).map(replica).collect()
     }
 
-    /// Returns the directories of all targets.
+    /// Returns the directories of all disks.
     pub fn disk_dirs(&self) -> Vec<PathBuf> {
         self.plan
             .node_ids()

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps `readiness` up to date for the replica at `own`. The replica is identified by address,
-/// since its id changes when it replaces a lost store.
+/// Keeps `readiness` up to date for this replica. The replica is identified by address, since its
+/// id changes when it replaces a lost store.
 pub(super) async fn monitor(
     config: &MetadataConfig,
     own_address: &HostPort,
@@ -29,8 +29,8 @@ pub(super) async fn monitor(
     }
 }
 
-/// Under load a follower is always a few entries behind, so it only has to have applied what its
-/// leader had at the `previous` poll.
+/// Under load a follower is always a few entries behind, so it counts as caught up once it has
+/// applied everything that its leader had applied at the `previous` poll.
 fn check(
     status: &MetadataStatus,
     previous: &MetadataStatus,
@@ -56,8 +56,8 @@ fn check(
             ..
         } = leader_view;
         let is_member = voters.contains(&id) || learners.contains(&id);
-        // A group need not include this replica. However, an unresponsive voter may be the lost
-        // store that this replica is about to replace.
+        // A group need not include this replica. However, an unresponsive voter may be this
+        // replica's own lost store, which it is about to replace.
         if !voters.contains(&id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {

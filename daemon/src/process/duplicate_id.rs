@@ -13,7 +13,7 @@ use tenfour_placement::{ClusterMap, TargetState};
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint, ListenEndpoint};
 use tenfour_types::{NodeId, TargetId};
 
-/// Rejects creating new targets if the cluster knows this node at other addresses and none of its
+/// Rejects creating new disks if the cluster knows this node at other addresses and none of its
 /// disks is present. A node that is only waiting for its disks is allowed to start.
 pub async fn reject_duplicate_id(
     file: &NodeFile,

@@ -157,7 +157,7 @@ async fn open_listeners(
     admin: &AdminConfig,
     gateway: &Gateway,
 ) -> Result<Listeners> {
-    // Parse all users now, so that the first requests do not wait for it.
+    // Parse all users now, so that the first requests do not wait for the parsing.
     directory(&gateway.metadata().config());
     let audit = http.audit.clone();
     let requests = gateway.counters().requests.clone();

@@ -1,4 +1,4 @@
-//! `tenfour node`: a storage server. Opens its targets, registers in the cluster map, sends
+//! `tenfour node`: a storage server. Opens its disks, registers in the cluster map, sends
 //! heartbeats, and runs repair, garbage collection and scrub in the background.
 
 use super::duplicate_id::reject_duplicate_id;
@@ -32,13 +32,12 @@ use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{Level, LogLimiter, NodeId, Scaled, TargetId};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 
-/// File descriptors per target: 64 segments, 64 index files, and a few for journals and other
-/// files.
+/// File descriptors per disk: 64 segments, 64 index files, and a few for journals and other files.
 pub const DESCRIPTORS_PER_TARGET: usize = 150;
 /// How often an idle node checks whether it was marked out or returned to service.
 const OUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node starts sending heartbeats once it has been opening its disks for this long. The delay
-/// makes a crash-looping node count as silent.
+/// ensures that a crash-looping node sends none, and is marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Runs the node until shutdown or a fatal error. A node that is marked out stops serving but keeps
@@ -120,7 +119,8 @@ async fn run_node(
 enum StopReason {
     Shutdown,
     TakenOut,
-    /// None of the node's disks was available. It starts again, waiting for one if necessary.
+    /// None of the node's disks was available. The node starts again, waiting for a disk if
+    /// necessary.
     DiskAppeared,
 }
 
@@ -248,8 +248,8 @@ fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.targets.iter().any(|target| target.replace_lost)
 }
 
-/// Sends heartbeats until `done` resolves, starting after the delay `after`. Opening large disks
-/// can take longer than the timeout after which a silent node is marked out.
+/// Sends heartbeats, starting after a delay, until the given future resolves. Opening large disks
+/// can take longer than the timeout after which a node without heartbeats is marked out.
 async fn heartbeat_until<T, B: Future>(
     initial_delay: Duration,
     send: impl Fn() -> B,
@@ -279,8 +279,8 @@ struct BackgroundTasks {
     scrub: Scrub,
 }
 
-/// Whether the node has opened its disks, and fetched the shards that were stored elsewhere while
-/// it was away.
+/// Checks that the node has opened its disks, and fetched the shards that were stored elsewhere
+/// while it was down.
 fn check_caught_up(
     node: &Node,
     repair: &Repair,
@@ -320,7 +320,7 @@ fn is_out(map: &ClusterMap, id: NodeId) -> bool {
         .is_some_and(|node| node.state == NodeState::Out)
 }
 
-/// Resolves when the node's out state in the map equals `out`.
+/// Resolves when the node's out state in the map has the expected value.
 async fn wait_for_out_state(metadata: &Metadata, id: NodeId, expect_out: bool) {
     while is_out(&metadata.map(), id) != expect_out {
         sleep(OUT_POLL_INTERVAL.scaled()).await;
@@ -421,13 +421,13 @@ async fn heartbeat_loop(
         LogLimiter::default(),
     );
     loop {
-        // Report a poisoned target, or one that opened late, without waiting for the next tick.
+        // Report a lost disk, or a disk that opened late, without waiting for the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
             Ok(()) = poisoned.changed() => {}
             Ok(()) = opened.changed() => {
-                // Errors are ignored: a target that served before this metadata service was
-                // bootstrapped does not trust it for garbage collection.
+                // Ignoring errors is safe: a disk that served before this metadata service was
+                // bootstrapped does not trust that service for garbage collection.
                 reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
@@ -471,8 +471,8 @@ async fn heartbeat_loop(
         }
         node.set_map(&map);
         node.set_level(metadata.level());
-        // A node stays ready during later repairs, which are no reason to hold up work on other
-        // nodes.
+        // Once ready, a node stays ready during later repairs, so that they do not hold up a
+        // rolling restart.
         if !readiness.is_ready() && registration.is_current_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, id));
         }

@@ -1,8 +1,8 @@
-//! Registers a running node's endpoints and targets with the cluster.
+//! Registers a running node's endpoints and disks with the cluster.
 //!
-//! A new target is registered only once it is open: otherwise its empty directory would be mistaken
+//! A new disk is registered only once it is open: otherwise its empty directory would be mistaken
 //! for a lost disk. A node does not register while none of its disks is open, because registering
-//! marks it as up.
+//! marks the node as up.
 
 use super::targets::ConfiguredTarget;
 use super::waiting::retry_until_response;
@@ -31,7 +31,7 @@ impl Registration {
         self.epoch.is_some_and(|epoch| map.epoch >= epoch)
     }
 
-    /// Registers the node if it is not registered yet, or has opened a new target.
+    /// Registers the node if it is not registered yet, or has opened a new disk.
     pub(super) async fn register_if_needed(
         &mut self,
         metadata: &Metadata,
@@ -71,8 +71,8 @@ impl Registration {
     }
 }
 
-/// Returns the endpoints to advertise. Host names are kept, so that peers find the node after it
-/// moves; earlier levels support only IP addresses.
+/// Returns the endpoints to advertise. Host names are kept, so that peers find the node after its
+/// address changes. Older cluster feature levels support only IP addresses.
 async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>> {
     let mut advertised = Vec::new();
     for endpoint in endpoints {

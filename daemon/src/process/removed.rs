@@ -1,4 +1,4 @@
-//! Detects that a node was removed from the cluster, so that its process exits for good.
+//! Detects that a node was removed from the cluster, so that its process exits permanently.
 
 use anyhow::Result;
 use std::fmt;
@@ -31,8 +31,8 @@ pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
         .await
     {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
-        // The query is unsupported until an upgrade completes. A removed node finds out by itself
-        // when it restarts.
+        // The query is unsupported until an upgrade completes. A removed node still detects its
+        // removal when it restarts.
         Err(MetadataError::Level { .. }) => Ok(false),
         Err(error) => Err(error.into()),
     }

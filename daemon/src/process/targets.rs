@@ -1,9 +1,9 @@
-//! Determines which target each configured directory holds.
+//! Determines which disk (`[[target]]` in the configuration) each configured directory holds.
 //!
-//! The metadata service, not the disk, decides whether a target is new: an empty directory is never
-//! used as a target that the service already knows. With `replace_lost`, such a directory becomes a
-//! new target that replaces the lost one; the service assigns its id, which the directory then
-//! records. The same applies if the superblock is damaged, in which case the remaining files are
+//! The metadata service decides whether a disk is new: an empty directory never takes the id of a
+//! disk that the service already knows. With `replace_lost`, such a directory becomes a new disk
+//! that replaces the lost one. The service assigns the new id, which is then recorded in the
+//! directory. The same applies if the superblock is damaged, in which case the remaining files are
 //! moved aside.
 
 use crate::config::{NodeFile, TargetSection};
@@ -23,18 +23,18 @@ use tenfour_placement::ClusterMap;
 use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, TargetId};
 
-/// A configured directory, and the target that it holds or will hold.
+/// A configured directory, and the id of the disk that it holds or will hold.
 pub struct ConfiguredTarget<'a> {
     pub section: &'a TargetSection,
     pub id: TargetId,
-    /// The directory is a mount point whose leftover files could not be moved aside at startup,
-    /// which blocks a replacement target.
+    /// The directory is a mount point whose leftover files could not be moved aside at startup, so
+    /// no replacement disk can be created in it.
     pub(super) is_blocked: bool,
 }
 
 impl ConfiguredTarget<'_> {
-    /// Returns the target's configuration for starting the node. It is created only if the map does
-    /// not know its id, which was then never in use.
+    /// Returns the disk's configuration for starting the node. The disk is initialized only if its
+    /// id is not in the cluster map, and so was never in use.
     pub fn config(&self, map: &ClusterMap) -> TargetConfig {
         TargetConfig {
             id: self.id,
@@ -49,8 +49,8 @@ impl ConfiguredTarget<'_> {
         (self.section.capacity.0 >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
 
-    /// Whether the directory's contents were lost, and a restart would create a replacement target
-    /// in it.
+    /// Whether the directory's contents were lost, and a restart would create a replacement disk in
+    /// it.
     pub fn needs_replacement(&self) -> bool {
         let dir = &self.section.folder;
         let is_obstructed = || self.is_blocked && has_leftovers(dir).unwrap_or(true);
@@ -61,8 +61,8 @@ impl ConfiguredTarget<'_> {
     }
 }
 
-/// Resolves each configured directory to a target, requesting ids for replacement targets from the
-/// metadata service. Skips new targets whose disks appear not to be mounted.
+/// Resolves each configured directory to a disk id, requesting ids for replacement disks from the
+/// metadata service. Skips new disks that appear not to be mounted.
 pub async fn configured_targets<'a>(
     file: &'a NodeFile,
     map: &ClusterMap,
@@ -89,7 +89,7 @@ pub async fn configured_targets<'a>(
     }
 }
 
-/// Fails if a new target's disk appears not to be mounted.
+/// Fails if a new disk appears not to be mounted.
 fn check_new_disk(section: &TargetSection) -> Result<()> {
     if !section.folder.join(SUPERBLOCK).exists() {
         require_mounted(&section.folder)?;
@@ -102,8 +102,8 @@ fn check_new_disk(section: &TargetSection) -> Result<()> {
 }
 
 /// Rejects a capacity that exceeds the size of the directory's file system, which suggests that the
-/// disk is not mounted and the directory is on the system disk. A directory that already holds a
-/// target is accepted.
+/// disk is not mounted and the directory is on the system disk. A directory that already has a
+/// superblock is accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     let Some(size) = dir
         .ancestors()
@@ -146,11 +146,11 @@ async fn resolve<'a>(
         {
             return Ok(target(superblock.target));
         }
-        // An unmounted disk is waited for, not replaced.
+        // Replace the disk only if it is mounted; otherwise wait for the mount.
         Ok(None)
             if map.targets.contains_key(&configured_id)
                 && require_mounted(&section.folder).is_ok() => {}
-        // Any problem is reported when the target is opened.
+        // Any problem is reported when the disk is opened.
         _ => return Ok(target(configured_id)),
     }
     let command = ClusterCommand::ReplaceTarget {
@@ -197,8 +197,8 @@ async fn resolve<'a>(
     }
 }
 
-/// Whether the directory holds files of an old target. Ignores the superblock, which a new target
-/// writes first, and `lost+found`.
+/// Whether the directory holds files of a previous disk. Ignores `lost+found` and the superblock,
+/// which a new disk writes first.
 fn has_leftovers(dir: &Path) -> io::Result<bool> {
     let names = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
@@ -211,9 +211,9 @@ fn has_leftovers(dir: &Path) -> io::Result<bool> {
         .any(|name| name != SUPERBLOCK && name != "lost+found"))
 }
 
-/// Renames a lost target's directory to `DIR.lost` if it holds any leftovers, or to `DIR.lost-2`
-/// and so on if that exists. Earlier leftovers are never overwritten, since they may be the only
-/// copy of some data.
+/// Renames a lost disk's directory to `DIR.lost` if it holds any leftovers, or to `DIR.lost-2` and
+/// so on if that exists. Earlier leftovers are never overwritten, since they may be the only copy
+/// of some data.
 fn move_aside(dir: &Path) -> io::Result<()> {
     if !has_leftovers(dir)? {
         return Ok(());

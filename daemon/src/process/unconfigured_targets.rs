@@ -1,8 +1,8 @@
-//! Tracks targets that the cluster assigns to a node but its configuration no longer lists,
+//! Tracks disks that the cluster assigns to a node but the node's configuration no longer lists,
 //! typically lost disks whose replacements have new ids.
 //!
-//! They are reported lost only after the same timeout as missing disks: the configuration may be
-//! wrong, and a lost target is never trusted again.
+//! Such disks are reported lost only after the same timeout as missing disks: the configuration may
+//! be wrong, and a lost disk is never trusted again.
 
 use super::targets::ConfiguredTarget;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,9 +13,9 @@ use tenfour_placement::{ClusterMap, Target, TargetState};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, Scaled, TargetId};
 
-/// Returns the targets that the configuration covers, by id or by directory. Only the directory
-/// records which replacement target it holds, so while a `replace_lost` directory is unreadable,
-/// all targets are included.
+/// Returns the disks that the configuration covers, by id or by directory. A replacement disk's id
+/// is recorded only in its directory, so while a `replace_lost` directory is unreadable, all disks
+/// are included.
 pub fn configured_ids(
     targets: &[ConfiguredTarget<'_>],
     node: &Node,
@@ -40,7 +40,7 @@ pub fn configured_ids(
         .collect()
 }
 
-/// Records when each unconfigured target was first noticed.
+/// Records when each unconfigured disk was first noticed.
 pub struct UnconfiguredTargets {
     node: NodeId,
     missing_since: BTreeMap<TargetId, Instant>,
@@ -48,7 +48,7 @@ pub struct UnconfiguredTargets {
 }
 
 impl UnconfiguredTargets {
-    /// Creates a tracker that reports targets as lost after `timeout`.
+    /// Creates a tracker that reports disks as lost after `timeout`.
     pub fn new(node: NodeId, timeout: Duration) -> Self {
         Self {
             node,
@@ -57,7 +57,7 @@ impl UnconfiguredTargets {
         }
     }
 
-    /// Returns the unconfigured targets whose timeout has expired. `map` must include the node's
+    /// Returns the unconfigured disks whose timeout has expired. `map` must include the node's
     /// current registration.
     pub fn lost(&mut self, map: &ClusterMap, configured: &BTreeSet<TargetId>) -> Vec<TargetId> {
         let Self {
@@ -93,7 +93,7 @@ impl UnconfiguredTargets {
             .collect()
     }
 
-    /// Returns the unconfigured targets as offline disks, for the heartbeat.
+    /// Returns the unconfigured disks as offline disks, for the heartbeat.
     pub fn offline_disks(&self) -> impl Iterator<Item = OfflineDisk> {
         let reason = "not listed in the node's configuration";
         self.missing_since.keys().map(move |id| OfflineDisk {
@@ -103,7 +103,7 @@ impl UnconfiguredTargets {
         })
     }
 
-    /// Returns an unhealthy status for each unconfigured target, whether or not it is lost yet.
+    /// Returns an unhealthy status for each unconfigured disk, whether or not it is lost yet.
     pub fn statuses(&self) -> impl Iterator<Item = TargetStatus> {
         let missing_status = |target: &TargetId| TargetStatus {
             target: *target,

@@ -54,7 +54,11 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
                 if let Some(suppressed) =
                     log_limiter.admit(&error.to_string(), Instant::now().into_std())
                 {
-                    tracing::warn!(%error, left_out = suppressed, "metadata request failed; retrying");
+                    tracing::warn!(
+                        %error,
+                        left_out = suppressed,
+                        "metadata request failed; retrying"
+                    );
                 }
             }
             response => return response,

@@ -15,8 +15,8 @@ use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Delay before entering backup-only mode, and between failed attempts. Replicas that start
-/// together with the node respond sooner.
+/// Delay before entering backup-only mode, and between failed attempts. Long enough for metadata
+/// replicas that start together with the node to respond.
 const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
 /// Waits for `metadata`, serving the metadata backups in the meantime.
@@ -60,7 +60,7 @@ pub(super) async fn serve_backups_until<T>(
 }
 
 /// Opens the disks that are present, trusting the id in each superblock; this is safe because no
-/// shard is stored. Returns `None` if there are none, as on a new host.
+/// shards are written in this mode. Returns `None` if there are no disks, as on a new host.
 async fn start_backup_only_node(
     file: &NodeFile,
     fabric: &[ListenEndpoint],

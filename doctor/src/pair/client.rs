@@ -130,7 +130,7 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
     ])
 }
 
-/// Rates the clock skew. `best`, the shortest round trip, bounds the measurement error.
+/// Returns the finding for a clock skew. The shortest round trip bounds the measurement error.
 fn skew_finding(skew: Duration, min_round_trip: Duration, peer: IpAddr) -> Finding {
     let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
     let with_fix = |finding: Finding| {
@@ -178,7 +178,7 @@ async fn check_mtu(
     ))
 }
 
-/// Rates the MTUs of both hosts and the largest packet that was echoed.
+/// Returns the findings for the MTUs of both hosts and the largest packet that was echoed.
 fn mtu_findings(
     interface: &str,
     peer: IpAddr,

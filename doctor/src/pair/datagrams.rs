@@ -63,8 +63,8 @@ pub async fn echo_datagrams(
     }
 }
 
-/// Returns the size of the largest packet that is echoed, up to `max_bytes`; `None` if even a small
-/// one is not.
+/// Returns the size of the largest packet that is echoed, up to `max_bytes`, or `None` if even a
+/// small packet is not echoed.
 pub async fn probe_path_mtu(
     from: IpAddr,
     to: SocketAddr,

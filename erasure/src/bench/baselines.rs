@@ -18,7 +18,7 @@ pub(super) const ISA_L_AVX2: &str = "isa-l-avx2";
 pub(super) const MEMORY_BOUND: &str = "bound";
 
 /// Returns all baselines, the reference first. There are several memory bandwidth variants, all
-/// named [`MEMORY_BOUND`], of which the fastest counts.
+/// named [`MEMORY_BOUND`]; the fastest is reported.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference()?)];
     if let Some(path) = &options.isa_l {

@@ -14,7 +14,8 @@ use crate::field::PARITY_MATRIX;
 use crate::kernel::{Kernel, private_cache_bytes};
 use crate::plan::Plan;
 
-/// Minimum number of rebuilt shards at which the syndrome form beats a plain matrix product.
+/// Minimum number of rebuilt shards at which syndrome decoding is faster than a plain matrix
+/// product.
 const SYNDROME_ROWS_MIN: usize = 2;
 
 #[derive(Debug)]
@@ -34,7 +35,8 @@ impl KernelCodec {
         }
     }
 
-    /// Whether a call that reads ten shards and writes `written` should use non-temporal stores.
+    /// Whether a call that reads ten shards and writes `output_count` shards should use
+    /// non-temporal stores.
     fn non_temporal(&self, shard_bytes: usize, output_count: usize) -> bool {
         shard_bytes.saturating_mul(DATA_SHARDS + output_count) > self.non_temporal_above_bytes
     }

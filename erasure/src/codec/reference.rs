@@ -69,7 +69,7 @@ impl Codec for Reference {
         Ok(())
     }
 
-    /// The code is linear, so the change in parity is the parity of the change.
+    /// The code is linear, so the parity delta is the parity of the data delta.
     fn update(
         &self,
         index: usize,

@@ -17,9 +17,9 @@ pub(crate) fn private_cache_bytes() -> usize {
     *DETECTED.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
-/// Whether it pays to prefetch every line far ahead when reading from memory, and not at all when
-/// reading from cache. On Intel, the former saves a tenth of the time, and prefetching cached data
-/// adds a third. On Zen 4, far prefetching adds up to a half.
+/// Whether the best strategy is to prefetch every line far ahead for input in memory, and not at
+/// all for input in cache. On Intel, far prefetching saves 10% of the time, and prefetching cached
+/// data adds a third. On Zen 4, far prefetching adds up to 50%.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static DETECTED: OnceLock<bool> = OnceLock::new();
     *DETECTED.get_or_init(is_intel)
@@ -48,10 +48,10 @@ const PREFETCH_DISTANCE_BYTES: usize = 256;
 /// Prefetch distance when every line is prefetched from memory.
 const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 
-/// Prefetches pairs of lines (one request fetches both): for the even streams at the first line of
-/// a pair, and for the odd streams at the second. While it computes checksums, the processor does
-/// not run far enough ahead by itself. Issuing more requests, or all at once, or before the loads,
-/// is slower.
+/// Prefetches pairs of cache lines (one request fetches both): for the even streams at the first
+/// line of a pair, and for the odd streams at the second. This is needed because checksum
+/// computation keeps the CPU from running far enough ahead. Issuing more requests, issuing them all
+/// at once, or issuing them before the loads is slower.
 #[inline(always)]
 pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {

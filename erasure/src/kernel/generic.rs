@@ -15,7 +15,7 @@ use crate::kernel::cache::{benefits_from_far_prefetch, prefetch_ahead, prefetch_
 use crate::kernel::vector::{Checksum, Vector, load_all, store_all};
 use crate::plan::TERMS;
 
-/// The constants of the ten-multiplication form.
+/// The constants used by the ten-multiplication encoder below.
 #[derive(Clone, Copy)]
 pub(super) struct Constants<V: Vector> {
     by_2: V::Factor,
@@ -117,8 +117,8 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // Each prefetch strategy has its own loop: a branch inside would cause register spills that
-    // cost a fifth.
+    // Each prefetch strategy has its own loop: a branch inside the loop would cause register spills
+    // that cost 20%.
     // SAFETY: guaranteed by the caller.
     unsafe {
         if (STREAM || S::NEEDS_PREFETCH) && benefits_from_far_prefetch() {

@@ -1,10 +1,11 @@
 //! Threads that compute the MD5 of many streams at once, in SIMD lanes.
 //!
-//! Hashing 16 streams takes hardly longer than hashing one, so the CPU cost depends on the batch
-//! size. A hash is not needed while its stripe is still being written to the nodes, so submitted
-//! runs stay queued until a caller awaits one, enough are queued to fill all lanes, or every open
-//! stream has one queued (so a sole stream is hashed at once). The queued runs are then hashed
-//! together, and the batch is re-formed after every [`SLICE_BYTES`].
+//! Data is submitted in runs: numbered sequences of chunks, such as the data of one stripe. Hashing
+//! 16 streams takes hardly longer than hashing one, so larger batches cost less CPU. A hash is not
+//! needed while its stripe is still being written to the nodes, so runs stay queued until a caller
+//! awaits one, enough are queued to fill all lanes, or every open stream has a queued run (so a
+//! sole stream is hashed at once). The queued runs are then hashed together, and the batch is
+//! re-formed after every [`SLICE_BYTES`].
 //!
 //! The queue needs no limit of its own: chunks live in registered memory, which is bounded, and a
 //! request holds only a few stripes of it.
@@ -40,7 +41,7 @@ struct Shared<P> {
     lanes: Md5Lanes,
     counters: Arc<Counters>,
     table: Mutex<Table<P>>,
-    /// Signalled when a batch may be due.
+    /// Signalled when a batch may be ready to hash.
     work_available: Condvar,
 }
 
@@ -189,7 +190,7 @@ impl<P> Drop for Stream<P> {
     fn drop(&mut self) {
         let mut table = self.shared.table.lock();
         let removed = table.remove(self.id);
-        // The remaining streams may have been waiting only for this one.
+        // The remaining streams may have been waiting only for this stream to submit a run.
         self.shared.wake_if_due(&table);
         drop(table);
         drop(removed);
@@ -332,8 +333,8 @@ impl<P> Table<P> {
         active
     }
 
-    /// Returns streams to the table after hashing. Yields the completion senders of the runs that
-    /// finished.
+    /// Puts streams back into the table after hashing. Returns the completion senders of the runs
+    /// that finished.
     fn put_back(&mut self, active: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
         let mut completions = Vec::new();
         self.running -= active.len();

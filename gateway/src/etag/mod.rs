@@ -1,15 +1,15 @@
 //! Computes the ETag of an object or part while its stripes are written: either the MD5 that
-//! clients expect, or a digest of the block checksums.
+//! clients expect, or a digest of the block checksums (a "fast" ETag).
 //!
 //! Except for small objects, the MD5 runs on dedicated threads that hash many requests at once
-//! ([`lanes`]). They read each stripe from its send buffer, and the result is not needed until the
-//! commit. The object's CRC-64/NVME is derived from the encoder's block checksums.
+//! ([`lanes`]). The threads read each stripe from its send buffer, and the result is not needed
+//! until the commit. The object's CRC-64/NVME is derived from the encoder's block checksums.
 //!
 //! For encrypted objects, all digests are computed over the plaintext ([`plain`]).
 //!
 //! Invariant: a fast ETag ends in `-1`, like a multipart ETag, so that clients do not compare it
-//! with an MD5. A random ETag looks like an MD5, because other headers tell clients that it is not
-//! one.
+//! with an MD5. A random ETag has the format of an MD5; other headers tell clients not to treat it
+//! as one.
 
 mod lanes;
 mod plain;
@@ -137,8 +137,8 @@ impl EtagFactory {
         }
     }
 
-    /// Computes the digests of a fully buffered object. The result is the same as if it had a
-    /// stripe of its own.
+    /// Computes the digests of a fully buffered object. The result is the same as if the object
+    /// were stored in its own stripe.
     pub(crate) fn digest_bytes(
         &self,
         bytes: &[u8],
@@ -175,8 +175,8 @@ impl EtagFactory {
 }
 
 impl EtagHasher {
-    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter with which
-    /// to queue the stripe for it.
+    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter that queues
+    /// the stripe for hashing.
     pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
         self.crc64 = self
             .crc64

@@ -1,9 +1,10 @@
 //! Queues the plaintext of encrypted objects for the MD5. Stripes contain only ciphertext, so the
-//! plaintext is kept in separate buffers until it is hashed.
+//! plaintext is kept in separate buffers until it is hashed. A package is one unit of encryption,
+//! and a run is a batch of packages.
 //!
 //! Invariant: however many clients are slow, a request holds at most [`PENDING_RUNS_PER_STREAM`]
-//! runs plus the one being filled (1.5 MiB). With fewer than eight requests, they share
-//! [`PENDING_RUNS_TOTAL`] runs (8 MiB) instead.
+//! runs plus the run being filled (1.5 MiB). If there are fewer than eight requests, they share a
+//! budget of [`PENDING_RUNS_TOTAL`] runs (8 MiB) instead.
 
 use super::{Chunk, HashError, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
@@ -11,9 +12,9 @@ use std::collections::VecDeque;
 
 /// Packages per run: about 512 KiB.
 const RUN_PACKAGES: usize = 8;
-/// A request with more pending runs waits until half are left, which keep the MD5 busy while more
-/// data is received. Waits are batched because each costs two context switches and stalls the
-/// client.
+/// Maximum number of pending runs per request. Beyond the limit, the request waits until only half
+/// are left; those keep the MD5 threads busy while more data is received. Waits are batched because
+/// each costs two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
 /// Pending runs shared by all requests, when only a few objects are being hashed.
 const PENDING_RUNS_TOTAL: usize = 16;

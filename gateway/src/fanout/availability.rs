@@ -1,9 +1,10 @@
-//! Determines which targets are unavailable for a stripe, and how far that may narrow its spread.
+//! Determines which disks are unavailable for a stripe, and how far the stripe's failure tolerance
+//! may drop as a result.
 //!
 //! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, it is
-//! written to fewer. Full disks may narrow it too, but not below [`Tolerance::floor`]: a write that
-//! the next node or disk loss would destroy is rejected rather than acknowledged. Metadata backups
-//! are exempt, because a narrow backup is better than none.
+//! written to fewer. Full disks may also reduce its tolerance, but not below [`Tolerance::floor`]:
+//! a write that the next node or disk loss would destroy is rejected rather than acknowledged.
+//! Metadata backups are exempt, because a backup with low tolerance is better than none.
 
 use super::FanoutError;
 use crate::nodes::{HealthView, Nodes, RejectReason};
@@ -15,12 +16,13 @@ use tenfour_types::{MetaGroupId, NodeId, StripeId, TargetId};
 /// Maximum number of full disks listed in an error message.
 const LISTED_DISKS_MAX: usize = 8;
 
-/// The targets that a write should currently avoid.
+/// The disks that a write should currently avoid.
 pub(super) struct UnavailableTargets<'a> {
     map: &'a ClusterMap,
     reject_reasons: BTreeMap<TargetId, RejectReason>,
     health: HealthView,
-    /// Also avoid targets that are slow, or that reject writes for a reason other than being full.
+    /// Whether to also avoid disks that are slow, or that reject writes for a reason other than
+    /// being full.
     strict: bool,
     /// Upper bound of [`Self::min_tolerance`].
     min_tolerance_cap: Tolerance,
@@ -98,9 +100,9 @@ impl<'a> UnavailableTargets<'a> {
         self.reject_reasons.get(&target) == Some(&RejectReason::Out)
     }
 
-    /// Returns the losses that the stripe must survive when disks are full. A slow disk on a
-    /// responsive node does not lower this: shards whose home disk is full cannot move back, so the
-    /// stripe would stay narrow.
+    /// Returns the node and disk losses that the stripe must survive when disks are full. A slow
+    /// disk on a responsive node does not lower this requirement: shards whose home disk is full
+    /// cannot move back, so the stripe's tolerance would stay low.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disks = self.disks_per_node(|target| self.is_responsive(target));
         if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {
@@ -125,8 +127,9 @@ impl<'a> UnavailableTargets<'a> {
         }
     }
 
-    /// Counts matching disks that are in service. Stops early, since further nodes make no
-    /// difference and a cluster may have a thousand.
+    /// Counts, per node, the disks that are in service and match `predicate`. Stops at
+    /// `NODES_FOR_ANY_FLOOR` nodes, since more make no difference and a cluster may have a
+    /// thousand.
     fn disks_per_node(&self, predicate: impl Fn(TargetId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disks: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (id, target) in &self.map.targets {
@@ -150,8 +153,8 @@ impl<'a> UnavailableTargets<'a> {
         !self.any_full() || self.min_tolerance().fits(&disks_with_space())
     }
 
-    /// Returns whether these targets meet the minimum tolerance. Each undecided shard is assumed to
-    /// get a node of its own.
+    /// Returns whether a stripe on these disks meets the minimum tolerance. Each shard without a
+    /// disk yet is assumed to get a node of its own.
     pub(super) fn meets_min_tolerance(&self, targets: &[Option<TargetId>; TOTAL_SHARDS]) -> bool {
         if !self.any_full() {
             return true;
@@ -165,7 +168,7 @@ impl<'a> UnavailableTargets<'a> {
             .is_some_and(|tolerance| tolerance.covers(self.min_tolerance()))
     }
 
-    /// Builds the error for too many full disks, and lists them.
+    /// Builds the error for too many full disks, which lists those disks.
     pub(super) fn full_error(&self) -> FanoutError {
         let full: Vec<TargetId> = self
             .map
@@ -241,7 +244,7 @@ mod tests {
             strict: nodes < 7,
             min_tolerance_cap: Tolerance::MAX,
         };
-        // Nodes 0 to 5, using two disks of each that have free space.
+        // Place the shards on nodes 0 to 5, using two non-full disks per node.
         let targets: Vec<_> = (0..14)
             .map(|shard| Some(TargetId(3 * (shard % 6) + 1 + shard / 6 % 2)))
             .collect();

@@ -1,5 +1,5 @@
 //! Prepares a fan-out: chooses the stripe's placement group, picks substitutes for unavailable
-//! targets, and reserves all 14 staging slots at once.
+//! disks, and reserves all 14 staging slots at once.
 
 use super::FanoutError;
 use super::availability::UnavailableTargets;
@@ -14,9 +14,10 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{GroupId, NodeId, ShardIndex, StripeId, TargetId};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Number of placement groups tried in search of one whose 14 nodes are responsive.
+/// Maximum number of placement groups tried in search of a group whose 14 nodes are responsive.
 const GROUPS_TRIED_MAX: u64 = 8;
-/// Number of groups tried when the fully responsive ones have disks that are fuller than others.
+/// Maximum number of placement groups tried when a fully responsive group has been found, but some
+/// of its disks are fuller than others.
 const FULLER_GROUPS_TRIED_MAX: u64 = 64;
 /// Retry interval while no placement is available, for up to `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -30,14 +31,16 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Reservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
-    /// The losses that the placement was required to survive. Only enforced while a disk is full.
+    /// The failure tolerance that the placement was required to have. Only enforced while a disk is
+    /// full.
     pub(super) min_tolerance: Tolerance,
     /// One staging slot per shard. `None` only if a node has fewer slots than shards to store.
     pub(super) credits: Vec<Option<Credit>>,
 }
 
 /// Chooses a placement, and acquires the staging slots for all its shards atomically. Keeps waiting
-/// for slots while their nodes are responsive; if one goes silent, chooses another placement.
+/// for slots while their nodes are responsive. If a node stops responding, chooses another
+/// placement.
 pub(super) async fn reserve(
     shared: &Shared,
     stripe: StripeId,
@@ -63,7 +66,8 @@ pub(super) async fn reserve(
     }
 }
 
-/// A placement group, its home targets, and the targets that the shards are first written to.
+/// A placement group, the disks that it assigns to the shards (`home`), and the disks that the
+/// shards are first written to (`initial`).
 pub(super) struct Placement {
     pub(super) group: GroupId,
     pub(super) home: [TargetId; TOTAL_SHARDS],
@@ -71,9 +75,9 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    /// Chooses a placement, preferably one whose 14 targets are all responsive; unavailable targets
-    /// get substitutes at once. If too few are healthy, falls back to slow or rejecting targets,
-    /// and then retries briefly. Also returns the losses that the placement had to survive.
+    /// Chooses a placement, preferably one whose 14 disks are all responsive; unavailable disks get
+    /// substitutes at once. If too few are healthy, falls back to slow or rejecting disks, and then
+    /// retries briefly. Also returns the failure tolerance that the placement had to meet.
     async fn choose(
         shared: &Shared,
         stripe: StripeId,
@@ -111,8 +115,8 @@ impl Placement {
         }
     }
 
-    /// Samples a few placement groups, and picks the one with the fewest unavailable targets,
-    /// breaking ties in favour of less full disks. No disk gets more than `per_disk` shards.
+    /// Samples a few placement groups, and picks the group with the fewest unavailable disks,
+    /// breaking ties in favour of less full disks. No disk gets more than `max_per_disk` shards.
     fn best_candidate(
         map: &ClusterMap,
         is_unavailable: impl Fn(TargetId) -> bool,
@@ -191,7 +195,7 @@ impl Placement {
     }
 
     /// Acquires a staging slot for each shard, up to each node's slot count. Returns `None` if a
-    /// node has disconnected or now has fewer slots, a target is slow, or the deadline has passed.
+    /// node has disconnected or now has fewer slots, a disk is slow, or the deadline has passed.
     async fn acquire_credits(
         &self,
         shared: &Shared,
@@ -326,7 +330,7 @@ mod tests {
             );
         }
         map.groups = plan(&map, 256);
-        // Both sizes have the same weight in the placement groups.
+        // Both disk sizes have the same weight in the placement groups.
         let capacity = |target: TargetId| if target.0 < 10 { 1000 } else { 1900 };
         let free: Vec<u64> = map.targets.keys().map(|target| capacity(*target)).collect();
         let optimum = free_capacity(&free).full_tolerance_bytes / TOTAL_SHARDS as u64;

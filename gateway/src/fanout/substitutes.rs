@@ -1,4 +1,4 @@
-//! Chooses substitutes during a fan-out, for shards whose target has failed, is slow or is full.
+//! Chooses substitute disks during a fan-out, for shards whose disk has failed, is slow or is full.
 
 use super::availability::UnavailableTargets;
 use super::{Fanout, FanoutError};
@@ -12,8 +12,8 @@ impl Fanout<'_> {
             .cap_tolerance(self.min_tolerance)
     }
 
-    /// Returns the home target of a shard in `retry_at_home`, if that target is available. Each entry is
-    /// used only once.
+    /// If the shard is listed in `retry_at_home`, removes it from that list and returns its home
+    /// disk, provided that the disk is available.
     pub(super) fn take_home_target(&mut self, index: ShardIndex) -> Option<TargetId> {
         let position = self
             .retry_at_home
@@ -29,8 +29,8 @@ impl Fanout<'_> {
     }
 
     /// Picks a substitute that keeps the stripe as widely spread as possible. Prefers a responsive
-    /// target not yet tried for this shard, then any responsive target, then a slow one. Returns
-    /// `None` if full disks would leave the stripe too narrow.
+    /// disk not yet tried for this shard, then any responsive disk, then a slow disk. Returns
+    /// `None` if full disks would leave the stripe below its minimum tolerance.
     pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<TargetId> {
         let nodes = &self.shared.nodes;
         let slow_or_unavailable = UnavailableTargets::with_view(
@@ -92,8 +92,8 @@ impl Fanout<'_> {
             })
     }
 
-    /// Counts the write attempts for a shard. Attempts on full targets are not counted, since each
-    /// of those is tried only once.
+    /// Counts the write attempts for a shard. Attempts on full disks are not counted, since each
+    /// full disk is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let rejecting = self.shared.nodes.rejecting_targets();
         let is_counted = |target| rejecting.get(&target) != Some(&RejectReason::Full);
@@ -103,8 +103,8 @@ impl Fanout<'_> {
             .count()
     }
 
-    /// Returns the targets that hold or may receive the stripe's other shards. Includes targets
-    /// that failed for a reason other than being full, so that their nodes are avoided.
+    /// Returns the disks that hold or may receive the stripe's other shards. Includes disks that
+    /// failed for a reason other than being full, so that their nodes are avoided.
     fn other_shard_targets(
         &self,
         index: ShardIndex,
@@ -130,7 +130,7 @@ impl Fanout<'_> {
             .collect()
     }
 
-    /// Returns each shard's durable or expected target.
+    /// Returns the disk on which each shard is durable, or is expected to be stored.
     fn expected_targets(&self) -> [Option<TargetId>; TOTAL_SHARDS] {
         let mut targets = [None; TOTAL_SHARDS];
         for attempt in self.attempts.iter().filter(|attempt| !attempt.finished) {

@@ -1,9 +1,9 @@
-//! Chooses the holder from which to fetch each shard: one that the map names, that is connected,
-//! and that has not already failed to supply a good copy.
+//! Chooses the holder (disk) from which to fetch each shard. A holder must be listed in the cluster
+//! map, be connected, and not have already failed to supply a good copy.
 //!
 //! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read
-//! without them, they are retried briefly before the read fails. A connected but slow node is
-//! awaited until the read's deadline.
+//! without those shards, they are retried briefly before the read fails. A connected but slow node
+//! is awaited until the read's deadline.
 
 use super::{Gather, GatherError};
 use crate::nodes::NodeError;
@@ -47,7 +47,8 @@ pub(super) struct RetryState {
 }
 
 impl Gather {
-    /// Updates which shards have a usable holder, and which of those are already late.
+    /// Updates each shard's flags: `failed` if it has no usable holder, and `late` if its holder is
+    /// not ready.
     pub(super) fn refresh_holders(&mut self) {
         for index in ShardIndex::all() {
             let holder = self.next_holder(index);
@@ -57,7 +58,7 @@ impl Gather {
         }
     }
 
-    /// Returns the next target to fetch a shard from, and whether it is ready.
+    /// Returns the next disk to fetch a shard from, and whether that disk is ready.
     pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(TargetId, bool)> {
         if self.excluded_parity.contains(&index) {
             return None;
@@ -80,8 +81,8 @@ impl Gather {
             })
     }
 
-    /// Returns the shard's home if its override target has no copy: repair may have moved it home
-    /// since the row was read.
+    /// Returns the shard's home disk if its override disk has no copy: repair may have moved the
+    /// shard home since the row was read.
     fn repaired_home(&self, index: ShardIndex) -> Option<TargetId> {
         self.row
             .override_for(index)
@@ -89,7 +90,7 @@ impl Gather {
         self.map.home(&self.row, index)
     }
 
-    /// Returns whether the target has reported that it has no good copy.
+    /// Returns whether the disk has reported that it has no good copy.
     fn lacks_copy(&self, index: ShardIndex, target: TargetId) -> bool {
         self.failed_holders
             .iter()
@@ -171,7 +172,8 @@ impl Gather {
     }
 
     /// Makes busy and disconnected holders eligible again. Also called while waiting for late
-    /// shards, which may never arrive over a silent link, whereas the others may have recovered.
+    /// shards: those may never arrive over an unresponsive link, while other holders may have
+    /// recovered.
     pub(super) fn recheck_connections(&mut self) {
         self.health_view = self.shared.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_permanent);

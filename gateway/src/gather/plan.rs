@@ -1,5 +1,5 @@
-//! Pure functions that decide which blocks of which shards to fetch, given what is needed, held, in
-//! flight and lost.
+//! Pure functions that decide which blocks of which shards to fetch, given the blocks that are
+//! needed, received, in flight and lost.
 
 use std::ops::Range;
 use tenfour_erasure::geometry::{StripeGeometry, whole_blocks};
@@ -31,7 +31,7 @@ pub(super) struct ShardState {
 }
 
 impl ShardState {
-    /// Forgets the held and in-flight blocks, but keeps the `failed` and `late` flags.
+    /// Forgets the received and in-flight blocks, but keeps the `failed` and `late` flags.
     pub(super) fn clear_blocks(&mut self) {
         self.received.clear();
         self.in_flight = None;
@@ -54,7 +54,7 @@ impl ShardState {
 
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum FetchPlan {
-    /// Fetch these blocks. Empty if all useful blocks are already held or in flight.
+    /// Fetch these blocks. Empty if all useful blocks are already received or in flight.
     Fetch(Vec<(ShardIndex, Range<usize>)>),
     /// Fewer than ten shards are available.
     Impossible,
@@ -83,7 +83,8 @@ pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
     outer.start <= inner.start && inner.end <= outer.end
 }
 
-/// Returns whether all needed blocks are held or can be reconstructed from those held.
+/// Returns whether all needed blocks have been received or can be reconstructed from the received
+/// ones.
 pub(super) fn has_enough_shards(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> bool {
     match blocks_to_rebuild(needs, shards) {
         None => true,
@@ -146,7 +147,8 @@ pub(super) fn plan_fetches(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHA
     let need_for = |index: ShardIndex| missing().find(|need| need.index == index);
     let mut fetches = Vec::new();
     let mut source_count = 0;
-    // Prefer shards that are needed anyway, then data over parity, which takes less computation.
+    // Prefer shards that are needed anyway, then data shards, which take less computation to decode
+    // than parity shards.
     let needed_first = ShardIndex::all().filter(|index| need_for(*index).is_some());
     let others = ShardIndex::all().filter(|index| need_for(*index).is_none());
     for index in needed_first.chain(others) {
@@ -176,7 +178,8 @@ pub(super) fn plan_fetches(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHA
     if source_count >= DATA_SHARDS {
         return FetchPlan::Fetch(fetches);
     }
-    // Too few sources without the late shards, so request all of those and wait for them.
+    // There are too few sources without the late shards, so request all late shards and wait for
+    // them.
     for index in ShardIndex::all() {
         let shard = &shards[index.get()];
         if shard.failed || !shard.late || shard.holds(&range) {
@@ -387,7 +390,7 @@ mod tests {
         }
 
         /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always
-        /// in flight until there are enough.
+        /// in flight until enough shards have arrived.
         #[test]
         fn it_becomes_enough_whichever_four_are_lost_on_the_way(
             needs in any_needs(),

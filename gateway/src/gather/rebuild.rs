@@ -3,7 +3,8 @@
 //! The result can be wrong even though all ten inputs match their digests: parity that was already
 //! corrupt when stored has a matching digest, and a codec may be faulty. Fully reconstructed shards
 //! are therefore checked against their own digests, and on a mismatch a different set of ten is
-//! used. Part of a shard has no digest, so it is only as reliable as the inputs and the codec.
+//! used. A partially reconstructed shard cannot be checked against a digest, so it is only as
+//! reliable as the inputs and the codec.
 
 use super::{Gather, GatherError, plan};
 use bytes::Bytes;
@@ -83,8 +84,8 @@ impl Gather {
     }
 
     /// Excludes the next parity shard that was used for reconstruction, so that another is fetched
-    /// instead. If too few shards remain, readmits those excluded earlier, since this one may be
-    /// the corrupt one.
+    /// instead. If too few shards remain, readmits the previously excluded shards, since the newly
+    /// excluded one may be the corrupt one.
     fn exclude_next_parity(
         &mut self,
         range: &Range<usize>,

@@ -1,5 +1,5 @@
-//! Decrypts gathered data as the client consumes it, a few packages at a time, into per-client
-//! buffers.
+//! Decrypts gathered data as the client consumes it, a few packages (separately authenticated
+//! chunks) at a time, into per-client buffers.
 //!
 //! Invariant: only bytes from successfully authenticated packages are returned.
 
@@ -12,7 +12,7 @@ use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, PLAIN_BYTES, cove
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// Limits `remaining_bytes`, a range within an extent, to about `max_bytes`. Returns the limited range
+/// Limits `requested`, a range within an extent, to about `max_bytes`. Returns the limited range
 /// and the packages that cover it.
 pub(super) fn limit_to_packages(
     requested: Range<usize>,

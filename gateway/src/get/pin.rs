@@ -1,10 +1,10 @@
-//! Pins the version being read, without blocking the collection of everything else that is deleted
+//! Pins the version being read, without blocking garbage collection of other data that is deleted
 //! during the read.
 //!
-//! A read ticket holds back all data that its metadata group has replaced or deleted since the
-//! ticket was taken, and a client may read for hours. While the version is still current, a new
-//! ticket protects it just as well, so the ticket is renewed periodically. Once the version is
-//! replaced, the last ticket is kept for a bounded time.
+//! A read ticket prevents the collection of all data that its metadata group has replaced or
+//! deleted since the ticket was taken, and a client may read for hours. While the version is still
+//! current, a new ticket protects it just as well, so the ticket is renewed periodically. Once the
+//! version is replaced, the last ticket is kept for a bounded time.
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
@@ -28,8 +28,8 @@ impl VersionPin {
         }
     }
 
-    /// Called on delivery, after which the client may be slow. Starts renewing the ticket if more
-    /// data remains to be read, and otherwise releases it.
+    /// Called when data is delivered, since the client may be slow from then on. Starts renewing
+    /// the ticket if more data remains to be read, and otherwise releases it.
     pub(super) fn start_renewal(
         &mut self,
         gateway: &Gateway,

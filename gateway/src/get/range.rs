@@ -28,7 +28,7 @@ pub(super) fn resolve_range(
 }
 
 /// Returns the byte range of the `number`-th part. An object that was not uploaded in parts has
-/// exactly one.
+/// exactly one part.
 fn part_range(view: &ObjectView, number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {

@@ -8,7 +8,8 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_types::{LeaseId, MetaGroupId, Scaled};
 
-/// Gateways send a heartbeat every ten seconds.
+/// A gateway without a heartbeat for this long is considered dead. Gateways send a heartbeat every
+/// ten seconds.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl Gateway {

@@ -101,8 +101,8 @@ impl Gateway {
     }
 
     /// Takes an incremental backup of the changes since the newest backup. Returns `None` if a full
-    /// backup is needed, because the newest cannot serve as a base or no replica still has the
-    /// changes.
+    /// backup is needed, because the newest backup cannot serve as a base or no replica still has
+    /// the changes.
     async fn back_up_incremental(
         &self,
         series: &Series,
@@ -161,7 +161,7 @@ impl Gateway {
                 .store_backup(backup, self.metadata().export_all().await?, rate_limit)
                 .await;
         }
-        // Read before the snapshot, because targets that are lost later may hold chunks of this
+        // Read before the snapshot, because disks that are lost later may hold chunks of this
         // backup.
         let lost = lost_targets(self).await?;
         let number = self
@@ -184,8 +184,9 @@ impl Gateway {
             .await
     }
 
-    /// Stores a backup whose number has just been allocated. Data replaced since its start stays
-    /// readable; after a crash, it does so until a later backup completes.
+    /// Stores a backup whose number has just been allocated. Data that is overwritten after the
+    /// backup starts stays readable; after a crash, it stays readable until a later backup
+    /// completes.
     async fn store_backup(
         &self,
         backup: PendingBackup,
@@ -261,8 +262,8 @@ impl Gateway {
             )
         };
         writer.write(chunk_stripe_id(number, 0), catalogue).await?;
-        // 2. The backup is now restorable, even before it is recorded: a crash leaves one that
-        //    `status` does not show.
+        // 2. The backup is now restorable, even before it is recorded. A crash here leaves a backup
+        //    that `status` does not show.
         self.metadata().cluster(finish_command).await??;
         tracing::info!(
             number,
@@ -277,13 +278,14 @@ impl Gateway {
 /// A backup that has been started.
 struct PendingBackup {
     number: u64,
-    /// Id of the backup series; 0 below level 3.
+    /// Id of the backup series; 0 below cluster feature level 3.
     series: u128,
     /// For an incremental backup: the number of its base.
     base: u64,
-    /// For a full backup from level 3 on: the targets that are permanently out of service.
+    /// The disks that are permanently out of service. Set only for full backups at cluster feature
+    /// level 3 or higher.
     lost_disks: Option<Vec<TargetId>>,
-    /// Older backups may be removed once this one completes.
+    /// Backups older than this may be removed once this backup completes.
     retention: Duration,
 }
 

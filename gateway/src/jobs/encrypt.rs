@@ -1,9 +1,10 @@
 //! Encrypts the plaintext versions of a bucket in place.
 //!
-//! The bytes of each version are written again as ciphertext, and one command then rebinds the
-//! version to them, provided that it still has the bytes that were read. The command carries
-//! nothing else, so concurrent changes of tags, ACLs and locks are kept. An interrupted run leaves
-//! only uncommitted stripes, which are collected; the next run skips what is already encrypted.
+//! Each version's data is rewritten as ciphertext. One command then points the version at the new
+//! data, provided that the version has not changed since it was read. The command changes nothing
+//! else, so concurrent changes to tags, ACLs and locks are kept. An interrupted run leaves only
+//! uncommitted stripes, which are garbage-collected; the next run skips versions that are already
+//! encrypted.
 
 use crate::gateway::Gateway;
 use crate::put::DurableData;
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Attempts per version, if errors are transient.
 const ATTEMPTS_MAX: u32 = 5;
-/// Delay before the second attempt; it doubles.
+/// Delay before the second attempt. Doubles with each further attempt.
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Selects the objects to encrypt.
@@ -44,19 +45,19 @@ pub struct Scope {
 pub struct Progress {
     /// Versions encrypted by this run.
     pub encrypted: u64,
-    /// Their total size.
+    /// Total size of the versions encrypted by this run.
     pub bytes: u64,
     /// Versions that were already encrypted, or were replaced or deleted during the run.
     pub skipped: u64,
     /// Versions that are still plaintext because of an error.
     pub failed: u64,
-    /// All versions of all keys up to this one are done, and none of them failed.
+    /// All versions of all keys up to this one have been processed without error.
     pub resume_after: Option<String>,
 }
 
 impl Gateway {
-    /// Encrypts with the bucket's default encryption, or with SSE-S3 if it has none. `report` is
-    /// called after each version, with the error if that version failed.
+    /// Encrypts a bucket's plaintext versions with its default encryption, or with SSE-S3 if it has
+    /// none. `report` is called after each version, with the error if that version failed.
     pub async fn encrypt_bucket(
         &self,
         access: &AccessRequest,
@@ -171,7 +172,7 @@ impl Gateway {
         }
 
         // Size and checksums of each part. Parts are written separately, since an extent cannot
-        // span two of them.
+        // span two parts.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
         let (mut after, mut has_more) = (0, head.parts.is_some());
         if !has_more {
@@ -225,7 +226,8 @@ impl Gateway {
                 .write_stripes(group, &mut write_encryption.attach_key(&mut relay))
                 .await;
             let (summary, durable) = outcome.map_err(|error| relay.root_cause(error))?;
-            // The plaintext is about to be released, and it is the only other copy.
+            // Verify the checksums, because the plaintext is the only other copy and is about to be
+            // released.
             if summary.checksums != checksums {
                 return Err(OpError::ChecksumMismatch("checksum"));
             }

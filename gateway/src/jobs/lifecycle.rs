@@ -2,9 +2,9 @@
 //! throttled rate.
 //!
 //! Each group is scanned once a day, in a round that starts at midnight, since objects expire only
-//! then. The group stores the round's progress, so another gateway can resume it. Two gateways
-//! scanning the same group waste reads but do no harm, because each removal is conditional on the
-//! entry being unchanged.
+//! then. The group stores the round's progress, so another gateway can resume the round. Two
+//! gateways scanning the same group waste reads but do no harm, because each removal is conditional
+//! on the entry being unchanged.
 //!
 //! Expiry uses cluster time and never a gateway's clock. While cluster time is unknown, nothing
 //! expires.

@@ -1,12 +1,12 @@
-//! Repacks small objects into full stripes: those that were written alone and are spread over many
-//! nodes, and those that pin the space of a mostly deleted stripe.
+//! Repacks small objects into full stripes. Candidates are objects that were written alone and are
+//! spread over many nodes, and objects that pin the space of a mostly deleted stripe.
 //!
-//! Once a day, the gateway assigned to a metadata group scans it slowly for candidates. They are
-//! batched by size until a batch fills a stripe; leftovers wait for the next round. Clients are
-//! unaffected: an object is rebound only if it is still where it was read, and the old location
-//! stays readable for reads in progress. It is safe for two gateways to repack the same group.
-//! Repacking is skipped while the disks are nearly full, because new space is used before the old
-//! is freed.
+//! Once a day, the gateway assigned to a metadata group scans it slowly for candidates. Candidates
+//! are batched by size until a batch fills a stripe; leftovers wait for the next round. Clients are
+//! unaffected: an object is pointed at its new location only if it has not moved since it was read,
+//! and the old location stays readable for reads in progress. It is safe for two gateways to repack
+//! the same group. Repacking is skipped while the disks are nearly full, because new space is used
+//! before the old is freed.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -44,8 +44,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking requires this fraction of the total capacity to be free. Below the same fraction, a
-/// disk accepts no shards that could go elsewhere (`node/src/repair/spread.rs`).
+/// Repacking requires this fraction of the total capacity to be free. A disk with less than this
+/// fraction free accepts no shards that could be placed elsewhere (`node/src/repair/spread.rs`).
 const MIN_FREE_DIVISOR: u64 = 16;
 
 /// Repacks small objects until dropped.

@@ -1,6 +1,6 @@
 //! Holds readers' buffered data while their clients consume what was already delivered. Under
-//! memory pressure the oldest entry is evicted, and its reader gathers it again when the client
-//! resumes. Slow or paused clients therefore cannot starve others of memory.
+//! memory pressure the oldest entry is evicted, and its reader fetches the data again when the
+//! client resumes. Slow or paused clients therefore cannot starve other requests of memory.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -1,7 +1,9 @@
-//! Staging credits: tracks which staging slots of each node may be written to.
+//! Staging credits: tracks which staging slots (buffers on a node that receive shard writes) may be
+//! written to.
 //!
-//! A request takes all its credits at once, or waits holding none ([`Credits::acquire_all`]), so
-//! requests cannot deadlock. Granted credits must be used at once or dropped, which returns them.
+//! A request takes all its credits at once, or waits without holding any
+//! ([`Credits::acquire_all`]), so requests cannot deadlock. Granted credits must be used at once or
+//! dropped, which returns them.
 //!
 //! Invariant: a slot is either free, held by one `Credit`, or written to and awaiting the node's
 //! response. The credits of a closed connection are discarded.
@@ -34,8 +36,8 @@ struct NodeCredits {
     /// Number of slots that the node granted on its last connection.
     slots: usize,
     /// Used in FIFO order. Older nodes revoke a slot's grant after 7 idle days, and close the
-    /// connection if it is then written to. Rotation prevents that, as long as more records than
-    /// slots are written in that time.
+    /// connection if the slot is then written to. Rotating through the slots prevents this, as long
+    /// as more records than slots are written in that time.
     free: VecDeque<(u16, Remote)>,
 }
 
@@ -134,7 +136,7 @@ impl Credits {
     }
 
     /// Marks a node as dormant until its slots are requested. Returns false, and changes nothing,
-    /// if a request is waiting for them.
+    /// if a request is waiting for the node's slots.
     pub(super) fn set_dormant(&self, node: NodeId, dormancy: &Arc<Dormancy>) -> bool {
         let mut table = self.table.lock();
         if table.queue.first(node).is_some() {
@@ -156,7 +158,7 @@ impl Credits {
         true
     }
 
-    /// Handles a closed connection: fails the node's waiters, which may unblock those behind them.
+    /// Handles a closed connection: fails the node's waiters, which may unblock later waiters.
     pub(super) fn close(self: &Arc<Self>, link: &Link) {
         self.remove_node(link.node(), |state| state.is_link(link));
     }

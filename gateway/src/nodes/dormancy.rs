@@ -1,11 +1,11 @@
 //! Dormant nodes, which are connected only on demand: in a large cluster, a gateway connects only
 //! to the nodes that it uses.
 //!
-//! Each connection costs memory here, and staging slots on the node that other gateways then lack.
-//! In a small cluster all nodes stay connected.
+//! Each connection costs memory on the gateway, and staging slots on the node that other gateways
+//! cannot use. In a small cluster all nodes stay connected.
 //!
 //! Invariant: a dormant node counts as responsive, so placement and reads do not avoid it.
-//! Acquiring its staging slots or reading from it wakes it, and it counts as unavailable only if
+//! Acquiring staging slots or reading a shard wakes the node, which counts as unavailable only if
 //! connecting fails.
 
 use parking_lot::Mutex;
@@ -80,7 +80,7 @@ impl Dormancy {
         *self.state.lock() != State::Awake
     }
 
-    /// Whether the node was woken more than `after` ago and is still not connected.
+    /// Whether the node was woken more than `threshold` ago and is still not connected.
     pub(super) fn is_late(&self, threshold: Duration) -> bool {
         matches!(*self.state.lock(), State::Waking(woken_at) if woken_at.elapsed() > threshold)
     }

@@ -1,8 +1,8 @@
-//! Tracks how full the targets are, as their nodes report to the metadata service. Placement uses
+//! Tracks how full the disks are, as their nodes report to the metadata service. Placement uses
 //! this as a hint, so that no disk fills up long before the others.
 //!
-//! Placement groups give each target slots by weight, but disks still fill unevenly: weights are
-//! whole GiB, placement is random, and a disk may hold other data. Only targets that are clearly
+//! Placement groups give each disk slots by weight, but disks still fill unevenly: weights are
+//! whole GiB, placement is random, and a disk may hold other data. Only disks that are clearly
 //! fuller than average are avoided; otherwise a few placement groups would get all the load.
 
 use super::Nodes;
@@ -18,18 +18,19 @@ use tokio::time::{sleep, timeout};
 
 /// Maximum interval between refreshes. The response lists every disk in the cluster.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
-/// Minimum interval between refreshes. A target that turns out to be full triggers an early one.
+/// Minimum interval between refreshes. A disk that rejects a write as full triggers an early
+/// refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Fill is measured in this many units per target.
+/// Fill is measured in this many units per disk.
 const FILL_UNITS: u64 = 64;
-/// A target may be this many units above the cluster average before it is avoided.
+/// A disk may be this many units above the cluster average before it is avoided.
 const TOLERATED_EXCESS_UNITS: u64 = 2;
 
-/// The fill level of each target.
+/// The fill level of each disk.
 #[derive(Default)]
 pub(crate) struct DiskFill {
     free: HashMap<TargetId, u64>,
-    /// Targets that are clearly fuller than average, with their excess in units.
+    /// Disks that are clearly fuller than average, with their excess in units.
     excess_units: HashMap<TargetId, u64>,
 }
 
@@ -69,12 +70,12 @@ impl DiskFill {
         }
     }
 
-    /// Returns a target's free space in units. At least 1, because the data may be stale.
+    /// Returns a disk's free space in units. At least 1, because the data may be stale.
     pub(crate) fn free(&self, target: TargetId) -> u64 {
         self.free.get(&target).copied().unwrap_or(FILL_UNITS)
     }
 
-    /// Returns how many units a target is above the tolerated fill; 0 if it is within it.
+    /// Returns how many units a disk is above the tolerated fill, or 0.
     pub(crate) fn excess(&self, target: TargetId) -> u64 {
         self.excess_units.get(&target).copied().unwrap_or(0)
     }

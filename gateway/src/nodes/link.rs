@@ -138,7 +138,7 @@ impl Link {
         state.stores.is_empty() && state.requests.is_empty()
     }
 
-    /// Whether the link is idle and has not been used for `after`.
+    /// Whether the link is idle and has not been used for `threshold`.
     pub(super) fn is_unused(&self, threshold: Duration) -> bool {
         self.is_idle() && self.state.lock().last_used.elapsed() >= threshold
     }
@@ -151,7 +151,7 @@ impl Link {
         &self.connection
     }
 
-    /// Reports whether the node or its targets have requests that got no response within `after`.
+    /// Reports whether the node or its disks have requests that got no response within `threshold`.
     /// Stores count only if `include_stores` is set.
     pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
         self.state
@@ -160,7 +160,7 @@ impl Link {
             .lateness(threshold, include_stores, Instant::now())
     }
 
-    /// Whether nothing has been received for `after` despite outstanding requests.
+    /// Whether nothing has been received for `threshold` despite outstanding requests.
     pub(super) fn is_silent(&self, threshold: Duration) -> bool {
         self.state
             .lock()
@@ -221,9 +221,9 @@ impl Link {
         }
     }
 
-    /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is
-    /// that of the map used, and `level` selects the message format. The data may arrive
-    /// unverified.
+    /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is the
+    /// epoch of the map used, and the cluster feature level `level` selects the message format. The
+    /// data may arrive unverified.
     pub(crate) fn fetch(
         &self,
         shard: ShardRef,

@@ -1,8 +1,9 @@
-//! This gateway's view of the storage nodes: one connection each, maintained in the background,
-//! with staging credits and the nodes that are currently absent, late or full.
+//! This gateway's view of the storage nodes: one connection per node, maintained in the background,
+//! with staging credits and the nodes that are currently disconnected, late (overdue with
+//! responses) or full.
 //!
-//! This view is independent of the map: a node that the map shows as up is absent for this gateway
-//! while it has no connection. Shard placement is not decided here.
+//! This view is independent of the cluster map: a node that the map shows as up is unavailable to
+//! this gateway while there is no connection. Shard placement is not decided here.
 
 mod credits;
 mod dormancy;
@@ -62,7 +63,7 @@ pub(crate) struct NodesConfig {
     pub(crate) fetch_latency: LatencyTracker,
 }
 
-/// A snapshot of which nodes and targets are responsive.
+/// A snapshot of which nodes and disks are responsive.
 #[derive(Clone, Default)]
 pub(crate) struct HealthView(Arc<HealthSnapshot>);
 
@@ -72,15 +73,16 @@ struct HealthSnapshot {
     connected: Vec<NodeId>,
     /// Nodes that have been silent for longer than the hedge threshold.
     late_nodes: Vec<NodeId>,
-    /// Targets that have been silent that long, even if their nodes respond.
+    /// Disks that have been silent for longer than the hedge threshold, even if their nodes
+    /// respond.
     late_targets: Vec<TargetId>,
-    /// Number of nodes that are late or have late targets.
+    /// Number of nodes that are late or have late disks.
     slow_node_count: usize,
 }
 
 impl HealthView {
-    /// Whether a target should be tried first. Lateness is ignored if the slow nodes exceed both
-    /// the parity count and a third of all nodes, since the cause is then elsewhere.
+    /// Whether a disk should be tried first. Lateness is ignored if the slow nodes exceed both the
+    /// parity count and a third of all nodes, since the cause is then elsewhere.
     pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
@@ -308,7 +310,7 @@ impl Nodes {
         self.shared.config.fetch_latency.hedge_delay()
     }
 
-    /// Records that a target rejected a shard.
+    /// Records that a disk rejected a shard.
     pub(crate) fn record_rejection(&self, target: TargetId, error: ShardError) {
         self.shared.rejections.record(target, error);
         if error == ShardError::TargetFull {
@@ -323,12 +325,12 @@ impl Nodes {
         let _ = self.shared.suspects.try_send((node, shard));
     }
 
-    /// Returns the targets that recently rejected a shard, with the reasons.
+    /// Returns the disks that recently rejected a shard, with the reasons.
     pub(crate) fn rejecting_targets(&self) -> BTreeMap<TargetId, RejectReason> {
         self.shared.rejections.current()
     }
 
-    /// How full the targets are.
+    /// Returns the fill levels of the disks.
     pub(crate) fn fill(&self) -> Arc<DiskFill> {
         self.shared.fill.load_full()
     }
@@ -375,7 +377,7 @@ impl Nodes {
 }
 
 /// Follows the map and probes late nodes. A node that responds is ready again, except for its
-/// unresponsive targets.
+/// unresponsive disks.
 async fn monitor(nodes: Nodes, metadata: Metadata) {
     let mut applied_epoch: Option<Epoch> = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);

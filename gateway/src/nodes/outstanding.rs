@@ -1,5 +1,5 @@
-//! Tracks a node's outstanding requests to detect late nodes and targets. A disk can hang for
-//! minutes while its node and the other disks are healthy.
+//! Tracks a node's outstanding requests to detect late (overdue) nodes and disks. A disk can hang
+//! for minutes while its node and the other disks are healthy.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use tenfour_types::TargetId;
 pub(super) enum RequestKind {
     Store(TargetId),
     Fetch(TargetId),
-    /// A request that is not specific to a target.
+    /// A request that is not specific to a disk.
     Node,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct OutstandingRequests {
     last_response: Option<Instant>,
 }
 
-/// Whether a node, and which of its targets, are overdue with responses.
+/// Whether a node is overdue with responses, and which of its disks are.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct Lateness {
     /// Whether the node as a whole is late.
@@ -74,7 +74,7 @@ impl OutstandingRequests {
         }
     }
 
-    /// Whether nothing has been received for `after` despite outstanding requests.
+    /// Whether nothing has been received for `threshold` despite outstanding requests.
     pub(super) fn is_silent(&self, threshold: Duration, now: Instant) -> bool {
         let is_overdue =
             |pending: &PendingCount| now.duration_since(pending.last_progress_at) >= threshold;
@@ -83,9 +83,9 @@ impl OutstandingRequests {
         })
     }
 
-    /// Reports whether the node, and which targets, have been silent for `after`. Stores count only
-    /// if `include_stores` is set. The node itself is late if it has sent nothing since an overdue
-    /// request, or if overdue stores hold all its slots.
+    /// Reports whether the node, and which disks, have been silent for `threshold`. Stores count
+    /// only if `include_stores` is set. The node itself is late if it has sent nothing since an
+    /// overdue request, or if overdue stores hold all its slots.
     pub(super) fn lateness(
         &self,
         threshold: Duration,

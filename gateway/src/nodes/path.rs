@@ -83,7 +83,7 @@ pub(super) struct Paths {
 struct BrokenEndpoint {
     endpoint: Endpoint,
     broken_at: Instant,
-    /// Whether a retry has failed since.
+    /// Whether a reconnection attempt has failed since the connection broke.
     has_failed: bool,
 }
 
@@ -131,8 +131,8 @@ impl Paths {
         Err(cause)
     }
 
-    /// Orders the endpoints for connection attempts. Failed ones come last. One whose connection
-    /// broke comes after its provider's other links, but before other providers.
+    /// Orders the endpoints for connection attempts. Failed endpoints come last. An endpoint whose
+    /// connection broke comes after its provider's other links, but before other providers.
     fn by_preference<'a>(&self, usable: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken = self.recently_broken();
         let is_broken = |link: &Endpoint| broken.is_some_and(|broken| broken.endpoint == *link);
@@ -292,8 +292,8 @@ impl Paths {
             .is_some_and(|best| best != current)
     }
 
-    /// Records a broken connection. The next one uses another link if possible, since it may take a
-    /// timeout to learn that this one is dead.
+    /// Records a broken connection. The next connection uses another link if possible, since
+    /// detecting a dead link may take a full timeout.
     pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,

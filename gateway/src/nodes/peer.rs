@@ -1,5 +1,5 @@
 //! Keeps one node connected for as long as it is in the map: connects, dispatches responses and
-//! reconnects. In a large cluster, only while the node is in use ([`Dormancy`]).
+//! reconnects. In a large cluster, the node stays connected only while it is in use ([`Dormancy`]).
 
 use super::dormancy::{ALWAYS_CONNECTED_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
@@ -198,8 +198,8 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
     }
 }
 
-/// Serves a connection until it breaks, stays unused for too long, or is replaced by a better one,
-/// which is returned.
+/// Serves a connection until it breaks, stays unused for too long, or is replaced. Returns the
+/// replacement connection, if any.
 async fn serve(
     peer: &Peer,
     context: &PeerContext,
@@ -250,9 +250,10 @@ async fn serve(
     None
 }
 
-/// Resolves with a better connection: over a preferred endpoint, over another link if this one
+/// Resolves with a better connection: over a preferred endpoint, over another link if this link
 /// stops responding, or with more slots. A node grants slots at connection time, when other
-/// gateways may have held them. It may also never have more, so these requests back off.
+/// gateways may have been holding them. The node may never have more slots, so slot requests back
+/// off.
 async fn wait_for_upgrade(
     peer: &Peer,
     context: &PeerContext,

@@ -1,5 +1,5 @@
-//! Remembers which targets recently rejected a shard, and why. Full targets are skipped; the others
-//! are used only as a last resort.
+//! Remembers which disks recently rejected a shard, and why. Full disks are skipped; the others are
+//! used only as a last resort.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -9,14 +9,14 @@ use tenfour_types::{Scaled, TargetId};
 
 /// How long a rejection is remembered. It is short because garbage collection frees space.
 const REJECTION_TTL: Duration = Duration::from_secs(5);
-/// Maximum number of targets remembered.
+/// Maximum number of disks remembered.
 const REJECTIONS_MAX: usize = 4096;
 
-/// Why a target currently accepts no shards.
+/// Why a disk currently accepts no shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RejectReason {
     Full,
-    /// The target is out of service, or unknown to the node.
+    /// The disk is out of service, or unknown to the node.
     Out,
 }
 

@@ -45,8 +45,8 @@ impl Default for BatchTimer {
 }
 
 impl BatchTimer {
-    /// Returns the deadline until which `waiting` objects should wait, barring other events; `None`
-    /// to write them now.
+    /// Returns the deadline until which `pending_count` objects should wait, barring other events;
+    /// `None` to write them now.
     pub(super) fn wait_until(&self, pending_count: usize, now: Instant) -> Option<Instant> {
         let deadline = match (self.newest_batch, self.linger) {
             (Some((_, started)), _) => {
@@ -65,7 +65,8 @@ impl BatchTimer {
         self.batches_started
     }
 
-    /// Records that a batch of `objects` has finished, while `waiting` others are pending.
+    /// Records that a batch of `objects` has finished, while `pending_count` other objects are
+    /// pending.
     pub(super) fn finish_batch(
         &mut self,
         number: u64,
@@ -133,11 +134,11 @@ mod tests {
         let deadline = timer.wait_until(1, started + MS).unwrap();
         assert_eq!(deadline, started + LATE_FACTOR * INITIAL_LATENCY);
         assert_eq!(timer.wait_until(1, deadline), None);
-        // Nor does it delay objects that arrive after the next batch.
+        // The late batch does not delay objects that arrive after the next batch either.
         let next = timer.start_batch(deadline);
         timer.finish_batch(next, deadline, 1, 0, deadline + MS);
         assert_eq!(timer.wait_until(1, deadline + MS), None);
-        // However long it took, the wait stays capped.
+        // The wait stays capped, however long the late batch took.
         timer.finish_batch(late, started, 1, 0, started + 1000 * MS);
         timer.start_batch(started);
         assert_eq!(timer.wait_until(1, started), Some(started + LATE_AFTER_MAX));

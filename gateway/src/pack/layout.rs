@@ -22,10 +22,11 @@ pub(super) struct Layout {
     pub(super) ranges: Vec<Range<usize>>,
 }
 
-/// A single object gets an ordinary stripe. Otherwise each object is placed within one shard, so
-/// that its GET reads from one node, if that wastes little disk space and uses no more than
-/// separate stripes would. Failing that, objects are contiguous, and a GET reads one more node per
-/// shard boundary crossed. Returns `None` for no data, or for more than fits in a stripe.
+/// Plans the layout of a stripe. A single object gets an ordinary stripe. Otherwise each object is
+/// placed within one shard, so that its GET reads from one node, provided that this wastes little
+/// disk space and uses no more than separate stripes would. Failing that, objects are contiguous,
+/// and a GET reads one more node per shard boundary crossed. Returns `None` if there is no data, or
+/// more than fits in a stripe.
 pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
     let dense = contiguous(lengths)?;
     if lengths.len() == 1 {

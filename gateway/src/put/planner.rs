@@ -17,7 +17,7 @@ use tenfour_rdma::Buffer;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tokio::time::{Instant, timeout};
 
-/// Minimum planned length of a short stripe, in bytes. A stripe of this length never ends early.
+/// Minimum planned length of a short stripe, in bytes. A stripe of this length is never cut short.
 const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
 /// Maximum number of short stripes per request, since one command commits all their rows.
 const SHORT_STRIPES_MAX: usize = 256;

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 /// Maximum number of identical queries in flight. More would shorten the wait for a shared query;
 /// with only one, two clients would slow each other down.
 const IN_FLIGHT_MAX: usize = 4;
-/// A caller that has no shared response by this time sends its own query.
+/// A caller that has no shared response within this time sends its own query.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Coalescer<K: Hash + Eq, A> {
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
         assert!(
             coalescer.entries.lock().is_empty(),
-            "nothing is left behind"
+            "no entries should remain"
         );
     }
 

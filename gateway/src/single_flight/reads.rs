@@ -28,13 +28,13 @@ type ReadFuture = BoxFuture<'static, GatherResult>;
 /// A stripe read that may be shared with other readers. Any waiter drives it.
 pub(crate) struct SharedRead {
     read_future: future::Shared<ReadFuture>,
-    /// Whether another reader started it.
+    /// Whether another reader started this read.
     is_joined: bool,
-    /// Set if the read may be retried. When other readers have driven it, its deadline may have
+    /// Set if the read may be retried. If other readers drove the read, its deadline may have
     /// passed, or it may have waited for something that this reader does not need.
     retry_spec: Option<ReadSpec>,
     has_failed: bool,
-    /// When this reader first waited for it.
+    /// When this reader first awaited the read.
     first_awaited_at: Option<Instant>,
 }
 
@@ -83,7 +83,8 @@ impl SharedRead {
                 started_gather => started_gather,
             },
         };
-        // Before its reader awaits a prefetch, others may join it, drive it and disconnect.
+        // Other readers may join a prefetch, drive it and disconnect before its own reader awaits
+        // it, so allow a retry.
         let retry = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec: retry,
@@ -140,7 +141,7 @@ impl ReadSpec {
             .and_then(WeakShared::upgrade)
     }
 
-    /// Registers a new shared read, continuing `started` if given.
+    /// Registers a new shared read, continuing the given `Gather` if there is one.
     fn start(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (shared, registration) = (

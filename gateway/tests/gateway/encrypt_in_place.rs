@@ -318,7 +318,8 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
 async fn tags_set_during_encryption_are_preserved() {
     let setup = Setup::start().await;
     setup.put("/bucket/k", pattern(1, 1 << 20)).await;
-    // Shard writes are slow, and tagging needs none.
+    // Slow down shard writes, so that the tagging request, which writes no shards, completes during
+    // the encryption.
     (0..14).for_each(|node| setup.cluster.slow_disk(node, Duration::from_millis(300)));
     let tagging = async {
         while setup

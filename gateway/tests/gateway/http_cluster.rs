@@ -25,7 +25,7 @@ async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
     response
 }
 
-/// Also runs the Python clients, but only if `S3_CLIENTS` is set, because they are slow.
+/// Runs the Python clients, but only if `S3_CLIENTS` is set, because they are slow.
 async fn run_python_clients(address: SocketAddr) {
     let Ok(filter) = std::env::var("S3_CLIENTS") else {
         return;

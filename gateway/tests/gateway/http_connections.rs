@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Starts a server with a connection limit, and an upload that occupies one connection until it is
-/// finished. The upload expects `steps` additional bytes.
+/// finished. The second argument is the number of additional bytes that the upload expects.
 async fn server_with_upload(
     connections_max: usize,
     extra_bytes: usize,

@@ -60,7 +60,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     assert_eq!(preflight("http://page").await, StatusCode::OK);
     assert!(
         preflight("http://other").await.is_server_error(),
-        "a newer rule may allow it"
+        "a stale cache must not deny an origin that a newer rule may allow"
     );
     server.stop().await;
 }

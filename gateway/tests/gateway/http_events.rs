@@ -377,7 +377,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         "InvalidArgument"
     );
 
-    // Each filter, with the key that it matches as events and URLs encode it.
+    // Each entry pairs a filter with a key that it matches, encoded as in events and URLs.
     for pair in [
         [("year%3D2026/", "year%3D2026/a"), ("day=1/", "day%3D1/a")],
         [("a+b", "a+b"), ("a%2Bb", "a%2Bb")],

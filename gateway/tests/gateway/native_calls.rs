@@ -180,8 +180,8 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.puts.load(Relaxed), 1);
-    // A conditional PUT is retried, but the object that it then finds could be its own or another
-    // client's.
+    // A conditional PUT is retried, but the existing object that the retry finds could come from
+    // the first attempt or from another client.
     model.hang_next_write.store(true, Relaxed);
     let result = client
         .put_object("photos", "b", &body, &put_options(Precondition::Absent))

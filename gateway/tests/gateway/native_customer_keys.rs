@@ -220,7 +220,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 rejected
             );
         }
-        // Operations that need no key are unaffected by it.
+        // Operations that need no key work even if the client has one.
         client.create_bucket("another").await.unwrap();
         client
             .delete_object("bucket", "plain", &Precondition::None)

@@ -15,7 +15,7 @@ use tenfour_rdma::{
 use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
-/// Returns a client configuration for the endpoint `at`.
+/// Returns a client configuration for `endpoint`.
 fn config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig {
     let mut config = ClientConfig::new(ALICE.0, ALICE.1);
     (config.endpoints, config.encryption) = (vec![endpoint], encryption);

@@ -353,7 +353,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             let _ = raw.connection.send(frame.into()).await;
         }
         raw.assert_disconnected().await;
-        // A second write to a slot, whose grant ended with the first.
+        // A second write to a slot, whose access grant was revoked by the first write.
         let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
         let bytes = slot_contents(
@@ -883,8 +883,8 @@ async fn killed_client_leaks_nothing() {
     listener.stop().await;
 }
 
-/// Opens `connection_permits` connections per provider and ends them in various ways, killing a client
-/// process after every hundred.
+/// Opens `connection_permits` connections per provider and ends them in various ways, killing a
+/// client process after every hundred.
 async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;

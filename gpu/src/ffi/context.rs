@@ -1,6 +1,6 @@
 //! A device's primary context, shared by the whole process, and the kernels loaded into it.
 //!
-//! The bundled PTX supports sm_80 and later. If the driver does not support its PTX version, the
+//! The bundled PTX supports sm_80 and later. If the driver does not support the PTX version, the
 //! source is compiled at run time, provided that NVRTC is installed.
 //!
 //! Invariant: a context outlives everything that was created in it.
@@ -58,7 +58,8 @@ impl Context {
             .with_call_name("cuDeviceGetAttribute")
     }
 
-    /// Whether a pointer's context is compatible with this one. Pool memory has no context.
+    /// Whether a pointer's context is compatible with this context. Memory from a CUDA memory pool
+    /// has no context.
     pub(super) fn matches(&self, context: sys::CUcontext) -> bool {
         context.is_null() || context == self.context
     }

@@ -108,8 +108,8 @@ impl Device for Cuda {
             } = &mut job.slot;
             let start = DATA_SHARDS * *shard_bytes;
             let destination = &mut host[start..start + *rows * *shard_bytes];
-            // SAFETY: `to` belongs to the slot, which the batch holds until the copy has completed,
-            // or forever.
+            // SAFETY: the destination belongs to the slot, which the batch holds until the copy has
+            // completed, or leaks.
             unsafe {
                 stream.copy_out(
                     destination.as_mut_ptr(),
@@ -126,7 +126,7 @@ impl Device for Cuda {
     }
 }
 
-/// Copies a job's sources to the device: adjacent staged shards in one transfer, registered ones
+/// Copies a job's sources to the device: adjacent staged shards in one transfer, registered shards
 /// individually.
 fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
     let Job {
@@ -148,9 +148,9 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
                 (slot.host[index * *shard_bytes..].as_ptr(), staged.count())
             }
         };
-        // SAFETY: `from` is valid for this length, by the slot's size or because a whole shard is
-        // registered. Both are pinned, so the driver can read them even if their owner has stopped
-        // waiting.
+        // SAFETY: the source is valid for this length, because it lies in the slot or is a whole
+        // registered shard. Both are pinned, so the driver can read them even if their owner has
+        // stopped waiting.
         unsafe { stream.copy_in(destination, source_ptr, shard_count * *shard_bytes)? };
         index += shard_count;
     }

@@ -1,8 +1,8 @@
 //! Detects the driver, its version and its devices, without creating a context.
 //!
-//! Invariant: apart from the two `is_present` functions, call these only after
-//! [`driver_is_present`] has returned `true`. The bindings panic without the library; the caller
-//! catches that.
+//! Invariant: apart from the two `is_present` functions, call this module's functions only after
+//! [`driver_is_present`] has returned `true`. Without the library the bindings panic, and the
+//! caller catches the panic.
 
 use cudarc::driver::{result, sys};
 

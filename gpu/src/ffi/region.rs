@@ -53,8 +53,8 @@ pub unsafe trait CudaMemory: Send + Sync + 'static {
     /// Whether the memory may be written to.
     fn is_writable(&self) -> bool;
 
-    /// Returns a stream (`CUstream`) whose pending work still reads or writes the memory. It is
-    /// waited for before the memory is used. 1 and 2 are the default streams.
+    /// Returns a stream (`CUstream`) whose pending work still reads or writes the memory. That work
+    /// must finish before the memory is used. Handles 1 and 2 are the default streams.
     fn filled_by(&self) -> Option<u64> {
         None
     }
@@ -100,8 +100,8 @@ impl From<DeviceError> for NotShared {
     }
 }
 
-/// Caches per-device state for regions. A device is released once this and all its regions are
-/// dropped.
+/// Caches per-device state for regions. A device is released once this cache and all the device's
+/// regions are dropped.
 #[derive(Default)]
 pub struct CudaDevices {
     workers: Mutex<Vec<(i32, Arc<Worker>)>>,
@@ -211,8 +211,8 @@ impl CudaRegion {
         Ok(result?)
     }
 
-    /// Exports the memory to other drivers, such as a network card's. Fails unless it can also be
-    /// hashed on the device.
+    /// Exports the memory to other drivers, such as a network card's. Fails unless the memory can
+    /// also be hashed on the device.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
@@ -242,7 +242,7 @@ impl CudaRegion {
         })?)
     }
 
-    /// Makes writes by another device, such as a network card, visible to this one.
+    /// Makes writes by another device, such as a network card, visible to this GPU.
     pub fn order_writes(&self) -> Result<(), DeviceError> {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as OWNER;
         catch_driver_panic(|| {

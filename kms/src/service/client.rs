@@ -37,7 +37,7 @@ pub enum ClientError {
     Tls(#[from] TlsClientError),
 }
 
-/// Why one attempt failed. It is retried.
+/// Why one attempt failed. Failed attempts are retried.
 #[derive(Debug, thiserror::Error)]
 enum AttemptError {
     #[error(transparent)]

@@ -2,8 +2,8 @@
 //! endpoint with the AWS KMS API.
 //!
 //! A service generates a key and returns it in plain and wrapped form. That key wraps the data key
-//! of one object. With `BucketKeyEnabled`, it instead wraps those of all objects stored with the
-//! same context within a few minutes, which takes only one request to the service.
+//! of one object. With `BucketKeyEnabled`, it instead wraps the data keys of all objects stored
+//! with the same context within a few minutes, which takes only one request to the service.
 
 mod aws;
 mod client;
@@ -155,7 +155,7 @@ impl Services {
         Ok(Self(services))
     }
 
-    /// Finds the service that lists a key, either by `key_name` or by `by_id`, the id extracted
+    /// Finds the service that lists a key, either by `key_name` or by `key_id`, the id extracted
     /// from an ARN.
     pub fn find<'a>(&'a self, key_name: &'a str, key_id: &'a str) -> Option<ServiceKey<'a>> {
         let lookup = |service: &'a Service| {

@@ -40,7 +40,7 @@ impl SecretFile {
         }
     }
 
-    /// Re-reads the file, and returns its contents if they differ from `known`.
+    /// Re-reads the file, and returns its contents if they differ from the given text.
     pub async fn reload_if_changed(&self, current: &SecretText) -> Option<SecretText> {
         self.read().await.ok().filter(|text| text != current)
     }

@@ -1,8 +1,8 @@
 //! Crash-safe creation of directories.
 //!
 //! A directory's entry is durable only after its parent has been synced. Otherwise a power failure
-//! can lose all files in it, however often they were synced, and the empty location would look like
-//! a new cluster.
+//! can lose the directory with all its files, even synced ones, and the empty location would look
+//! like a new cluster.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};

@@ -55,10 +55,10 @@ impl CatchUpTracker {
         }
     }
 
-    /// Returns the lowest index that a catching-up replica has, or `None` if there is no such
-    /// replica. `matching` is the leader's replication progress, and is empty on other replicas;
-    /// `last` is the end of its log. Replicas that need entries below `retained_from` are dropped,
-    /// and need another snapshot.
+    /// Returns the lowest matched index among the replicas that are catching up, or `None` if there
+    /// are none. `matching` is the leader's replication progress (empty on followers), and `last`
+    /// is the last index of the local log. Replicas that need entries below `retained_from` are no
+    /// longer tracked, and need another snapshot.
     pub(super) fn min_matched(
         &self,
         matching: &BTreeMap<u64, Option<LogId>>,

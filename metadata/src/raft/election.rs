@@ -1,11 +1,11 @@
 //! Triggers elections to avoid openraft's extra election delays.
 //!
 //! openraft 0.9 delays a replica's next election by two seconds if another replica had a longer
-//! log, and keeps that penalty while it follows the next leader. Also, of two survivors, the one
-//! with the shorter log cannot win, but its vote blocks the other's if its id is greater. A second
-//! failure would thus leave no leader for four to six seconds instead of two. Here a replica
-//! campaigns whenever it is overdue, and retries soon after being blocked by a vote that cannot
-//! win.
+//! log, and keeps that penalty while the replica follows the next leader. Also, when two replicas
+//! survive, the one with the shorter log cannot win, but its vote for itself blocks the other if
+//! its id is greater. A second failure would thus leave the group without a leader for four to six
+//! seconds instead of two. This module makes a replica campaign as soon as its election timeout
+//! expires, and retry soon after being blocked by a candidate that cannot win.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::timing::RaftTiming;
@@ -24,9 +24,9 @@ pub(super) fn leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
         .filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
 }
 
-/// Whether a replica that left the group at log index `left_at` has rejoined. It has forgotten
-/// everything that it acknowledged except its vote, so it must not vote or campaign until its log
-/// has the later entry that re-added it, and thus all earlier ones.
+/// Whether a replica that left the group at log index `left_at` has rejoined. Such a replica has
+/// discarded all state except its vote. It must not vote or campaign until its log contains the
+/// entry that re-added it, and thus every entry that it had acknowledged.
 pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
@@ -56,8 +56,7 @@ pub(super) async fn run_elections(
             .await
             .is_ok();
         if was_outvoted {
-            // The others may have elected one of the two meanwhile; if so, its heartbeat arrives
-            // promptly.
+            // Either candidate may have been elected meanwhile, so wait briefly for its heartbeat.
             tokio::time::sleep(heartbeat / 2).await;
         }
         if liveness.failure().is_some() {

@@ -248,8 +248,8 @@ impl Group {
         if let Some(rejection) = self.liveness.lease_rejection() {
             return Ok(rejection);
         }
-        // A peer's survey is not a real vote request, and its response must report the end of this
-        // replica's own log.
+        // A request with the default vote is a peer's survey of log positions, not a real vote
+        // request. Its response must report this replica's actual last log id.
         if request.vote != Vote::default()
             && let Some(rejection) = self
                 .network
@@ -408,8 +408,8 @@ impl Group {
                     .min_matched(members, last, retained_from, Instant::now());
             self.archive.pin_from(min_matched);
             // Do not retain the log for replicas that the archive can serve, because sled's file
-            // never shrinks. The archive must also have the replica's last entry, which precedes
-            // those sent.
+            // never shrinks. The archive must also contain the replica's last entry, which is sent
+            // as `prev_log_id`.
             let min_matched = min_matched.filter(|min_matched| !self.archive.covers(*min_matched));
             (
                 index(metrics.purged),

@@ -268,8 +268,8 @@ impl Client {
         }
     }
 
-    /// Fails if this replica has been deposed. openraft would otherwise continue its sends, from a
-    /// log that the new leader may have changed.
+    /// Fails if this replica has been deposed. openraft would otherwise keep sending entries from a
+    /// log that the new leader may have overwritten.
     fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
         let is_replaced = self.shared.vote.lock().is_some_and(|newer| newer > vote);
         if is_replaced {

@@ -1,7 +1,7 @@
 //! Group commit: commands that arrive while the previous entry is in flight are proposed as one
 //! entry.
 //!
-//! Commands are opaque here, except that undecodable ones are never proposed.
+//! Commands are opaque here, except that undecodable commands are never proposed.
 
 use crate::raft::election::leader;
 use crate::raft::reply::{fail_all, respond, respond_and_flush};

@@ -1,9 +1,9 @@
-//! Linearizable reads. Those that arrive during a `ReadIndex` round share the next one, and no
+//! Linearizable reads. Reads that arrive during a `ReadIndex` round share the next round, and no
 //! round waits for a disk ([`GroupLiveness::confirm_leadership`]).
 //!
 //! Reads are served from the local table on a blocking thread, after the round has confirmed
-//! leadership. The nodes' background queries read hundreds of rows each and arrive constantly, so a
-//! few separate threads serve them and clients never wait behind them.
+//! leadership. The nodes' background queries read hundreds of rows each and arrive constantly, so
+//! they run on a few separate threads and never delay client reads.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_read_response, enqueue_response, mark_for_flush};
@@ -36,7 +36,7 @@ const BACKGROUND_THREADS: usize = 8;
 /// A linearizable read.
 pub(crate) enum ReadQuery {
     Index(IndexQuery),
-    /// A query of group 0, served by its `ClusterQueryHandler`.
+    /// A query of the cluster configuration group (group 0), served by its `ClusterQueryHandler`.
     Cluster(ClusterQuery),
 }
 

@@ -60,7 +60,7 @@ pub(crate) enum ReplyTo {
 pub(crate) struct ReadReply {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) id: u64,
-    /// The newest level that the client supports.
+    /// The highest cluster feature level that the client supports.
     pub(crate) max_level: Level,
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn enqueue_response<T: Serialize>(
 }
 
 /// Queues the response to a read of group 0. The map and status grow with the cluster, so clients
-/// at `LARGE_RESPONSES` or above accept more than one message holds.
+/// at feature level `LARGE_RESPONSES` or above accept responses larger than one message.
 pub(crate) fn enqueue_read_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
@@ -113,8 +113,8 @@ pub(super) fn respond_and_flush(group: u16, reply: ReplyTo, outcome: Outcome) {
     }
 }
 
-/// Delivers an outcome. A connection that it was queued on is added to `touched`, for the caller to
-/// flush.
+/// Delivers an outcome. If the outcome is queued on a connection, its outbox is added to `to_flush`
+/// for the caller to flush.
 pub(super) fn respond(
     group: u16,
     reply: ReplyTo,

@@ -1,7 +1,8 @@
 //! The types that openraft is instantiated with.
 //!
-//! A log entry carries a batch of encoded envelopes. The leader checks that each decodes before it
-//! proposes it; followers and the log store only pass the bytes on, and apply decodes them.
+//! A log entry carries a batch of encoded command envelopes. The leader checks that each envelope
+//! decodes before proposing it. Followers and the log store treat the bytes as opaque, and the
+//! state machine decodes them.
 
 mod runtime;
 mod snapshot;

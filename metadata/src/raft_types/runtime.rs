@@ -1,9 +1,9 @@
 //! Tokio as openraft's runtime, with supervision of the tasks that openraft spawns.
 //!
-//! openraft does not notice when one of its tasks panics: a group without its core goes on
-//! reporting that it leads, and a follower whose replication task is gone is sent nothing more.
-//! Here each task inherits the [`Supervisor`] of the task that spawned it, and reports its panic
-//! there.
+//! openraft does not notice when one of its tasks panics: a group without its core task still
+//! reports being the leader, and a follower whose replication task has died receives no more
+//! entries. Here each task inherits the [`Supervisor`] of the task that spawned it, and reports
+//! panics to that supervisor.
 
 use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};

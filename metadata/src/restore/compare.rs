@@ -25,9 +25,9 @@ const BATCH_ROWS: usize = 1024;
 pub struct Comparison {
     /// Number of stripes in the table.
     pub stripes: u64,
-    /// Number of those that cannot be read from these disks.
+    /// Number of stripes that cannot be read from these disks.
     pub unreadable: u64,
-    /// Number of shards found somewhere other than the table said.
+    /// Number of shards found at a location other than the one recorded in the table.
     pub moved_shards: u64,
     /// Number of stripes written during or after the backup.
     pub newer: u64,
@@ -185,7 +185,8 @@ fn locate_shards(
     (overrides, readable)
 }
 
-/// Reports the stripes before `upto`, or all remaining ones, that are in no table.
+/// Reports the stripes that are in no table, up to but excluding `limit`, or to the end if it is
+/// `None`.
 fn report_unknown_stripes(
     groups: &[Tables],
     limit: Option<StripeId>,

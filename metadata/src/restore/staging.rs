@@ -1,9 +1,9 @@
-//! Builds one restored replica: loads its tables, prepares them for restart, and initializes the
-//! logs after them.
+//! Builds one restored replica: loads its tables, prepares them for restart, and initializes each
+//! log to start after the last applied entry.
 //!
 //! A group created by a split starts as on any replica: from its own tables, or from a copy of its
-//! parent as of the split. If the survivor had not yet seen the split in the parent group, the
-//! child starts later, when that happens (`metadata/src/server/splits/follow.rs`).
+//! parent as of the split. If the survivor had not yet applied the split in the parent group, the
+//! child starts once the split is applied (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{Comparison, Mismatch, ReplicaLocation, RestoreError, RestoreFrom, Survivor};

@@ -1,8 +1,8 @@
 //! Reads the only surviving replica after the others are permanently lost.
 //!
-//! Its log may end with entries that it never learned were committed. Some of them were committed
-//! and acknowledged, so all are applied. Entries that only the other replicas had are lost. Its
-//! directory is changed no more than by a normal start.
+//! The survivor's log may end with entries whose commit it never learned of. Some of these may have
+//! been committed and acknowledged, so all are applied. Entries that only the other replicas had
+//! are lost. The survivor's directory is changed no more than by a normal start.
 
 use super::RestoreError;
 use crate::raft::{Tables, applied, members, tables_dir};
@@ -242,7 +242,7 @@ impl Survivor {
         }
     }
 
-    /// Applies the rest of a group's log, up to index `upto`.
+    /// Applies the rest of a group's log, up to index `limit`.
     fn replay(&self, group: u16, tables: &Tables, limit: u64) -> Result<(), RestoreError> {
         let to_error = |error| RestoreError::Survivor { group, error };
         let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
@@ -251,7 +251,7 @@ impl Survivor {
         })
     }
 
-    /// Visits the entries after `applied`, up to index `upto`, in batches.
+    /// Visits the entries after `applied`, up to index `limit`, in batches.
     fn for_each_unapplied_batch(
         &self,
         group: u16,

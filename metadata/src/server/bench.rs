@@ -1,8 +1,8 @@
-//! On-disk metadata groups without the rest of a replica. `tenfour bench scale` fills them to
-//! measure the cost of their size. `tenfour-chaos split` fills those of stopped replicas, which
-//! then continue after the entries applied here.
+//! On-disk metadata groups without the rest of a replica. `tenfour bench scale` fills these groups
+//! to measure how costs grow with size. `tenfour-chaos split` fills the groups of stopped replicas,
+//! which then resume after the entries applied here.
 //!
-//! The state machines, tables and failure detector are the production ones. There is no Raft, log
+//! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
 
 use crate::raft::{StateMachine, Tables, tables_dir};
@@ -147,7 +147,8 @@ impl IndexGroup {
     }
 }
 
-/// Group 0 over its on-disk tables, with the leader's record of node heartbeats.
+/// The cluster configuration group (group 0) over its on-disk tables, with the leader's record of
+/// node heartbeats.
 pub struct ClusterGroup {
     group: Group,
     cluster: Cluster,
@@ -232,8 +233,8 @@ impl ClusterGroup {
         self.group.machine.read(run_query).map_err(io::Error::other)
     }
 
-    /// Records a heartbeat as arriving `after` the start of leadership, and returns its encoded
-    /// size.
+    /// Records a heartbeat as arriving `leader_uptime` after the start of leadership, and returns
+    /// its encoded size.
     pub fn record_heartbeat(
         &self,
         heartbeat: Heartbeat,
@@ -260,8 +261,8 @@ impl ClusterGroup {
         Ok(bytes)
     }
 
-    /// Runs the failure detector once, `after` the start of leadership. Returns its commands and
-    /// the time taken.
+    /// Runs the failure detector once, `leader_uptime` after the start of leadership. Returns its
+    /// commands and the time taken.
     pub fn detect(&self, leader_uptime: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
         let limits = SilenceLimits {
             down: Duration::from_millis(NODE_DOWN_AFTER_MS),

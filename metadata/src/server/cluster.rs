@@ -1,4 +1,5 @@
-//! This replica's view of group 0: the cached decoded state, and the latest heartbeats.
+//! This replica's view of the cluster configuration group (group 0): the cached decoded state, and
+//! the latest heartbeats.
 //!
 //! Only reads through [`Cluster::respond`] are linearizable, since they follow a `ReadIndex` round.
 //! Everything else reflects what this replica has applied so far, and is only a hint.
@@ -57,8 +58,8 @@ pub(super) struct Versions {
 #[derive(Clone)]
 pub(super) struct LastHeartbeat {
     pub(super) received_at: Instant,
-    /// When the node last reported that it is serving. `None` if it has been opening its targets
-    /// ever since this replica became leader.
+    /// When the node last reported that it is serving. `None` if it has been opening its disks ever
+    /// since this replica became leader.
     pub(super) last_serving: Option<Instant>,
     pub(super) poisoned: Vec<TargetId>,
     pub(super) repair: RepairProgress,

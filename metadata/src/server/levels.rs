@@ -1,10 +1,10 @@
-//! The cluster's feature level. The leader of group 0 raises it once all processes support a newer
-//! one.
+//! The cluster's feature level. The leader of group 0 (the cluster configuration group) raises it
+//! once all processes support a newer level.
 //!
-//! The leader queries the replicas, reads the heartbeats of all nodes that are not out, and checks
-//! the other clients connected to it: mainly gateways, which connect to every replica in turn. A
-//! down node blocks the upgrade, since it may return with its old version. An older process that
-//! connects afterwards gets a version error instead of responses that it might not understand.
+//! The leader queries the replicas, reads the heartbeats of all nodes that are not marked out, and
+//! checks the other clients connected to it: mainly gateways, which connect to every replica in
+//! turn. A down node blocks the upgrade, since it may return with its old version. An older process
+//! that connects afterwards gets a version error instead of responses that it might not understand.
 
 use crate::raft_types::Replica;
 use crate::server::Core;
@@ -19,7 +19,7 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::{Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long no older process may have been seen before the level is raised automatically. Every
+/// The level is raised automatically once no older process has been seen for this long. Every
 /// gateway connects within this period.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 

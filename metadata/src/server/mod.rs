@@ -80,8 +80,8 @@ pub struct MetadataServerConfig {
     pub dir: PathBuf,
     /// Number of index groups at bootstrap. Splits add more later.
     pub index_groups: u16,
-    /// Allows this replica to bootstrap a new cluster of all `peers`, if neither they nor its data
-    /// directory know of an existing one.
+    /// Allows this replica to bootstrap a new cluster of all `peers`, if neither the peers nor the
+    /// data directory know of an existing cluster.
     pub bootstrap: bool,
     /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A
     /// replica never bootstraps again while one of them exists.
@@ -91,15 +91,15 @@ pub struct MetadataServerConfig {
     pub replace_lost: bool,
     /// The first user of a new cluster. Required for bootstrap.
     pub root_user: Option<User>,
-    /// Silence after which a node is shown as suspect, unless it is already down.
+    /// Time without a heartbeat after which a node is shown as suspect, unless it is already down.
     pub node_suspect_after: Duration,
-    /// Silence after which a node is marked down.
+    /// Time without a heartbeat after which a node is marked down.
     pub node_down_after: Duration,
-    /// Silence after which a down node is marked out and its shards are rebuilt elsewhere. `None`
-    /// leaves this to the operator.
+    /// Time without a heartbeat after which a down node is marked out and its shards are rebuilt
+    /// elsewhere. `None` leaves this to the operator.
     pub node_out_after: Option<Duration>,
-    /// Silence after which a gateway's lease is ended, so that it no longer blocks garbage
-    /// collection. `None` leaves this to the operator.
+    /// Time without contact after which a gateway's lease is ended, so that it no longer blocks
+    /// garbage collection. `None` leaves this to the operator.
     pub gateway_out_after: Option<Duration>,
     /// Raft timeouts and intervals.
     pub timing: RaftTiming,
@@ -347,7 +347,8 @@ impl MetadataServer {
         }
     }
 
-    /// Flushes the tables and purges the logs up to them. This also happens periodically.
+    /// Flushes the tables, and purges the log entries that they cover. This also happens
+    /// periodically.
     pub async fn checkpoint(&self) {
         for group in self.core.groups.iter() {
             group.checkpoint().await;
@@ -408,7 +409,8 @@ mod tests {
     use openraft::AsyncRuntime;
     use tokio::time::{sleep, timeout};
 
-    /// The failed replica is left running: the election must not depend on the end of its process.
+    /// The failed replica is left running, because the election must not depend on its process
+    /// exiting.
     async fn assert_failed_leader_is_replaced(fail: impl Fn(&Group)) {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
@@ -439,7 +441,7 @@ mod tests {
         assert_failed_leader_is_replaced(Group::inject_panic).await;
     }
 
-    /// The core spawns its replication tasks in the same way.
+    /// The Raft core spawns its replication tasks in the same way as this test's task.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn raft_subtask_panic_is_fatal() {
         assert_failed_leader_is_replaced(|group| {

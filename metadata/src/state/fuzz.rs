@@ -29,7 +29,7 @@ const GROUP: MetaGroupId = MetaGroupId(1);
 const STEPS_MAX: usize = 48;
 /// Longest key that every store accepts.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// The first byte of a step says whether it is a query or a command.
+/// The first byte of a step marks it as a query or a command.
 const QUERY: u8 = 0;
 const COMMAND: u8 = 1;
 /// Above these limits, planning a map is too slow for millions of runs.

@@ -1,7 +1,8 @@
-//! Row keys of each space. All numbers are big-endian, so that byte order matches numeric order.
+//! Row keys of each key space (`Space`). All numbers are big-endian, so that byte order matches
+//! numeric order.
 //!
 //! An object key followed by other fields is escaped in an order-preserving way: 0x00 becomes 0x00
-//! 0xff, and 0x00 0x00 terminates it.
+//! 0xff, and 0x00 0x00 terminates the key.
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
@@ -19,13 +20,13 @@ pub(super) mod tag {
     pub(in crate::state) const LEASE: u8 = 3;
     /// Index group: bucket → `BucketFence`.
     pub(in crate::state) const BUCKET: u8 = 4;
-    /// Index group: epoch, placement group, shard → its old and new target.
+    /// Index group: epoch, placement group, shard → its old and new disk.
     pub(in crate::state) const MOVE: u8 = 5;
     /// Index group: the epochs whose moves are kept.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
     /// Index group: a stripe whose row has overrides.
     pub(in crate::state) const OVERRIDDEN: u8 = 7;
-    /// Index group: a target that no longer accepts shards.
+    /// Index group: a disk that no longer accepts shards.
     pub(in crate::state) const CLOSED_TARGET: u8 = 8;
     /// Index group: selector, stripe (an entry of the secondary index).
     pub(in crate::state) const STRIPE_INDEX: u8 = 9;
@@ -33,7 +34,7 @@ pub(super) mod tag {
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
     /// Index group: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const TIME: u8 = 11;
-    /// Index group: target, number → undelivered `Event`.
+    /// Index group: event target, number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
     /// Index group: the `Outbox` of events.
     pub(in crate::state) const OUTBOX: u8 = 13;
@@ -54,7 +55,8 @@ pub(super) mod tag {
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
     /// Index group: the groups it was split from, whose stripes it may reference.
     pub(in crate::state) const ANCESTORS: u8 = 21;
-    /// Index group: the `TrimProgress`, while foreign rows remain.
+    /// Index group: the `TrimProgress`, while rows that belong to another group remain after a
+    /// split.
     pub(in crate::state) const TRIM: u8 = 22;
     /// Index group: child group → log index of the split.
     pub(in crate::state) const SPLIT_AT: u8 = 23;
@@ -77,14 +79,14 @@ pub(super) mod tag {
     pub(in crate::state) const FENCE_DONE: u8 = 39;
     /// Cluster group: sequence number → id of a command whose reply is kept.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
-    /// Cluster group: lost target → id of its replacement.
+    /// Cluster group: lost disk → id of its replacement.
     pub(in crate::state) const REPLACED: u8 = 41;
     /// Cluster group: placement group, shard → the epoch of the slot's last move, until it is
     /// repaired.
     pub(in crate::state) const SLOT_MOVED: u8 = 42;
     /// Cluster group: the `StateMark`.
     pub(in crate::state) const BOOTSTRAP_MARK: u8 = 43;
-    /// Cluster group: the cluster's `Level`; absent means the first level.
+    /// Cluster group: the cluster feature level; absent means the first level.
     pub(in crate::state) const LEVEL: u8 = 48;
     /// Cluster group: the `Backups`.
     pub(in crate::state) const BACKUPS: u8 = 52;
@@ -92,7 +94,7 @@ pub(super) mod tag {
     pub(in crate::state) const BACKUPS_BEFORE: u8 = 53;
     /// Cluster group: a node that was removed.
     pub(in crate::state) const REMOVED_NODE: u8 = 44;
-    /// Cluster group: a target that was removed with its node.
+    /// Cluster group: a disk that was removed with its node.
     pub(in crate::state) const REMOVED_TARGET: u8 = 45;
     /// Cluster group: the `RebalanceRate`.
     pub(in crate::state) const REBALANCE_RATE: u8 = 46;
@@ -106,7 +108,7 @@ pub(super) mod tag {
     pub(in crate::state) const IDENTITY_DOCUMENT: u8 = 54;
     /// Cluster group: the revision of the last identity change.
     pub(in crate::state) const IDENTITIES: u8 = 55;
-    /// Cluster group: bucket → the revision of its shares, if it has had a quota.
+    /// Cluster group: bucket → the revision of its quota shares, if it has had a quota.
     pub(in crate::state) const SHARES: u8 = 56;
     /// Cluster group: the `SlotAssignment`, after the first split.
     pub(in crate::state) const GROUPING: u8 = 57;
@@ -333,7 +335,7 @@ pub(super) fn parse_noncurrent(row: &[u8]) -> Option<String> {
     unescape(row.get(8..)?).map(|(key, _)| key)
 }
 
-/// Key of the row that points to a key's null version while that is noncurrent.
+/// Key of the row that points to a key's null version while that version is noncurrent.
 pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
     object(BucketId(bucket.0 | NULL_VERSION_BIT), key)
 }

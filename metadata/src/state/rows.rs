@@ -15,10 +15,11 @@ use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 /// Format version of all rows (*stored*). `Manifest` and `StripeRow` rows are encoded exactly as by
 /// their own codecs.
 const ROW_VERSION: u8 = 1;
-/// Format version of a manifest row that is preceded by attributes (*stored*, from level 3 on).
+/// Format version of a manifest row that is preceded by attributes (*stored*, from cluster feature
+/// level 3 on).
 const ATTRIBUTES_VERSION: u8 = 2;
-/// Zero bytes appended to attributes that were stored before their last fields existed, so that
-/// those decode as empty.
+/// Number of zero bytes appended to attributes that were stored before their trailing fields
+/// existed, so that those fields decode as empty.
 const ATTRIBUTES_PADDING_MAX: usize = 64;
 
 /// An index group's own state. Every command reads it, so it is kept small.
@@ -31,7 +32,7 @@ pub(super) struct GroupHead {
     pub(super) fence: u64,
     /// Map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// The moves of all later epochs are still stored.
+    /// The shard moves of all epochs after this one are still stored.
     pub(super) moves_since: Epoch,
     /// The newest epoch with moves.
     pub(super) moves_until: Epoch,
@@ -44,9 +45,9 @@ pub(super) struct GroupHead {
 /// A lease as an index group sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseRow {
-    /// The number of the fence that ended it.
+    /// The number of the fence that ended the lease.
     pub(super) ended_by_fence: Option<u64>,
-    /// The progress last reported by its gateway.
+    /// The progress last reported by the lease's gateway.
     pub(super) watermark: Watermark,
     /// Replies below this sequence have been removed.
     pub(super) pruned_below: u64,
@@ -74,8 +75,8 @@ pub(super) struct CompletedRow {
     pub(super) etag: ETag,
 }
 
-/// The result of an upload that became a version with an id (*stored* from level 3 on). Its
-/// encoding starts with a `CompletedRow`.
+/// The result of an upload that became a version with an id (*stored* from cluster feature level 3
+/// on). Its encoding starts with a `CompletedRow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedVersionRow {
     pub(super) completed: CompletedRow,
@@ -85,8 +86,8 @@ pub(super) struct CompletedVersionRow {
 /// A version that was replaced or deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
-    /// Log index of the replacement. Once the floor reaches it, the row counts as deleted, because
-    /// it may be partly freed.
+    /// Log index of the replacement. Once the release floor reaches this index, the row counts as
+    /// deleted, because its data may be partly freed.
     pub(super) replaced_at: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
@@ -165,8 +166,8 @@ pub(super) struct VersionRow {
 }
 
 impl VersionRow {
-    /// A version with default attributes is encoded as a plain manifest, which level 2 processes
-    /// can read.
+    /// Encodes the row. A version with default attributes is encoded as a plain manifest, which
+    /// processes at cluster feature level 2 can read.
     pub(super) fn encode(&self) -> Result<Vec<u8>, TableError> {
         if self.attributes == Attributes::default() {
             return encode(&self.manifest);

@@ -168,7 +168,8 @@ impl LogStore {
         Arc::clone(&self.vote)
     }
 
-    /// Returns the last entry known to be committed, or `None` if none is known since startup.
+    /// Returns the last entry known to be committed, or `None` if no commit has been observed since
+    /// startup.
     pub(crate) fn committed(&self) -> Option<LogId> {
         *self.committed.lock()
     }
@@ -178,8 +179,8 @@ impl LogStore {
         self.writer.flush_latency.snapshot()
     }
 
-    /// Returns how long openraft has been blocked on this log. It does no other work for the group
-    /// meanwhile.
+    /// Returns how long openraft has been blocked on this log. openraft does no other work for the
+    /// group while it is blocked.
     pub(crate) fn stall_duration(&self) -> Duration {
         self.stalls.duration()
     }

@@ -100,7 +100,7 @@ impl Marks {
         self.file.sync_data()
     }
 
-    /// Fails if the loaded log store has less than the marks record.
+    /// Fails if the loaded log store is behind the recorded marks.
     pub(super) fn check(
         &self,
         dir: &Path,

@@ -119,7 +119,8 @@ impl Writer {
         Arc::clone(&self.failure)
     }
 
-    /// Queues a request. Returns `false`, and drops its `done`, if the thread has exited.
+    /// Queues a request. If the thread has exited, drops the request's completion sender and
+    /// returns `false`.
     pub(crate) fn queue(&self, request: Request) -> bool {
         self.requests.send(request).is_ok()
     }

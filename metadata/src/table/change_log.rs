@@ -3,9 +3,9 @@
 //!
 //! The change log is stored next to the tables, and a commit records its keys here first. Nothing
 //! is flushed, and a record that cannot be written is skipped. This is safe because each record
-//! names its entries, and [`ChangeLog::changed_since`] succeeds only if every entry is covered. After a
-//! crash, the Raft log replays entries, which are recorded again. The size is bounded by deleting
-//! the oldest files.
+//! names its entries, and [`ChangeLog::changed_since`] succeeds only if every entry is covered.
+//! After a crash, the Raft log replays entries, which are recorded again. The size is bounded by
+//! deleting the oldest files.
 //!
 //! ```text
 //! DIR/<first entry, 16 hexadecimal digits>
@@ -136,7 +136,7 @@ impl ChangeLog {
                 break;
             }
             let file = match File::open(path) {
-                // It was just deleted as one of the oldest.
+                // The file was just evicted as one of the oldest.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 file => file?,
             };

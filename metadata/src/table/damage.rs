@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// The known damage of one generation of tables.
+/// Tracks the known damage of one generation of tables.
 pub(super) struct DamageTracker {
     /// Marker file that describes the damage.
     found: PathBuf,

@@ -53,8 +53,8 @@ const JOURNALS_BYTES: u64 = 64 << 20;
 /// of another keyspace, that lasts 1,000 commits is enough to cause this. More workers only make it
 /// rarer, since all of them can be rotating, and with two or more, one spins while another
 /// compacts. The committing thread therefore rotates memtables itself
-/// ([`Generation::rotate_full_memtables`]). That sends one message per memtable, of which at most four wait,
-/// so the queue never fills and one worker is enough.
+/// ([`Generation::rotate_full_memtables`]). That sends one message per memtable, of which at most
+/// four wait, so the queue never fills and one worker is enough.
 const WORKERS: usize = 1;
 
 /// The tables of one index group on disk.
@@ -104,8 +104,8 @@ impl FjallStore {
         self.commit(changes)
     }
 
-    /// Returns the keys changed by the entries after `changed_since`, up to `until`, or `None` unless this
-    /// replica recorded all those entries.
+    /// Returns the keys changed by the entries after `changed_since`, up to `until`, or `None`
+    /// unless this replica recorded all those entries.
     pub(crate) fn changed(
         &self,
         since: u64,

@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 pub(super) struct FlushWatch(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
 impl FlushWatch {
-    /// Returns how long a keyspace has had full memtables without flushing any. `written` is `None`
-    /// if it has none, and otherwise its flushed sequence number.
+    /// Returns how long a keyspace has had full memtables without flushing any. `flushed_seqno` is
+    /// `None` if the keyspace has no full memtables, and otherwise its highest flushed sequence
+    /// number.
     pub(super) fn observe(
         &mut self,
         space: Space,

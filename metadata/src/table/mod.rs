@@ -129,7 +129,7 @@ pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Scan, TableError> + 'a;
 
 /// A view of rows that does not change while it is read.
 pub trait Table {
-    /// The value of a key.
+    /// Returns the value of a key.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError>;
 
     /// Visits rows in key order from `start` (inclusive), until the visitor stops. Costs one seek.

@@ -2,15 +2,16 @@
 //!
 //! fjall records a deletion as a small tombstone, and merges it with the row only when a level
 //! grows too large. If half of a large table is deleted, as after a split, the tombstones are too
-//! small to trigger that: the table would never shrink, and every listing would skip over both.
-//! This module forces the merge a part at a time, using fjall's own strategy with small levels.
+//! small to trigger a compaction: the table would never shrink, and every listing would have to
+//! skip the deleted rows and their tombstones. This module forces compaction incrementally, using
+//! fjall's own strategy with small levels.
 
 use super::Space;
 use fjall::compaction::Leveled;
 use fjall::{AbstractTree, Database, Keyspace};
 use std::sync::Arc;
 
-/// A keyspace is compacted only if tombstones are at least one in this many of its rows.
+/// A keyspace is compacted only if tombstones make up at least 1/N of its rows.
 const TOMBSTONE_RATIO_DIVISOR: u64 = 8;
 /// Maximum number of a level's tables that fjall merges at once.
 const MERGE_TABLES_MAX: u64 = 50;
@@ -95,9 +96,9 @@ impl TombstoneCompactor {
         );
         let result = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = result.is_ok() && tree.current_version().id() != version_before;
-        // fjall's own compactions lock their tables, so no progress then does not mean that we are
-        // done. Do not retry after an error: it would fail again, and leave its partial output on
-        // disk until the next start.
+        // fjall's own compactions lock their tables, so a lack of progress while they run does not
+        // mean that the work is done. Do not retry after an error: the compaction would fail again,
+        // and leave its partial output on disk until the next start.
         let is_busy = was_busy || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !is_busy) {
             *remaining = tombstones;

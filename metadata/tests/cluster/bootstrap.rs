@@ -12,14 +12,14 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     writer.write("key", 1).await;
     cluster.stop(3).await;
 
-    // If only the log is lost, the replica's directory reveals it.
+    // If only the log is lost, the replica detects the loss from its own directory.
     let (log, aside) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
     std::fs::rename(&log, &aside).unwrap();
     let error = cluster.start_one(3).await.unwrap_err();
     assert!(matches!(error, StartError::Identity(_)), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
 
-    // If everything is lost, its peers reveal it.
+    // If the whole directory is lost, the replica learns of the loss from its peers.
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     let error = cluster.start_one(3).await.unwrap_err();
     assert!(matches!(error, StartError::LostStore { id: 3 }), "{error}");

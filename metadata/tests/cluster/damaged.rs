@@ -100,7 +100,7 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     cluster.start_one(3).await.unwrap();
     writer.write("key-7", 99).await;
     wait_until_identical(&mut cluster, &writer.metadata).await;
-    // If nothing is readable, the damage is detected at startup.
+    // If no table is readable, the damage is detected at startup.
     cluster.stop(3).await;
     writer
         .metadata

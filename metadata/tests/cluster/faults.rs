@@ -184,7 +184,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let written = commit_task.await.unwrap();
     assert_eq!(written, Err(MetadataError::OutcomeUnknown));
 
-    // It must stop accepting heartbeats, or the new leader would mark its nodes down.
+    // The old leader must stop accepting heartbeats, or the new leader would mark those nodes down.
     while old_leader_client
         .heartbeat(Heartbeat::default())
         .await
@@ -326,8 +326,8 @@ async fn returning_replica_catches_up_from_log_archive() {
         "no table was copied"
     );
 
-    // It has caught up. With another replica stopped, it is needed for every write, and may become
-    // leader.
+    // Replica 3 has caught up. With another replica stopped, it is needed for every write, and may
+    // become leader.
     cluster.stop(1).await;
     for number in 0..90 {
         assert_eq!(writer.read_tag(&key(number)).await, Some(2));

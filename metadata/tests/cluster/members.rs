@@ -269,8 +269,8 @@ async fn client_survives_migration_of_all_replicas() {
         cluster.stop(old).await;
         writer.write(&format!("stopped-{old}"), 1).await;
     }
-    // No replica is left at the client's initial addresses, and it survives losing one of those
-    // that it learned.
+    // No replica is left at the client's initial addresses. The client must also survive losing one
+    // of the replicas that it discovered.
     moved.remove(0).shutdown().await;
     writer.write("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
@@ -335,7 +335,7 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
 
-    // Let it join group 0, but hold back the first index group's snapshot.
+    // Let the replica join group 0, but hold back the first index group's snapshot.
     cluster.snapshots.allowed.send_replace(0);
     cluster.start_one(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
@@ -350,7 +350,7 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
         }
         assert!(
             Instant::now() < deadline,
-            "it did not become a voter of group 0: {status:?}"
+            "the replica did not become a voter of group 0: {status:?}"
         );
         cluster.snapshots.allowed.send_replace(started);
         tokio::time::sleep(Duration::from_millis(20)).await;

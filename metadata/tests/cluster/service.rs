@@ -391,8 +391,8 @@ async fn opening_node_is_down_but_not_silent() {
         let ClusterResponse::Status(status) = response else {
             panic!("{response:?}")
         };
-        // A recent heartbeat shows that it is down because it is opening, and not because it is
-        // silent.
+        // A recent heartbeat shows that the node is down because it is opening its disks, not
+        // because it is silent.
         let silent = status
             .silent_ms
             .get(&node)
@@ -605,7 +605,7 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     let silent = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
     assert!(silent <= before.elapsed(), "{silent:?}");
     assert!(!lease.is_ended());
-    // The holder writes nothing, so it cannot learn of the end from a rejection.
+    // The holder writes nothing, so no rejection tells it that the lease has ended.
     let end = ClusterCommand::EndLease { lease: lease.id() };
     metadata.cluster(end).await.unwrap().unwrap();
     lease.publish().await.unwrap();

@@ -79,7 +79,7 @@ async fn voter_that_makes_no_progress_counts_as_behind() {
     writer.write("key", 1).await;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        // Clients still reach it, so it is behind and not silent.
+        // Clients still reach replica 3, so it counts as lagging rather than unreachable.
         let status = status_of(&writer.metadata).await;
         assert_ne!(status.tolerated_failures(), Some(1), "{status:?}");
         if status

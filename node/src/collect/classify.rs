@@ -1,8 +1,8 @@
 //! Classifies shard copies as garbage or needed, from their stripes' states and the cluster map.
 //!
-//! Invariant: a copy is tombstoned only on the basis of a map fetched after the rows. A slot is
-//! complete in that map only once every index group has committed its move, so this holds for every
-//! row: one written under an older map has an override.
+//! Invariant: a copy is tombstoned only on the basis of a map fetched after the stripe rows. That
+//! map shows a slot's move as complete only once every index group has committed the move, so it is
+//! valid for every row: a row written under an older map has an override.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -35,7 +35,7 @@ pub(super) struct Classified {
 }
 
 impl Worker {
-    /// Classifies a target's copies, which must be sorted by stripe.
+    /// Classifies a disk's copies, which must be sorted by stripe.
     pub(super) async fn classify(
         &self,
         target: TargetId,
@@ -98,9 +98,9 @@ impl Worker {
     }
 }
 
-/// Returns whether a reader may need the copy on this target, now or after a repair command in
-/// flight: an override references it, or the shard's slot is on this target or is still moving away
-/// from it.
+/// Returns whether a reader may need the copy on this disk, now or after a repair command in
+/// flight: an override references the copy, or the shard's slot is on this disk or is still moving
+/// away from it.
 fn is_needed(
     map: &ClusterMap,
     stripe_state: &StripeState,

@@ -1,6 +1,6 @@
-//! Filters out copies that are at their home, which is nearly all of them. One metadata query lists
-//! the stripes of a target's placement groups for thousands of copies, so that only the rest need
-//! individual lookups.
+//! Filters out copies that are on their home disk (the disk that the map assigns to their slot),
+//! which is nearly all of them. One metadata query lists the stripes of a disk's placement groups
+//! for thousands of copies, so that only the rest need individual lookups.
 //!
 //! Invariant: a copy is filtered out only if [`Worker::classify`] would not treat it as garbage
 //! either.
@@ -14,7 +14,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{GroupId, Level, ShardIndex, StripeId, TargetId};
 
-/// The slots of one target.
+/// The slots of one disk.
 pub(super) struct TargetSlots(BTreeSet<(GroupId, ShardIndex)>);
 
 impl TargetSlots {

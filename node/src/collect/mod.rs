@@ -117,7 +117,8 @@ enum CollectError {
     Sweep(#[from] JoinError),
 }
 
-/// The targets of a round: open when it started, and with no earlier sweep still running.
+/// The disks of a round: those that were open when it started and have no earlier sweep still
+/// running.
 type DueTargets = BTreeMap<TargetId, Arc<Target<Buffer>>>;
 /// Sweeps of unresponsive disks. They are not cancelled, since a copy with a pending tombstone must
 /// not be confirmed as good.
@@ -157,7 +158,7 @@ impl Worker {
         }
     }
 
-    /// Sweeps all targets, unless nothing has changed since the last round. Returns the inputs from
+    /// Sweeps all disks, unless nothing has changed since the last round. Returns the inputs from
     /// before the sweep.
     async fn round_if_due(
         self: &Arc<Self>,
@@ -172,7 +173,7 @@ impl Worker {
         }
         let mut round = RoundStats::default();
         let mut last_error = None;
-        // Sweep targets one at a time. A failed or hung target does not block the others.
+        // Sweep disks one at a time. A failed or hung disk does not block the others.
         for (id, target) in targets.iter().filter(|(_, target)| target.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
             let mut sweep = BackgroundTask::spawn(
@@ -236,7 +237,7 @@ impl Worker {
             }
             applied.insert(group, response.applied);
         }
-        // Only targets in service are swept.
+        // Only disks in service are swept.
         let in_service = targets.iter().filter(|(_, target)| target.is_in_service());
         let shards = in_service
             .map(|(id, target)| (*id, target.status().shards))

@@ -1,7 +1,7 @@
-//! Sweeps all copies on a target, and tombstones the garbage.
+//! Sweeps all copies on a disk, and tombstones the garbage.
 //!
-//! Invariant: between the final metadata query and the durable tombstones, this node confirms no
-//! copy on the target as good.
+//! Invariant: from the final metadata query until the tombstones are durable, this node confirms no
+//! copy on the disk as good.
 
 use super::classify::MapSource;
 use super::misplaced::TargetSlots;
@@ -51,7 +51,8 @@ impl Sweep<'_> {
             round.copies_unknown += classified.unknown;
             candidates.extend(classified.garbage);
             after = page.next;
-            // Batch them: a tombstone for one copy takes as much space as one for seventy.
+            // Batch the tombstones: a record for one copy takes as much space as a record for
+            // seventy.
             while candidates.len() >= TOMBSTONE_BATCH || (after.is_none() && !candidates.is_empty())
             {
                 let rest = candidates.split_off(candidates.len().min(TOMBSTONE_BATCH));

@@ -1,11 +1,11 @@
-//! Decides whether to trust the metadata service when it says that a shard is not needed.
+//! Decides whether to trust the metadata service when it reports that a shard is not needed.
 //!
-//! A service that lost everything and started over knows no stripes, and would call every copy
-//! garbage; one that was rolled back would do so for everything written later. So each target
-//! remembers the mark of the state that it first saw ([`StateMark`]), and each group's applied
-//! index. It collects nothing if the mark differs or a group has regressed, until an operator
-//! confirms that the new state covers all shards. That assigns a new mark, so the confirmation
-//! applies only once.
+//! A service that lost its state and was reinitialised knows no stripes, and would classify every
+//! copy as garbage. A service that was rolled back would do so for everything written after the
+//! rollback point. Each disk therefore stores the mark (a random id) of the metadata state that it
+//! first saw ([`StateMark`]), and each group's applied index. Nothing is collected on the disk if
+//! the mark differs or a group has regressed, until an operator confirms that the new state covers
+//! all shards. The confirmation assigns a new mark, so it applies only once.
 //!
 //! Invariant: a state that was once distrusted does not become trusted merely by advancing.
 
@@ -20,15 +20,15 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Epoch, MetaGroupId, TargetId};
 
-/// Returns a target that served the cluster before, but that the metadata does not know because it
-/// started over. Returns `None` if the metadata was restored from a backup, which may predate the
-/// target, or if an operator has confirmed this state.
+/// Returns a disk that served the cluster before, but that the metadata service does not know
+/// because it was reinitialised. Returns `None` if the metadata was restored from a backup, which
+/// may predate the disk, or if an operator has confirmed this state.
 pub(crate) async fn unknown_to_metadata(
     targets: &Targets,
     metadata: &Metadata,
 ) -> Result<Option<TargetId>, MetadataError> {
-    // Bypass the cached map: if it came from the lost service, its epoch may be higher than any of
-    // the new one's.
+    // Bypass the cached map: if it came from the lost service, its epoch may be higher than any
+    // epoch of the new service.
     let map = match metadata
         .cluster_query(ClusterQuery::Map { known: Epoch(0) })
         .await?
@@ -99,8 +99,8 @@ impl Worker {
 }
 
 impl Sweep<'_> {
-    /// Returns the target's metadata incarnation if it matches the current one. A target that has
-    /// none adopts the current one.
+    /// Returns the disk's metadata incarnation if it matches the current incarnation. A disk
+    /// without one adopts the current incarnation.
     pub(super) async fn trusted_incarnation(
         &self,
     ) -> Result<Option<MetadataIncarnation>, CollectError> {

@@ -168,7 +168,7 @@ impl FaultyDisk {
         state.names.clear();
     }
 
-    /// Corrupts a file without the target's knowledge, by applying `change` to its contents.
+    /// Silently corrupts a file by applying `change` to its contents.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
         let inode = state.names.get(name).copied();

@@ -1,5 +1,5 @@
-//! The disk abstraction under a target: a directory of files, written in whole blocks and flushed
-//! explicitly.
+//! The I/O abstraction under the shard store: a directory of files, written in whole blocks and
+//! flushed explicitly.
 //!
 //! A [`Disk`] knows nothing of shards or segments, never retries, and hides no errors. Data from
 //! [`Engine::write`] is durable only after a later [`Engine::flush`] of that file has returned, and
@@ -38,7 +38,7 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, name: &str) -> io::Result<Self::File>;
     /// Returns a file's length in bytes.
     fn length(&self, file: &Self::File) -> io::Result<u64>;
-    /// Keeps other processes from opening the target that this file belongs to, until it is closed.
+    /// Keeps other processes from opening this disk until the file is closed.
     fn lock(&self, file: &Self::File) -> io::Result<()>;
     /// Returns the names of the directory's files and subdirectories.
     fn list(&self) -> io::Result<Vec<String>>;

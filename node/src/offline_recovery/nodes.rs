@@ -1,4 +1,4 @@
-//! Reads targets through their nodes, which may be waiting for metadata or running without it.
+//! Reads disks through their nodes, which may be waiting for metadata or running without it.
 //!
 //! Transient failures are retried: a disk that is busy or still opening, or a broken connection. A
 //! node that stays unreachable is abandoned, and its disks then appear empty.
@@ -55,7 +55,7 @@ impl NodeAddress {
 }
 
 impl RecoveryDisks {
-    /// Finds the targets of these nodes; also returns the nodes and disks that failed, with the
+    /// Finds the disks of these nodes; also returns the nodes and disks that failed, with the
     /// reasons. Later reads block, and need the runtime on which this was called.
     pub async fn from_nodes(
         cluster: ClusterId,
@@ -116,7 +116,7 @@ pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<
     Domain::open_with_fallback(config, &optional)
 }
 
-/// Why a node's targets cannot be listed.
+/// Why a node's disks cannot be listed.
 #[derive(Debug, thiserror::Error)]
 enum NodeError {
     #[error("none of its endpoints is usable from this host")]
@@ -130,7 +130,7 @@ enum NodeError {
     Fetch(#[from] FetchError),
 }
 
-/// Returns a node's readable targets, and the errors of the others.
+/// Returns a node's readable disks, and the errors of the others.
 async fn list_disks(
     domain: &Domain,
     cluster: ClusterId,

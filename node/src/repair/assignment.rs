@@ -1,4 +1,4 @@
-//! Determines from a cluster map which shards of a stripe belong on this node's targets.
+//! Determines from a cluster map which shards of a stripe belong on this node's disks.
 
 use super::postponed::FailedShards;
 use crate::stripe_table::{Fallback, RowScan};
@@ -8,13 +8,13 @@ use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::{ClusterMap, NodeState, Slot};
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 
-/// A shard that belongs on one of this node's targets, and may be missing there.
+/// A shard that belongs on one of this node's disks, and may be missing there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NeededShard {
     pub(super) index: ShardIndex,
-    /// The shard's home.
+    /// The shard's home: the disk that the map assigns to its slot.
     pub(super) target: TargetId,
-    /// The target that an override places it on.
+    /// The disk on which an override places the shard.
     pub(super) override_target: Option<TargetId>,
 }
 
@@ -22,7 +22,7 @@ pub(super) struct NeededShard {
 pub(super) struct Assignment<'a> {
     map: &'a ClusterMap,
     local_targets: BTreeSet<TargetId>,
-    /// Slots that are moving to a local target.
+    /// Slots that are moving to a local disk.
     moving: BTreeMap<(GroupId, ShardIndex), TargetId>,
     skipped: Option<&'a FailedShards>,
 }

@@ -209,7 +209,7 @@ impl Drop for HelperGuard<'_> {
 }
 
 /// Returns the nodes that hold the stripe's other shards, rotated per stripe. Empty until the
-/// cluster's level supports remote reconstruction.
+/// cluster feature level supports remote reconstruction.
 pub(super) fn helpers(
     level: Level,
     map: &ClusterMap,

@@ -1,12 +1,12 @@
-//! Tracks recent fetch latency per target, so that repair reads from the fastest ten of the
-//! thirteen candidates. This spares disks that many stripes need, or that clients keep busy.
+//! Tracks recent fetch latency per disk, so that repair reads from the fastest ten of the thirteen
+//! candidates. This spares disks that many stripes need, or that clients keep busy.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tenfour_types::TargetId;
 
-/// Samples expire after this long, so that a slow target is tried again.
+/// Samples expire after this long, so that a slow disk is tried again.
 const SAMPLE_TTL: Duration = Duration::from_secs(10);
 /// The newest sample has weight 1/N in the moving average.
 const EWMA_DIVISOR: u32 = 4;
@@ -27,8 +27,8 @@ impl TargetLatencies {
         *sampled_at = now;
     }
 
-    /// Returns the latency on a log2 scale, so that similarly fast targets share the work; 0
-    /// without a recent sample.
+    /// Returns the latency on a log2 scale, so that similarly fast disks share the work; 0 without
+    /// a recent sample.
     pub(super) fn slowness(&self, target: TargetId, now: Instant) -> u32 {
         let known = self.0.lock().get(&target).copied();
         let recent = known.filter(|(sampled_at, _)| now.duration_since(*sampled_at) < SAMPLE_TTL);

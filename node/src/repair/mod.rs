@@ -57,8 +57,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Interval between scans for stripes with overrides. A new map triggers a round immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Intervals between scans for shards that cannot go home: after a scan that found some, and after
-/// one that found none.
+/// Intervals between scans for shards whose home disks are full: after a scan that found some, and
+/// after a scan that found none.
 const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// Retry interval while a new map's fences are being committed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -108,8 +108,8 @@ impl Repair {
         self.counters.progress()
     }
 
-    /// Returns the number of targets that the last complete round covered; they have all shards
-    /// that were obtainable then. 0 before the first round.
+    /// Returns the number of disks that the last complete round covered; they have all shards that
+    /// were obtainable then. 0 before the first round.
     pub fn targets_checked(&self) -> usize {
         self.counters.targets_checked.load(Ordering::Relaxed)
     }
@@ -118,7 +118,7 @@ impl Repair {
 /// State shared by all rounds.
 struct Worker {
     config: NodeConfig,
-    /// The targets that were open when the round began.
+    /// The disks that were open when the round started.
     targets: Targets,
     metadata: Metadata,
     resources: Arc<RepairResources>,

@@ -44,7 +44,7 @@ impl FailedShards {
 #[derive(Clone, Default)]
 pub(super) struct RetryConditions {
     pub(super) epoch: Epoch,
-    /// Local targets with free space.
+    /// Local disks with free space.
     pub(super) writable_targets: BTreeSet<TargetId>,
 }
 

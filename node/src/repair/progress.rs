@@ -11,7 +11,7 @@ pub(super) struct Counters {
     shards_rebuilt: AtomicU64,
     bytes_rebuilt: AtomicU64,
     bytes_read: AtomicU64,
-    /// The number of targets that were in service at the start of the last complete round.
+    /// The number of disks that were in service at the start of the last complete round.
     pub(super) targets_checked: AtomicUsize,
     /// During a round: its start time, and `bytes_rebuilt` at that time.
     round: Mutex<Option<(Instant, u64)>>,

@@ -1,7 +1,7 @@
 //! Repairs one stripe: each shard that belongs here is found locally, copied, or reconstructed from
 //! ten others, and stored.
 //!
-//! Invariants: a shard counts as repaired only when the target has read an intact copy or made one
+//! Invariants: a shard counts as repaired only when its disk has read an intact copy or made one
 //! durable. An intact copy is never overwritten, and data that does not match the digest in the
 //! stripe's row is never stored.
 
@@ -36,15 +36,15 @@ pub(super) struct RepairContext {
     /// Limits the rate of moving shards that are not lost.
     pub(super) move_limiter: RateLimiter,
     pub(super) helper_loads: HelperLoads,
-    /// Local targets that rejected a shard; they get no more in this round.
+    /// Local disks that rejected a shard; they get no more shards in this round.
     pub(super) rejecting_targets: Mutex<BTreeSet<TargetId>>,
 }
 
-/// Whether a target has a shard already.
+/// Whether a disk already has a shard.
 enum LocalCopy {
     Intact,
     Missing,
-    /// The target could not be checked.
+    /// The disk could not be checked.
     Unknown,
 }
 
@@ -178,8 +178,8 @@ impl Job {
 }
 
 impl RepairContext {
-    /// Checks whether the target already has an intact copy. Such a copy is not tombstoned
-    /// afterwards while a row needs it there (ADR 6).
+    /// Checks whether the disk already has an intact copy. Such a copy is not tombstoned afterwards
+    /// while a row needs it there (ADR 6).
     async fn local_copy(&self, row: &StripeRow, needed: NeededShard) -> LocalCopy {
         let Some(target) = self.sources.targets.get(&needed.target) else {
             return LocalCopy::Unknown;
@@ -205,8 +205,7 @@ impl RepairContext {
         }
     }
 
-    /// Copies a shard from its override target or the slot's previous targets, and returns its
-    /// record.
+    /// Copies a shard from its override disk or the slot's previous disks, and returns its record.
     async fn copy(
         &self,
         row: &StripeRow,
@@ -300,7 +299,8 @@ impl RepairContext {
                 return Ok(());
             }
             let absent: Vec<ShardIndex> = lost.iter().map(|needed| needed.index).collect();
-            // Reread the same ten with verification, so that a node with a damaged copy finds out.
+            // Reread the same ten shards with verification, so that a node with a damaged copy
+            // detects the damage.
             let others = match unverified.take() {
                 Some(others) => others,
                 None => self.sources.candidates(row, &absent, first_parity).await?,

@@ -2,8 +2,9 @@
 //! finds.
 //!
 //! Invariant: a slot is reported as complete only if every row of the last scan has its shard on
-//! the slot's target, and that scan started after every index group had committed the map's fences.
-//! Rows added meanwhile were written under this map, to that target.
+//! the slot's disk, and that scan started after every index group had committed the map's fences
+//! (the log entries that record the map change in that group). Rows added meanwhile were written
+//! under this map, to that disk.
 
 mod complete;
 
@@ -188,7 +189,7 @@ impl<'a> Round<'a> {
                 copies.into_iter().partition(is_referenced);
             for (target, key) in garbage {
                 if let Some(open) = self.worker.targets.get(&target) {
-                    // A failing target reports its own errors.
+                    // A failing disk reports its own errors.
                     let _ = open
                         .run_blocking(move |open| open.mark_unreferenced(&key))
                         .await;

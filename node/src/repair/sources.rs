@@ -1,4 +1,4 @@
-//! Fetches a stripe's shards from local and remote targets, for copying and reconstruction.
+//! Fetches a stripe's shards from local and remote disks, for copying and reconstruction.
 //!
 //! Invariant: remote data is verified against the digest in the stripe's row before use. The
 //! exception is input to a reconstruction, where verifying the result detects a wrong byte in any
@@ -114,7 +114,7 @@ impl ShardSources {
                 .next()
                 .filter(|_| first_parity.is_none());
             let holder = holder.filter(|holder| !self.targets.contains_key(holder));
-            // Order: local targets, then those with no recent sample, then by latency.
+            // Order: local disks, then disks with no recent sample, then by latency.
             holder.map_or(0, |holder| {
                 1 + self.resources.latencies.slowness(holder, now)
             })
@@ -330,7 +330,7 @@ impl ShardSources {
     }
 }
 
-/// Reads a shard's payload from a local target.
+/// Reads a shard's payload from a local disk.
 async fn read_local(
     target: &Target<Buffer>,
     row: &StripeRow,

@@ -42,7 +42,7 @@ pub(super) fn has_space(target: &TargetStatus) -> bool {
             > target.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
 }
 
-/// Returns the targets that their nodes report as full or unhealthy.
+/// Returns the disks that their nodes report as full or unhealthy.
 pub(super) fn full_targets(status: &ClusterStatus) -> BTreeSet<TargetId> {
     let reported = status.targets.values().flatten();
     reported
@@ -143,7 +143,7 @@ async fn jobs_to_spread(
     Ok(candidates.into_iter().map(|(_, job)| job).collect())
 }
 
-/// Commits a shard's new target to its row, provided that the copy is still intact.
+/// Commits a shard's new disk to its row, provided that the copy is still intact.
 async fn commit_override(
     worker: &Worker,
     context: &RepairContext,

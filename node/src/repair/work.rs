@@ -124,7 +124,7 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Returns whether the newest map has lost shards for this node that the round does not cover.
-    /// They must not wait for its end, which may be hours away.
+    /// Those shards must not wait for the end of the round, which may be hours away.
     fn has_new_losses(&mut self, assignment: &Assignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.checked_epoch {

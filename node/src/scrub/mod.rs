@@ -1,11 +1,11 @@
-//! Scrub: periodically reads and verifies every shard on this node's targets, to find damage before
-//! a stripe needs the shard.
+//! Scrub: periodically reads and verifies every shard on this node's disks, to find damage before a
+//! stripe needs the shard.
 //!
-//! Each target has its own scrubber. A cycle first compares the stripe table with the target's
-//! index, to find missing shards, and then reads every indexed copy, to find damaged ones. Findings
-//! are marked in the target ([`Target::damaged`]) for repair. A scheduled cycle is spread over most
-//! of [`ScrubConfig::cycle`]; one that an operator requested runs as fast as
-//! [`ScrubConfig::bytes_per_second`] allows. While a target serves requests, scrub takes at most a
+//! Each disk has its own scrubber. A cycle first compares the stripe table with the disk's index,
+//! to find missing shards, and then reads every indexed copy, to find damaged ones. Findings are
+//! marked on the disk ([`Target::damaged`]) for repair. A scheduled cycle is spread over most of
+//! [`ScrubConfig::cycle`]; a cycle that an operator requested runs as fast as
+//! [`ScrubConfig::bytes_per_second`] allows. While a disk serves requests, scrub takes at most a
 //! quarter of its time.
 //!
 //! Scrub writes only a checkpoint, from which a restart resumes. Invariant: the checkpoint is never
@@ -52,7 +52,7 @@ impl Scrub {
             counters: Arc::clone(&counters),
             requested: requested.subscribe(),
         };
-        // Register the targets now, so that they count as not having completed any request.
+        // Register the disks now, so that they count as not having completed any request.
         open_disks
             .borrow()
             .keys()
@@ -65,7 +65,7 @@ impl Scrub {
         }
     }
 
-    /// Sets the number of the latest scrub request. A target that has not seen it starts a cycle
+    /// Sets the number of the latest scrub request. A disk that has not seen it starts a cycle
     /// immediately.
     pub fn request_cycle(&self, number: u64) {
         self.requested
@@ -88,7 +88,7 @@ impl Scrub {
     }
 }
 
-/// Starts a scrubber for each target as it opens.
+/// Starts a scrubber for each disk as it opens.
 struct ScrubberSpawner {
     config: ScrubConfig,
     metadata: Metadata,

@@ -31,7 +31,7 @@ struct TargetCounters {
 }
 
 impl Counters {
-    /// Records a target's scrub state, and the total size of its copies.
+    /// Records a disk's scrub state, and the total size of its copies.
     pub(super) fn set_state(&self, target: TargetId, state: ScrubState, bytes_to_read: u64) {
         let mut by_disk = self.0.lock();
         let target_counters = by_disk.entry(target).or_default();
@@ -52,7 +52,7 @@ impl Counters {
         }
     }
 
-    /// Sums all targets. Only those in service count towards completing a request. The caller fills
+    /// Sums all disks. Only those in service count towards completing a request. The caller fills
     /// in `left`.
     pub(super) fn progress(
         &self,

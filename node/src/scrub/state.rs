@@ -1,6 +1,6 @@
-//! A target's scrub state, which is checkpointed in its index.
+//! A disk's scrub state, which is checkpointed in its index.
 //!
-//! Time is measured as the target's uptime, so that wall-clock changes do not affect the schedule.
+//! Time is measured as the disk's uptime, so that wall-clock changes do not affect the schedule.
 //! Losing the checkpoint costs one extra pass over the disk.
 
 use crate::store::ShardKey;
@@ -23,7 +23,7 @@ pub(super) enum Phase {
     Idle,
 }
 
-/// A target's scrub state. Times are in seconds of the target's uptime.
+/// A disk's scrub state. Times are in seconds of the disk's uptime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ScrubState {
     pub(super) phase: Phase,
@@ -44,9 +44,9 @@ pub(super) struct ScrubState {
     pub(super) sequence_limit: u64,
 }
 
-/// Delay before a target's first cycle, so as not to compete with startup.
+/// Delay before a disk's first cycle, so as not to compete with startup.
 const FIRST_CYCLE_DELAY: Duration = Duration::from_secs(600);
-/// The first cycle is staggered by up to 1/N of the period. Otherwise targets that start together
+/// The first cycle is staggered by up to 1/N of the period. Otherwise disks that start together
 /// would scan the metadata together in every cycle.
 const FIRST_CYCLE_SPREAD: u32 = 5;
 
@@ -135,7 +135,7 @@ impl ScrubState {
 }
 
 /// Uses multiples of the golden ratio, whose fractional parts are evenly spread for any number of
-/// targets.
+/// disks.
 fn first_cycle_delay(target: TargetId, cycle: Duration) -> Duration {
     let share = target.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle)

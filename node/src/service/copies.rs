@@ -1,4 +1,4 @@
-//! Lists a target's copies page by page, for restoring the metadata.
+//! Lists a disk's copies page by page, for restoring the metadata.
 
 use super::responses::{PendingResponse, StorageResponse};
 use crate::store::{Page, ShardKey, StoredCopy, Target};

@@ -1,22 +1,22 @@
 //! Rejects requests that were made with an outdated cluster map.
 //!
-//! This does not protect data: shards are found by name and digest, and the index groups' fences
-//! correct commits made with an old map. It only saves work, since repair would have to move a
-//! shard stored at a slot's former target. So few requests are rejected, and most epochs (a node
-//! went down or returned, a slot completed, other nodes' slots moved) reject none:
+//! This does not protect data: shards are found by name and digest, and the index groups correct
+//! commits made with an old map. It only saves work, since repair would have to move a shard stored
+//! on a slot's former disk. Few requests are therefore rejected, and most epochs (a node went down
+//! or returned, a slot completed, other nodes' slots moved) reject none:
 //!
-//! - a *store* is rejected if its target has lost a slot, or stopped accepting new shards, since
-//!   the sender's epoch;
-//! - a *fetch* of an existing shard never is. For an absent one, the error distinguishes a missing
-//!   shard from a moved slot;
-//! - any request for an unknown target is rejected if the sender's map is older than this node's,
-//!   since the target was replaced.
+//! - a *store* is rejected if its disk has lost a slot, or stopped accepting new shards, since the
+//!   sender's epoch;
+//! - a *fetch* of an existing shard is never rejected. For an absent shard, the error distinguishes
+//!   a missing shard from a moved slot;
+//! - any request for an unknown disk is rejected if the sender's map is older than this node's,
+//!   since the disk was replaced.
 //!
 //! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map
 //! refresh and retry suffices.
 //!
-//! A target that is out, or whose node is, serves no requests. A poisoned target accepts no writes;
-//! what can still be read from it is verified like any other shard, and may be the last copy.
+//! A disk serves no requests if it or its node is marked out. A poisoned disk accepts no writes;
+//! shards that can still be read from it are verified like any other, and may be the last copy.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -34,7 +34,7 @@ pub(crate) struct EpochCheck {
 #[derive(Default)]
 struct LatestMap {
     map: Arc<ClusterMap>,
-    /// The epoch in which each target last lost a slot, or stopped accepting new shards.
+    /// The epoch in which each disk last lost a slot, or stopped accepting new shards.
     slot_lost_at: HashMap<TargetId, Epoch>,
 }
 
@@ -46,7 +46,7 @@ impl EpochCheck {
         }
     }
 
-    /// Checks whether a sender at this epoch may store a record on the target.
+    /// Checks whether a sender at this epoch may store a record on the disk.
     pub(super) fn admit(&self, target: TargetId, sender_epoch: Epoch) -> Result<(), ShardError> {
         let latest = self.latest.read();
         match latest.is_stale_sender(target, sender_epoch) {
@@ -58,7 +58,7 @@ impl EpochCheck {
         }
     }
 
-    /// Returns whether the target may serve reads.
+    /// Returns whether the disk may serve reads.
     pub(super) fn serves(&self, target: TargetId) -> bool {
         !self.latest.read().is_out(self.node, target)
     }
@@ -102,8 +102,8 @@ impl EpochCheck {
         latest.map = Arc::clone(map);
     }
 
-    /// Returns the local targets that lost a slot, or stopped accepting new shards, between two
-    /// maps. After a restart there is no old map, so the sources of moving slots are used.
+    /// Returns the local disks that lost a slot, or stopped accepting new shards, between two maps.
+    /// After a restart there is no old map, so the sources of moving slots are used.
     fn targets_losing_slots(&self, old: &ClusterMap, new: &ClusterMap) -> Vec<TargetId> {
         let is_local = |target: &TargetId| new.node_of(*target) == Some(self.node);
         let mut targets_losing_slots: Vec<TargetId> = match old.epoch {

@@ -30,11 +30,11 @@ use tokio::sync::watch;
 
 /// State shared by all connections.
 pub(crate) struct NodeState {
-    /// The open targets.
+    /// The open disks.
     targets: watch::Sender<Targets>,
-    /// The configured targets, as `status` shows them while they are not open.
+    /// The status to report for each configured disk while it is not open.
     configured_statuses: Vec<TargetStatus>,
-    /// The state of the targets that are not open.
+    /// The state of the disks that are not open.
     pub(crate) disk_states: watch::Sender<DiskStates>,
     pub(crate) epoch_check: EpochCheck,
     /// Reconstructs shards for other nodes, while repair is running.
@@ -88,7 +88,7 @@ impl NodeState {
         }
     }
 
-    /// Starts serving a target.
+    /// Starts serving a disk.
     pub(crate) fn add_target(&self, target: Target<Buffer>) {
         let id = target.id();
         self.targets
@@ -97,7 +97,7 @@ impl NodeState {
             .send_modify(|disk_states| drop(disk_states.remove(&id)));
     }
 
-    /// Resolves when a target is open.
+    /// Resolves when any disk is open.
     pub(crate) async fn wait_for_any_target(&self) {
         // Cannot fail: `self` holds the sender.
         let _ = self
@@ -107,7 +107,7 @@ impl NodeState {
             .await;
     }
 
-    /// Watches the set of open targets.
+    /// Watches the set of open disks.
     pub(crate) fn watch_targets(&self) -> watch::Receiver<Targets> {
         self.targets.subscribe()
     }
@@ -145,7 +145,7 @@ impl NodeState {
         self.helper.read().upgrade()
     }
 
-    /// Returns the error for a target that is not open; retryable if it is still opening.
+    /// Returns the error for a disk that is not open; retryable if the disk is still opening.
     fn unavailable_error(&self, id: TargetId) -> ShardError {
         match self.disk_states.borrow().get(&id) {
             Some(DiskState::Opening(_)) => ShardError::Overloaded,

@@ -54,8 +54,8 @@ pub(super) struct SlotReservation {
 }
 
 impl SlotReservation {
-    /// Leases as many slot buffers as are available now. Waits for the first one: a peer gets no
-    /// more for the life of its connection, and could store nothing without any.
+    /// Leases as many slot buffers as are available now. Waits for the first buffer, because a peer
+    /// gets no further buffers during its connection and cannot store anything without one.
     pub(super) async fn lease_buffers(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut memory = Vec::with_capacity(self.slots);
         if self.slots > 0 {

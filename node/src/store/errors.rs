@@ -68,10 +68,10 @@ impl OpenError {
         matches!(self, Self::Disk(error) if error.kind() == ErrorKind::ReadOnlyFilesystem)
     }
 
-    /// Returns whether a known target's data is missing or damaged, so that its shards must be
+    /// Returns whether a known disk's data is missing or damaged, so that its shards must be
     /// rebuilt elsewhere. A foreign directory, or a problem that an operator can fix, is not a
-    /// loss. A read-only disk is, as it would be while open, since that usually follows disk
-    /// errors.
+    /// loss. A read-only file system counts as a loss, as it does for an open disk, since it
+    /// usually follows disk errors.
     pub fn is_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,

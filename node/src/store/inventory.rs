@@ -1,8 +1,8 @@
-//! A target's inventory for scrub and repair: missing shards, copies that must be rebuilt, and
-//! small values that the scrubber keeps across restarts.
+//! A disk's inventory for scrub and repair: missing shards, copies that must be rebuilt, and small
+//! values that the scrubber keeps across restarts.
 //!
 //! Nothing here reads records. Calls may block on index I/O, so make them only where blocking is
-//! allowed. Invariant: as everywhere, an unreadable index takes the target out of service.
+//! allowed. Invariant: an unreadable index takes the disk out of service.
 
 use super::Target;
 use super::record::ShardKey;

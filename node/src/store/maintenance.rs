@@ -1,5 +1,5 @@
-//! A target's maintenance thread: zeroes space ahead of the appender, creates and recycles
-//! segments, writes index checkpoints, and checks the directory when idle.
+//! A disk's maintenance thread: zeroes space ahead of the appender, creates and recycles segments,
+//! writes index checkpoints, and checks the directory when idle.
 //!
 //! Invariants: space is written and flushed, both file and directory, before the appender gets it;
 //! and no segment generation starts that a checkpoint could miss (`generation_journal`).
@@ -491,8 +491,8 @@ fn is_transient(error: &fjall::Error, failing_for: Duration) -> bool {
     is_out_of_descriptors(error) || (is_unexplained && failing_for < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// Returns the next range to zero, if fewer than `ahead` bytes are ready. The first step is small,
-/// since the appender may be waiting for it.
+/// Returns the next range to zero, if fewer than `ahead_bytes` bytes are ready. The first step is
+/// small, since the appender may be waiting for it.
 fn zero_step<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<Task> {
     let head = head.as_ref()?;
     let goal = head.end.saturating_add(ahead_bytes).min(head.limit);

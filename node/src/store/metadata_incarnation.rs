@@ -1,5 +1,5 @@
-//! A target's record of its metadata service: the state mark, and each index group's applied index
-//! at the last query.
+//! A disk's record of its metadata service: the state mark, and each index group's applied index at
+//! the last query.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -7,8 +7,8 @@
 //!         then crc64 of everything before it, zeros up to 4096
 //! ```
 //!
-//! Nothing is deleted on the authority of a service that does not match this record: one that lost
-//! its state or was rolled back does not know which shards are needed. Invariant: the file is
+//! Nothing is deleted on the authority of a service that does not match this record: a service that
+//! lost its state or was rolled back may report live shards as unreferenced. Invariant: the file is
 //! replaced atomically, by a rename.
 
 use super::fields::Fields;
@@ -27,7 +27,7 @@ const GROUP_BYTES: usize = 16;
 /// Maximum number of groups in the file. Beyond that, the highest-numbered ones are dropped.
 const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_BYTES;
 
-/// The state of the metadata service, as last seen by a target.
+/// The state of the metadata service, as last seen by a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MetadataIncarnation {
     /// The service's `StateMark`.

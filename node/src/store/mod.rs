@@ -387,12 +387,12 @@ impl<M: RecordMemory> Target<M> {
 }
 
 impl<M> Target<M> {
-    /// Returns whether the target was taken out of service.
+    /// Returns whether the disk was taken out of service.
     pub fn is_poisoned(&self) -> bool {
         self.view.health().is_poisoned()
     }
 
-    /// Returns why the target was taken out of service.
+    /// Returns why the disk was taken out of service.
     pub fn poison_reason(&self) -> Option<&str> {
         self.view.health().reason()
     }
@@ -408,9 +408,9 @@ impl<M> Target<M> {
         self.view.damaged()
     }
 
-    /// Blocks tombstoning while held. Repair holds it while it confirms a copy. A deleter rechecks
-    /// the map after it gets the exclusive lock, so its map is at least as new as the one under
-    /// which repair needed the copy.
+    /// Blocks tombstoning while the guard is held. Repair holds the guard while confirming a copy.
+    /// A deleter rechecks the cluster map after acquiring the exclusive lock, so the deleter's map
+    /// is at least as new as the map under which repair needed the copy.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.lock_for_tombstoning.read().await
     }
@@ -473,8 +473,8 @@ impl<M> Target<M> {
             .store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Sets the cluster level. From [`CHECKPOINTED_HEADERS`] on, checkpoints use a format that
-    /// earlier versions cannot read.
+    /// Sets the cluster feature level. From [`CHECKPOINTED_HEADERS`] on, checkpoints use a format
+    /// that earlier versions cannot read.
     pub fn set_level(&self, level: Level) {
         if level >= CHECKPOINTED_HEADERS {
             self.view.enable_header_checkpoints();

@@ -1,8 +1,8 @@
-//! Read-only access to a target while its node is not running.
+//! Read-only access to a disk while its node is not running.
 //!
-//! The target is opened as its node would open it (locked, log replayed, index rebuilt if lost),
-//! but accepts no records. Invariant: returned data always matches its key: the header, the digest
-//! and every block's CRC are verified.
+//! The disk is opened as its node would open it (locked, log replayed, index rebuilt if lost), but
+//! accepts no records. Invariant: returned data always matches its key: the header, the digest and
+//! every block's CRC are verified.
 
 use super::errors::OpenError;
 use super::index::{Index, Page, REBUILD_MESSAGE};
@@ -19,7 +19,7 @@ use tenfour_types::ClusterId;
 use tenfour_types::record::{ShardHeader, Stamp, header_bytes, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
-/// A target opened without its node.
+/// A disk opened without its node.
 pub struct OfflineTarget {
     disk: RealDisk,
     superblock_file: superblock::OpenSuperblock<RealFile>,
@@ -28,7 +28,7 @@ pub struct OfflineTarget {
 }
 
 impl OfflineTarget {
-    /// Opens the target in `dir`, which must belong to `cluster`. Blocks.
+    /// Opens the disk in `dir`, which must belong to `cluster`. Blocks.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
         let superblock = superblock_of(dir)?.ok_or(OpenError::Missing)?;
         let disk = RealDisk::open(dir)?;

@@ -29,7 +29,7 @@ use tenfour_types::Scaled;
 /// past the end stay below all later ones.
 const SEQUENCE_GAP: u64 = 1 << 20;
 
-/// A target's recovered state.
+/// A disk's recovered state.
 pub(super) struct Recovered<D: Disk> {
     pub(super) index: Index,
     pub(super) space: Space<D::File>,
@@ -48,7 +48,7 @@ const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// limit on unreadable copies.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
-/// Recovers an opened target. If more than `segments_max` segments follow the last checkpoint, they
+/// Recovers an opened disk. If more than `segments_max` segments follow the last checkpoint, they
 /// are left for backfill.
 pub(super) fn recover<D: Disk>(
     disk: &D,

@@ -1,4 +1,4 @@
-//! Progress of a segment scan while a target is opened or its index is rebuilt. Used for status
+//! Progress of a segment scan while a disk is opened or its index is rebuilt. Used for status
 //! reports and to detect a hung disk.
 
 use std::io::{self, ErrorKind};

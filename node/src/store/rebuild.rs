@@ -1,8 +1,9 @@
-//! Replaces a damaged index with an empty one while the target keeps running.
+//! Replaces a damaged index with an empty one while the disk stays in service.
 //!
 //! Appends are paused during the swap, so that the end of the unindexed log is known exactly. A
-//! crash leaves an index with no checkpoint, or with one that records its gap. Invariant: every
-//! lookup in the new index knows that it may be incomplete.
+//! crash leaves an index with no checkpoint, or with a checkpoint that records the gap (the
+//! unindexed range of the log). Invariant: every lookup in the new index takes into account that
+//! the index may be incomplete.
 
 use super::Target;
 use super::errors::{OpenError, is_out_of_descriptors};
@@ -85,7 +86,7 @@ fn is_transient(error: &OpenError) -> bool {
     is_full || is_out_of_descriptors(error)
 }
 
-/// Creates an empty index, into which the segments are scanned while the target serves
+/// Creates an empty index, into which the segments are scanned while the disk serves requests
 /// (`compact/backfill.rs`).
 fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
     shared.index.close();
@@ -102,20 +103,20 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
 }
 
 impl<M> Target<M> {
-    /// Returns the progress of an index rebuild, if one is running. Meanwhile the target stores and
-    /// reads shards, but returns a retryable error for those that are not indexed, deletes nothing
-    /// and lists no copies.
+    /// Returns the progress of an index rebuild, if one is running. Meanwhile the disk stores and
+    /// reads shards, but returns a retryable error for unindexed shards, deletes nothing and lists
+    /// no copies.
     pub fn rebuild_progress(&self) -> Option<&Progress> {
         self.view.rebuild_progress()
     }
 
-    /// Returns whether the target accepts requests. It briefly does not while a damaged index is
-    /// being replaced.
+    /// Returns whether the disk accepts requests. Requests are briefly rejected while a damaged
+    /// index is being replaced.
     pub fn is_available(&self) -> bool {
         self.view.is_available()
     }
 
-    /// Returns whether the target is fully functional: neither poisoned nor rebuilding its index.
+    /// Returns whether the disk is fully functional: neither poisoned nor rebuilding its index.
     pub fn is_in_service(&self) -> bool {
         !self.is_poisoned() && self.rebuild_progress().is_none()
     }

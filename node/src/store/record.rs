@@ -25,7 +25,7 @@ use tenfour_types::{Digest, ShardIndex, StripeId};
 pub trait RecordMemory: DerefMut<Target = [u8]> + Send + 'static {}
 impl<M: DerefMut<Target = [u8]> + Send + 'static> RecordMemory for M {}
 
-/// The key of a shard copy on its target.
+/// The key of a shard copy on its disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ShardKey {
     pub stripe: StripeId,

@@ -8,10 +8,10 @@
 //!   8192  records, back to back
 //! ```
 //!
-//! The generation is a random number that is never disclosed, so no payload can imitate one of its
-//! records. `order` counts the generations on the target; no record of this generation has a
-//! sequence below `min_sequence`. Invariant: when a segment is recycled, its two headers are
-//! written and flushed in turn, so one of them is always intact.
+//! The generation is a random id that is never disclosed, so object data cannot be mistaken for a
+//! record header of this segment. The order counts the generations on the disk; no record of this
+//! generation has a sequence below `min_sequence`. Invariant: when a segment is recycled, its two
+//! headers are written and flushed in turn, so one of them is always intact.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, Read};
@@ -30,11 +30,11 @@ const FILE_PREFIX: &str = "segment-";
 pub struct SegmentHeader {
     /// Random id of this use of the file.
     pub generation_id: u64,
-    /// Position of this generation among those of all the target's segments.
+    /// Per-disk counter, incremented whenever a segment is created or recycled.
     pub order: u64,
     /// Lower bound for the sequences of this generation's records.
     pub min_sequence: u64,
-    /// The target's generation, from its superblock.
+    /// The disk's generation, from its superblock.
     pub target_generation: u64,
     pub segment_bytes: u32,
     /// The number in the file name.

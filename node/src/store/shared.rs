@@ -1,6 +1,7 @@
-//! State shared by a target's threads, and poisoning, the only way in which a target fails.
+//! State shared by a disk's threads, and poisoning: taking the disk out of service, which is the
+//! only way in which a disk fails.
 //!
-//! Invariant: until it is reopened, a poisoned target acknowledges nothing, writes nothing and
+//! Invariant: until it is reopened, a poisoned disk acknowledges nothing, writes nothing and
 //! reports no copy as intact.
 
 use super::errors::{OpenError, is_out_of_descriptors};
@@ -20,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 use tenfour_types::TargetId;
 use tenfour_types::shard_service::ShardError;
 
-/// Called once, from a storage thread, when a target is poisoned.
+/// Called once, from a storage thread, when a disk is poisoned.
 pub type OnPoison = Arc<dyn Fn(TargetId) + Send + Sync>;
 
 pub(super) struct Shared<D: Disk> {
@@ -33,16 +34,16 @@ pub(super) struct Shared<D: Disk> {
     pub(super) rebuild_progress: Progress,
 }
 
-/// Whether the target is in service, and its counters.
+/// Whether the disk is in service, and its counters.
 pub(super) struct Health {
     pub(super) target: TargetId,
     dir: PathBuf,
     pub(super) flushes: AtomicU64,
     pub(super) timing: DiskTimers,
-    /// Set by the first failure and never cleared, so a poisoned target always has a reason.
+    /// Set by the first failure and never cleared, so a poisoned disk always has a reason.
     reason: OnceLock<String>,
     on_poison: OnPoison,
-    /// Number of stores and fetches since the target was opened.
+    /// Number of stores and fetches since the disk was opened.
     pub(super) requests: AtomicU64,
 }
 
@@ -69,7 +70,7 @@ impl Health {
         self.reason.get().map(String::as_str)
     }
 
-    /// Takes the target out of service until it is reopened.
+    /// Takes the disk out of service until it is reopened.
     pub(super) fn poison(&self, what: &str, reason: &dyn Display) {
         if self.reason.set(format!("{what}: {reason}")).is_ok() {
             let dir = self.dir.display();
@@ -85,7 +86,7 @@ impl Health {
     }
 }
 
-/// The target's directory is no longer the one that was opened.
+/// The disk's directory is no longer the directory that was opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SuperblockError {
     #[error("the superblock file was replaced: expected {expected:?}, found {actual:?}")]

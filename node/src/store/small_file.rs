@@ -1,4 +1,4 @@
-//! Atomic replacement of a target's small files.
+//! Atomic replacement of a disk's small files.
 
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use std::io;

@@ -31,9 +31,10 @@ const CRC_OFFSET: usize = 56;
 pub struct Superblock {
     pub cluster: ClusterId,
     pub target: TargetId,
-    /// The node on which the target was created.
+    /// The node on which the disk was created.
     pub node: NodeId,
-    /// Chosen at random when the target is created. Its segments and index carry the same value.
+    /// Chosen at random when the disk is created. The disk's segments and index carry the same
+    /// value.
     pub generation: u64,
     /// Length of every segment.
     pub segment_bytes: u32,
@@ -100,8 +101,7 @@ impl Superblock {
     }
 }
 
-/// Reads the superblock in `dir`, or returns `None` if there is none. Works while the target is
-/// open.
+/// Reads the superblock in `dir`, or returns `None` if there is none. Works while the disk is open.
 pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     let read = || {
         let disk = RealDisk::open_plain(dir)?;
@@ -113,7 +113,7 @@ pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     }
 }
 
-/// Initialises an empty directory as a target. A crash leaves a directory with no valid superblock
+/// Initialises an empty directory as a disk. A crash leaves a directory with no valid superblock
 /// and no segments, so creation can be retried.
 pub(super) fn create<D: Disk>(
     disk: &D,
@@ -149,7 +149,7 @@ pub(super) fn create<D: Disk>(
     })
 }
 
-/// Opens the superblock of an existing target, and rejects it unless it has the expected identity.
+/// Opens the superblock of an existing disk, and rejects it unless it has the expected identity.
 pub(super) fn open<D: Disk>(
     disk: &D,
     expected: (ClusterId, NodeId, TargetId),

@@ -60,7 +60,7 @@ impl OpTimer {
     }
 }
 
-/// Timers for all operations on a target's disk.
+/// Timers for all operations on a disk.
 #[derive(Default)]
 pub(super) struct DiskTimers {
     pub(super) writes: OpTimer,

@@ -22,7 +22,7 @@ const MAGIC: [u8; 8] = *b"10-4topo";
 /// Maximum file size; far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
-/// Returns the topology stored in `dir`, if that is a target of `cluster`. Blocking.
+/// Returns the topology stored in `dir`, if that is a disk of `cluster`. Blocks.
 pub fn topology_of(dir: &Path, cluster: ClusterId) -> Option<Topology> {
     superblock_of(dir)
         .ok()?

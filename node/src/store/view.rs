@@ -1,4 +1,4 @@
-//! Type-erased access to a target's shared state.
+//! Type-erased access to a disk's shared state.
 
 use super::index::Page;
 use super::inventory::Inventory;

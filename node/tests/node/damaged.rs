@@ -1,4 +1,4 @@
-//! Helpers to damage an index, and to wait while a target rebuilds it.
+//! Helpers to damage an index, and to wait while a disk rebuilds it.
 
 use crate::support::TestTarget;
 use fjall::{Database, KeyspaceCreateOptions};
@@ -77,7 +77,7 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Inverts up to 16 bytes at offset `at`.
+/// Inverts up to 16 bytes at `offset`.
 pub fn flip(path: &Path, offset: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut bytes = vec![0; 16.min(file.metadata().unwrap().len() - offset) as usize];

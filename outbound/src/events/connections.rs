@@ -1,7 +1,8 @@
 //! A pool of connections to a message broker, each used by one message at a time.
 //!
 //! Any response from the broker therefore belongs to that message. A connection returns to the pool
-//! only after a success, so one that failed, hung or was cancelled mid-request is never reused.
+//! only after a success, so a connection that failed, hung or was cancelled mid-request is never
+//! reused.
 
 use super::{SendError, with_timeout};
 use futures::future::select_ok;
@@ -29,8 +30,8 @@ pub(super) trait Protocol: Sync {
         async {}
     }
 
-    /// Sends a message and waits for its acknowledgement. The outer error is a broken connection,
-    /// the inner one the broker's rejection.
+    /// Sends a message and waits for its acknowledgement. The outer error means a broken
+    /// connection; the inner error is the broker's rejection.
     fn publish(
         &self,
         connection: &mut Self::Connection,
@@ -53,8 +54,8 @@ impl<P: Protocol> Pool<P> {
         }
     }
 
-    /// Queueing and sending have separate timeouts: a message sent just before a shared one expires
-    /// would be stored, and then sent again.
+    /// Queueing and sending have separate timeouts. With a shared timeout, a message sent just
+    /// before expiry would be stored by the broker and then sent again.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
         let acquire = async {
             let permit = self.permits.acquire().await.map_err(SendError::new)?;
@@ -91,8 +92,8 @@ impl<P: Protocol> Pool<P> {
     }
 }
 
-/// Runs one attempt per server with staggered starts, so that a hung server does not hide the
-/// others. Fails with the last error.
+/// Runs one attempt per server with staggered starts, so that a hung server does not block attempts
+/// on the others. Fails with the last error.
 pub(super) async fn first_success<T>(
     attempts: Vec<impl Future<Output = io::Result<T>>>,
 ) -> io::Result<T> {

@@ -34,7 +34,7 @@ pub(super) struct Kafka {
 #[derive(Default)]
 struct Routes {
     fetched_at: Option<Instant>,
-    /// By `HOST:PORT`.
+    /// Connection pools, keyed by `HOST:PORT`.
     brokers: BTreeMap<String, Arc<Pool<Broker>>>,
     /// Each partition with the address of its leader.
     partitions: Vec<(i32, Option<String>)>,

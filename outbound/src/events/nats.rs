@@ -138,8 +138,8 @@ impl Nats {
             Some(Err(token)) => options["auth_token"] = decode(token).into(),
             None => {}
         }
-        // Subscribe before anything is published: a user who cannot receive acknowledgements would
-        // store each event again and again.
+        // Subscribe before anything is published: without permission to receive acknowledgements,
+        // every event would be retried and stored repeatedly.
         let subscribe = if self.jetstream {
             format!("SUB {}.* 1\r\n", connection.inbox)
         } else {
@@ -153,7 +153,8 @@ impl Nats {
             .await?
             .map_err(io::Error::other)?;
 
-        // Servers advertise IP addresses, which certificates rarely name.
+        // Keep the configured TLS name: servers advertise IP addresses, which certificates rarely
+        // contain.
         let member = |address| Server {
             address,
             ..server.clone()

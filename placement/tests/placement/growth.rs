@@ -150,7 +150,7 @@ fn drain_moves_little_beyond_the_nodes_slots() {
         let slot_count = loads(&map)[&TargetId(3)];
         map.targets
             .get_mut(&TargetId(3))
-            .expect("the object should exist")
+            .expect("the disk should be in the map")
             .state = TargetState::Draining;
         let (moved, _) = settle(&mut map, max_concurrent, nodes < 15);
         assert_near(moved, slot_count, &label);
@@ -165,11 +165,11 @@ fn held_and_down_nodes_get_no_slots() {
     assert_eq!(next_moves(&map, 100).remaining, 0);
     map.targets
         .get_mut(&TargetId(14))
-        .expect("the object should exist")
+        .expect("the disk should be in the map")
         .state = TargetState::Up;
     map.nodes
         .get_mut(&NodeId(14))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Down;
     let moves = next_moves(&map, 100);
     assert!(moves.remaining > 0 && moves.next.is_empty(), "{moves:?}");
@@ -229,7 +229,7 @@ fn weight_or_rack_change_moves_only_the_difference() {
     let before = loads(&map)[&TargetId(7)];
     map.targets
         .get_mut(&TargetId(7))
-        .expect("the object should exist")
+        .expect("the disk should be in the map")
         .weight = 500;
     let (moved, _) = settle(&mut map, 16, false);
     let after = loads(&map)[&TargetId(7)];
@@ -238,7 +238,7 @@ fn weight_or_rack_change_moves_only_the_difference() {
     let mut map = cluster(30, 3);
     map.nodes
         .get_mut(&NodeId(4))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .rack = "rack0".to_owned();
     let (moved, _) = settle(&mut map, 16, false);
     assert!(
@@ -254,13 +254,13 @@ fn loss_immediately_moves_only_lost_slots() {
         if let Some(node) = draining {
             map.targets
                 .get_mut(&TargetId(node))
-                .expect("the object should exist")
+                .expect("the disk should be in the map")
                 .state = TargetState::Draining;
         }
         let slot_count = loads(&map)[&TargetId(3)];
         map.nodes
             .get_mut(&NodeId(3))
-            .expect("the object should exist")
+            .expect("the node should be in the map")
             .state = NodeState::Out;
         let rows = refill(&map.groups, &map);
         let moves = diff(&map.groups, &rows);

@@ -206,7 +206,7 @@ fn plans_and_rebalances_a_thousand_targets() {
     let minimum: usize = loads(&map, &rows).values().skip(500).take(10).sum();
     map.nodes
         .get_mut(&NodeId(50))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Out;
     assert_near(
         rebalance_and_check(&rows, &map, "a node of a hundred leaves").1,
@@ -312,7 +312,7 @@ fn removing_a_target_moves_few_other_slots() {
         let minimum = loads(&map, &rows)[&removed];
         map.targets
             .get_mut(&removed)
-            .expect("the object should exist")
+            .expect("the disk should be in the map")
             .state = TargetState::Poisoned;
         let label = format!("{targets_of_nodes:?} in {racks} racks less one target");
         let (new, moves) = rebalance_and_check(&rows, &map, &label);
@@ -340,7 +340,7 @@ fn removing_a_node_moves_few_other_slots() {
             .sum();
         map.nodes
             .get_mut(&removed)
-            .expect("the object should exist")
+            .expect("the node should be in the map")
             .state = NodeState::Out;
         let label = format!("{targets_of_nodes:?} in {racks} racks less one node");
         let (_, moves) = rebalance_and_check(&rows, &map, &label);
@@ -382,7 +382,7 @@ fn down_node_keeps_its_slots() {
     assert_eq!(rebalance(&rows, &map), rows);
     map.nodes
         .get_mut(&NodeId(3))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Down;
     assert_eq!(rebalance(&rows, &map), rows);
 }
@@ -414,20 +414,20 @@ fn repeated_moves_list_each_source_once() {
     let first = rows[0].slots[0].target;
     map.nodes
         .get_mut(&NodeId(first.0))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Out;
     let rows = rebalance(&rows, &map);
     let second = rows[0].slots[0].target;
     map.nodes
         .get_mut(&NodeId(second.0))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Out;
     let rows = rebalance(&rows, &map);
     assert_eq!(rows[0].slots[0].sources, [second, first]);
     map.targets.retain(|&target, _| target.0 == first.0);
     map.nodes
         .get_mut(&NodeId(first.0))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Up;
     let rows = rebalance(&rows, &map);
     assert_eq!(rows[0].slots[0].target, first);
@@ -456,7 +456,7 @@ fn slot_with_long_source_chain_is_not_moved() {
     with_chains(&mut rows, 4);
     map.nodes
         .get_mut(&NodeId(3))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Out;
     assert_eq!(
         diff(&rows, &rebalance(&rows, &map)).len(),
@@ -556,13 +556,13 @@ fn plan_matches_first_release() {
         let planned = digest(&map.groups);
         map.targets
             .get_mut(&TargetId(1))
-            .expect("the object should exist")
+            .expect("the disk should be in the map")
             .state = TargetState::Poisoned;
         map.groups = refill(&map.groups, &map);
         let filled = digest(&map.groups);
         map.targets
             .get_mut(&TargetId(1))
-            .expect("the object should exist")
+            .expect("the disk should be in the map")
             .state = TargetState::Up;
         let digests = [planned, filled, digest(&rebalance(&map.groups, &map))];
         assert_eq!(digests, expected, "{} nodes", map.nodes.len());
@@ -583,7 +583,7 @@ fn healthy_groups_are_chosen_uniformly() {
     map.groups = plan(&map, 64);
     map.nodes
         .get_mut(&NodeId(7))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Down;
     let mut chosen = BTreeMap::new();
     for seed in 0..6400 {
@@ -617,7 +617,7 @@ fn degraded_group_is_chosen_if_none_is_healthy() {
     map.groups = plan(&map, 64);
     map.nodes
         .get_mut(&NodeId(0))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Down;
     assert!(map.choose_group(1).is_some());
 }
@@ -668,7 +668,7 @@ fn single_target_is_its_own_substitute_unless_avoided() {
     );
     map.nodes
         .get_mut(&NodeId(0))
-        .expect("the object should exist")
+        .expect("the node should be in the map")
         .state = NodeState::Down;
     assert_eq!(substitutes(&map, GroupId(0), &two, &[], 5), None);
 }
@@ -680,7 +680,7 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
     for dead in [1, 5, 8, 13] {
         map.nodes
             .get_mut(&NodeId(dead))
-            .expect("the object should exist")
+            .expect("the node should be in the map")
             .state = NodeState::Down;
     }
     for group in 0..128 {
@@ -689,7 +689,7 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
             .filter(|&index| !map.is_usable(row.slot(index).target))
             .collect();
         let substitutes = substitutes(&map, GroupId(group), &absent, &[], u64::from(group))
-            .expect("ten are left");
+            .expect("ten nodes should still be usable");
         let remaining = ShardIndex::all()
             .filter(|index| !absent.contains(index))
             .map(|index| row.slot(index).target);
@@ -711,7 +711,7 @@ fn substitute_avoids_node_of_failed_target() {
     add_node(&mut map, 15, "rack0", 1);
     for seed in 0..100 {
         let chosen = substitutes(&map, GroupId(0), &indexes(&[4]), &[TargetId(14)], seed)
-            .expect("two are spare");
+            .expect("two spare disks should be available");
         assert_eq!(
             chosen[0].1,
             TargetId(16),
@@ -766,10 +766,12 @@ fn substitutes_follow_the_weights() {
         .collect();
     map.targets
         .get_mut(&spare[0])
-        .expect("the object should exist")
+        .expect("the disk should be in the map")
         .weight = 3000;
     let first = |seed| {
-        substitutes(&map, GroupId(0), &indexes(&[4]), &[], seed).expect("two are spare")[0].1
+        substitutes(&map, GroupId(0), &indexes(&[4]), &[], seed)
+            .expect("two spare disks should be available")[0]
+            .1
     };
     let heavy = (0..1000).filter(|&seed| first(seed) == spare[0]).count();
     assert!(

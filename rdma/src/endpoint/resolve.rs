@@ -65,8 +65,8 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
         .collect())
 }
 
-/// Connects to the first of a host's addresses that accepts. The timeout is split among them, so
-/// that one that drops packets cannot use all of it.
+/// Connects to the first of a host's addresses that accepts. The timeout is split among the
+/// addresses, so that an unresponsive one cannot use all of it.
 pub async fn connect_stream(to: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     match to {
         HostPort::Ip(address) => TcpStream::connect(address).await,

@@ -1,16 +1,17 @@
-//! The responder's grant table: which local bytes the peer of one connection may access. The
-//! granting side's handles are in `handles`.
+//! The responder's grant table. A grant permits the peer of one connection to access a range of
+//! local memory. The granting side's handles are in `handles`.
 //!
-//! The engine *takes* a buffer out of its entry while a WRITE lands in it, and puts it back
-//! afterwards, so exactly one of the table, the engine and the owner has it at any time. A caller
-//! that revokes meanwhile gets the memory when the engine is done; until then it is in quarantine.
+//! The engine *takes* a buffer out of its entry during an incoming WRITE, and puts it back
+//! afterwards, so the buffer is always held by exactly one of the table, the engine and the owner.
+//! A caller that revokes the grant during the WRITE gets the memory when the engine is done; until
+//! then the memory is quarantined.
 //!
-//! Where the device checks accesses itself (`verbs`), an entry also has a guard. Ending the guard
-//! makes the device reject the key, and the memory is in quarantine until it does. The engine never
-//! takes such memory out.
+//! If the RDMA device enforces access (`verbs`), an entry also has a revocation handle. Revoking
+//! through it invalidates the rkey, and the memory is quarantined until that completes. The engine
+//! never takes such memory out.
 //!
 //! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds; after `seal` returns,
-//! none is in progress either. A device may take a moment longer to reject a revoked or dropped
+//! none is in progress either. A device may take slightly longer to invalidate a revoked or dropped
 //! key, and the memory is not reused before that.
 
 mod handles;

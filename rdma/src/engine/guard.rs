@@ -1,20 +1,21 @@
-//! The device's side of a grant. Where the device checks accesses itself, it must reject the key
-//! before the memory can be reused.
+//! Revokes a peer's memory access (its rkey) on the RDMA device. If the NIC enforces access, the
+//! rkey must be invalidated before the memory is reused.
 //!
-//! That takes a moment, so revocation is asynchronous: a callback runs when the device confirms it.
+//! Invalidation takes time, so revocation is asynchronous: a callback runs when the device confirms
+//! it.
 //!
-//! Invariant: every callback passed to [`RevocationHandle::end`] is called exactly once, after the device
-//! rejects the key, regardless of which caller started the revocation.
+//! Invariant: every revocation callback is called exactly once, after the rkey is invalidated,
+//! regardless of which caller started the revocation.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Called once the device rejects a key.
+/// Called once the rkey has been invalidated.
 pub(crate) type OnRevoked = Box<dyn FnOnce() + Send>;
 
 /// A peer's access right on a device. Dropping it revokes the right synchronously.
 pub(crate) trait Permission: Send {
-    /// Revokes the right, and calls `on_revoked` once the device rejects the key, which may be
+    /// Revokes the right, and calls `on_revoked` once the rkey has been invalidated, which may be
     /// before this returns.
     fn end(self: Box<Self>, on_revoked: OnRevoked);
 }

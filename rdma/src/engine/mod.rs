@@ -53,9 +53,10 @@ impl QueuePair {
         }
     }
 
-    /// Enters the error state. The oldest outstanding operation fails with `oldest`, and all later
-    /// ones are flushed. Returns the operations, whose memory the provider frees once no peer can
-    /// access it, or `None` if already in the error state.
+    /// Enters the error state. The oldest outstanding operation fails with
+    /// `oldest_operation_error`, and all later ones are flushed. Returns the operations, whose
+    /// memory the provider frees once no peer can access it, or `None` if already in the error
+    /// state.
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,

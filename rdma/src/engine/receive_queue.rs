@@ -61,7 +61,7 @@ impl ReceiveQueue {
     }
 
     /// Waits for space for one entry, with the configured timer and retries. Only the engine
-    /// pushes, one operation at a time, so the space is still free when it does.
+    /// pushes, one operation at a time, so the space is still free at the following `push`.
     pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {

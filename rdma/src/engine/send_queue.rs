@@ -186,8 +186,8 @@ impl SendQueue {
         self.release(count);
     }
 
-    /// Fails the oldest operation with `oldest`, flushes the rest, and returns them all with their
-    /// memory.
+    /// Fails the oldest operation with `oldest_operation_error`, flushes the rest, and returns all
+    /// operations with their memory.
     pub(crate) fn fail(&self, oldest_operation_error: OperationError) -> Vec<Operation> {
         let pending = {
             let mut state = self.state.lock();

@@ -3,7 +3,7 @@
 //! The queue is deliberately fair: a waiting large lease is served before later, smaller ones, so
 //! that it cannot starve.
 //!
-//! Invariant: while a lease waits, no later one gets memory.
+//! Invariant: while a lease is waiting, no later lease gets memory.
 
 use super::PAGE_BYTES;
 use super::allocator::Allocator;

@@ -56,8 +56,8 @@ impl HostRegion {
         self.host.start()
     }
 
-    /// Returns a handle to the same memory that holds `keepalive` until the handle and its buffers
-    /// are dropped, regardless of other handles' buffers.
+    /// Returns a handle to the same memory that holds `keepalive` until this handle and the buffers
+    /// created from it are dropped.
     pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             host: self.host.clone(),

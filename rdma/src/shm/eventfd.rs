@@ -40,7 +40,7 @@ impl WakeEvent {
 /// Wakes the reactor of the other end.
 pub(super) struct Doorbell {
     event: OwnedFd,
-    /// The peer's `Sleeping` value at the last ring.
+    /// The peer's `Sleeping` value when the doorbell was last rung.
     last_sleep_rung: AtomicU64,
 }
 

@@ -264,8 +264,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Counts only work that a pass can act on; otherwise a peer whose counters decrease could keep
-    /// us busy forever.
+    /// Whether `run_once` has work to do. Counters that have decreased are ignored; otherwise a
+    /// faulty peer could cause a busy loop.
     fn has_work(&self) -> bool {
         let peer = &self.link.peer;
         peer.load(ControlWord::Produced) != self.consumed

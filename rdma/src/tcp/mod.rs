@@ -1,15 +1,17 @@
 //! The `tcp` provider: the fabric over a TCP stream, for hosts without a common RDMA device.
 //!
 //! A stream carries frames in both directions ([`frame`]): this end's requests, interleaved with
-//! its responses to the peer's. The responder checks each request against its grants before
-//! accepting any payload, and receives the payload directly into the granted memory. Executed
-//! requests are acknowledged in order and in batches.
+//! its responses to the peer's requests. The responder checks each request against its grants (the
+//! memory ranges that the peer may access) before accepting any payload, and receives the payload
+//! directly into the granted memory. Executed requests are acknowledged in order and in batches.
 //!
-//! Limits: a write cannot be interrupted during a `read(2)`, so `seal` may wait for one system
-//! call. A silent peer is detected only by the operation timeout or the kernel's keep-alive.
+//! Limits: an incoming remote write cannot be interrupted while `read(2)` fills the granted memory,
+//! so closing a grant (`seal`) may block for one system call. A silent peer is detected only by the
+//! operation timeout or the kernel's keep-alive.
 //!
-//! If both ends agreed to encrypt, the same bytes travel in records ([`crate::wire::stream`]). This
-//! costs a copy at each end, and a record's contents are used only after it is authenticated.
+//! If both ends agreed to encrypt, the frames are wrapped in encrypted records
+//! ([`crate::wire::stream`]). This costs a copy at each end, and a record's contents are used only
+//! after it is authenticated.
 //!
 //! Invariant: frame parsing never loses synchronization: after a rejected frame, no further bytes
 //! are parsed as frames.

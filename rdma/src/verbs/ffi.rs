@@ -430,9 +430,9 @@ impl CompletionQueue {
         check(unsafe { ibv_req_notify_cq(self.queue.as_ptr(), 0) })
     }
 
-    /// Polls completions into `into`, and returns their number.
+    /// Polls completions into `completions`, and returns their number.
     pub(super) fn poll(&self, completions: &mut [ibv_wc]) -> usize {
-        // SAFETY: a live queue, and `into` has space for the requested count.
+        // SAFETY: a live queue, and `completions` has space for the requested count.
         let count = unsafe {
             ibv_poll_cq(
                 self.queue.as_ptr(),

@@ -2,7 +2,8 @@
 //! support it.
 //!
 //! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals
-//! the grant. That memory has no space for the tag, so it follows the WRITE in a message:
+//! (revokes) the grant. The granted memory has no space for the tag, so the tag follows the WRITE
+//! in a message:
 //!
 //! ```text
 //! 0 kind: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE

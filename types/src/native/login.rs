@@ -1,14 +1,14 @@
 //! Mutual authentication of client and gateway. The secret key is never sent.
 //!
 //! ```text
-//! client → gateway   greeting            private data of the fabric's request
-//! gateway → client   greeting            private data of its accept
+//! client → gateway   greeting            private data in the RDMA connect request
+//! gateway → client   greeting            private data in the accept message
 //! client → gateway   Login               access key, date, region, proof
 //! gateway → client   LoginResponse       proof, or an error
 //!
 //! signing key  = SigV4: HMAC(HMAC(HMAC(HMAC("AWS4" ‖ secret, date), region), "s3"), "aws4_request"), SHA-256
 //! transcript   = BLAKE3 derive-key mode, context "tenfour S3 over RDMA login v1", over: client's greeting ‖ gateway's greeting ‖
-//!                transport u8 ‖ then for access key, date and region: length u16 ‖ bytes ‖ of an encrypted connection: its binding (32)
+//!                transport u8 ‖ then for access key, date and region: length u16 ‖ bytes ‖ channel binding (32 bytes, only if encrypted)
 //! secret(label) = BLAKE3 keyed with the signing key, over: transcript (32) ‖ label (ASCII)
 //! ```
 //!
@@ -107,7 +107,7 @@ impl Greeting {
     }
 }
 
-/// The client's first message.
+/// The client's login request, sent after the greetings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Login {
     /// The access key, formatted by [`with_token`].

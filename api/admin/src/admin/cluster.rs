@@ -20,8 +20,9 @@ use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
 const OVERVIEW_TTL: Duration = Duration::from_secs(1);
-/// An overview is also cached for this multiple of the time it took to collect, since that is
-/// expensive in large clusters. An error is returned only to the requests that were waiting for it.
+/// An overview is cached for at least this multiple of its collection time, since collection is
+/// expensive in large clusters. Errors are not cached: only the requests that were already waiting
+/// receive them.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
 const DEFAULT_PAGE_SIZE: usize = 1000;
@@ -30,7 +31,7 @@ const MAX_PAGE_SIZE: usize = 10_000;
 
 type OverviewResult = Result<Arc<Value>, ApiError>;
 
-/// Caches the cluster overview, and shares one collection among concurrent requests.
+/// Caches the cluster overview. Concurrent requests share a single fetch.
 #[derive(Default)]
 pub struct OverviewCache(Mutex<Option<CachedOverview>>);
 
@@ -49,8 +50,8 @@ impl OverviewCache {
     ) -> OverviewResult {
         let called_at = Instant::now();
         let mut cached = self.0.lock().await;
-        // Requests that waited for a collection share its result, even an error, because each
-        // attempt may be slow.
+        // Requests that waited for a fetch share its result, even an error, because each attempt
+        // may be slow.
         if let Some(cached) = cached
             .as_ref()
             .filter(|cached| cached.expires_at > called_at || cached.fetched_at > called_at)

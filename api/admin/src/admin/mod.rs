@@ -1,7 +1,7 @@
 //! `/-/admin/v1/…`: the JSON API for cluster status and operator actions.
 //!
 //! Requests are signed like IAM requests, with the service name `tenfour`. Only policies grant
-//! access; owning buckets confers no permissions here.
+//! access; bucket ownership does not.
 
 mod cluster;
 mod node_actions;
@@ -159,7 +159,7 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
     })
 }
 
-/// The error for a mock backend, which has no cluster.
+/// Returns the error for a backend that has no cluster, such as a mock.
 fn no_cluster_error() -> ApiError {
     ApiError::new(
         "ServiceUnavailable",

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 #[derive(Clone, Copy, Deserialize, Default, Debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeActionOptions {
-    /// Proceed even at a cost in redundancy or capacity. For a removal, declares the node and its
+    /// Proceed even if redundancy or capacity is reduced. For a removal, declares the node and its
     /// disks lost.
     force: bool,
     /// Proceed even if objects will be lost.

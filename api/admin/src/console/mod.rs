@@ -1,9 +1,9 @@
-//! The console's listener. It serves the console's pages without authentication, and also S3, IAM,
-//! STS and the admin API, which require it.
+//! The console's listener. It serves the console's pages without authentication. It also serves the
+//! S3, IAM, STS and admin APIs, which require authentication.
 //!
-//! All of these share one origin, so that the pages need no cross-origin requests. Stored objects
-//! are therefore sandboxed: a browser that opens one gives it a unique origin, and runs none of its
-//! scripts.
+//! The pages and the APIs share one origin, so that the pages need no cross-origin requests. Stored
+//! objects are therefore sandboxed: a browser gives an opened object a unique origin, and runs none
+//! of its scripts.
 
 mod sign_in;
 
@@ -31,13 +31,13 @@ const PAGES_PREFIX: &str = "/-/console/";
 const PAGE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
      media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
      form-action 'none'";
-/// Content security policy of a stored object opened as a document: it can only be viewed, and
-/// start downloads.
+/// Content security policy of a stored object opened as a document. The document can be viewed and
+/// can start downloads, but cannot run scripts.
 const OBJECT_CSP: &str = "sandbox allow-downloads";
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 /// Header in which browsers state how a resource will be used. Pages cannot forge it.
 const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
-/// Destinations that execute in the requesting page's origin.
+/// `Sec-Fetch-Dest` values for which the response is executed in the requesting page's origin.
 const SCRIPT_DESTINATIONS: [&str; 6] = [
     "script",
     "worker",
@@ -145,8 +145,8 @@ fn is_browser_at_root(parts: &Parts) -> bool {
         && Query::parse(parts.uri.query()).is_some_and(|query| query.count() == 0)
 }
 
-/// Whether the browser would execute the response. The pages' policy cannot tell stored objects
-/// from the console's own scripts.
+/// Whether the browser would execute the response. The content security policy cannot distinguish
+/// stored objects from the console's own scripts, since they share an origin.
 fn is_script_request(headers: &HeaderMap) -> bool {
     headers.get(SEC_FETCH_DEST).is_some_and(|destination| {
         SCRIPT_DESTINATIONS
@@ -188,7 +188,7 @@ fn text_response(status: StatusCode, text: &'static str) -> HttpResponse {
     response
 }
 
-/// Redirects to `to`, or to the console if that is not a valid header value.
+/// Redirects to the given URL, or to the console if the URL is not a valid header value.
 fn redirect(location: &str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::empty());
     *response.status_mut() = StatusCode::SEE_OTHER;

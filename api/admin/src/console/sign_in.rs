@@ -19,7 +19,8 @@ const COOKIE_NAME: &str = "tenfour-sign-in";
 const COOKIE_PATH: &str = "/-/console/sign-in";
 /// Maximum duration of a sign-in attempt.
 const ATTEMPT_TIMEOUT_SECONDS: u64 = 600;
-/// Maximum number of concurrent requests to providers, which unauthenticated clients can trigger.
+/// Maximum number of concurrent requests to identity providers. Limited because unauthenticated
+/// clients can trigger these requests.
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 
 /// An identity provider for console sign-in.
@@ -148,7 +149,7 @@ fn query(parts: &Parts) -> Query {
 /// Redirects to the page, which displays the error.
 fn error_redirect(error: &SignInError) -> HttpResponse {
     let error = error.to_string();
-    // Log it as a string, so that newlines are escaped: it may contain untrusted input.
+    // Log the error as a string, so that newlines are escaped: it may contain untrusted input.
     tracing::info!(error, "console sign-in failed");
     redirect(&format!("{PAGES_PREFIX}#error={}", percent_encode(&error)))
 }

@@ -1,5 +1,5 @@
-//! Applies changes to users, groups, roles and policies with optimistic concurrency: each is
-//! computed from the latest revision, and committed only if that is still the latest.
+//! Applies changes to users, groups, roles and policies with optimistic concurrency: a change is
+//! computed from the latest revision, and committed only if the revision has not advanced since.
 
 use super::view::{CallContext, GeneratedValues};
 use crate::Api;
@@ -19,7 +19,7 @@ const ATTEMPTS_MAX: usize = 10;
 /// How long a change waits for earlier changes on this gateway.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs an operation and commits its changes, if any. Returns once they are in effect on all
+/// Runs an operation and commits its changes, if any. Returns once the changes are in effect on all
 /// gateways.
 pub async fn run(
     service: &Api,
@@ -30,7 +30,7 @@ pub async fn run(
     operation: impl Fn(&CallContext<'_>) -> Result<(Option<Changes>, Xml), ApiError> + Sync,
 ) -> Result<Xml, ApiError> {
     let backend = service.backend();
-    // Serialise changes, since each one would force concurrent ones to retry.
+    // Serialize changes, because concurrent changes would force each other to retry.
     let _guard = match is_change {
         true => Some(
             timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock())
@@ -93,8 +93,9 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             }
             Err(error) => return Err(error.into()),
         }
-        // The conflict may be with this same change, if its response was lost. Resubmitting it is
-        // then a no-op, whose response confirms that it is in effect everywhere.
+        // The change may conflict with an earlier attempt of itself whose response was lost.
+        // Resubmitting is then a no-op, and the response confirms that the change is in effect on
+        // all gateways.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);
@@ -120,7 +121,7 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
             .all(|key| !config.users.contains_key(key))
 }
 
-/// Converts directory changes into a command for group 0.
+/// Converts directory changes into a command for the cluster configuration group (group 0).
 fn to_identity_change(
     changes: Changes,
     config: &Config,

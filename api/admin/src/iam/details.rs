@@ -30,7 +30,8 @@ pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiErr
     {
         let valid_kinds = KINDS.map(|(kind, _)| kind).join(", ");
         let text = format!(
-            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {valid_kinds}"
+            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of \
+             {valid_kinds}"
         );
         return Err(ApiError::new("ValidationError", 400, text));
     }

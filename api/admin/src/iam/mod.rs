@@ -1,8 +1,8 @@
 //! The IAM API: users, groups, roles and policies.
 //!
-//! Each operation is a function of one version of the [`Directory`](tenfour_access::Directory): it
-//! either reads from it or returns changes. The caller is authorized first, and [`change`] commits
-//! the changes.
+//! Each operation takes a snapshot of the [`Directory`](tenfour_access::Directory) and either reads
+//! from it or returns changes to it. The caller is authorized first, and [`change`] commits the
+//! changes.
 
 mod accounts;
 mod change;
@@ -42,8 +42,8 @@ type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 /// Handles an IAM call.
 pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
-    // Reject user and federated sessions: they could outlive their expiry by creating an access
-    // key. AWS requires MFA for this.
+    // Reject user and federated sessions: they could keep access past their expiry by creating an
+    // access key. AWS allows such calls only with MFA.
     if matches!(
         call.session.as_ref().map(|session| &session.of),
         Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })

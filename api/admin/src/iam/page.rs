@@ -32,7 +32,8 @@ pub fn paginate<T>(
         Some(Ok(items)) if (1..=MAX_PAGE_SIZE).contains(&items) => items,
         Some(_) => {
             let text = format!(
-                "The specified value for maxItems is invalid: it must be between 1 and {MAX_PAGE_SIZE}."
+                "The specified value for maxItems is invalid: it must be between 1 and \
+                 {MAX_PAGE_SIZE}."
             );
             return Err(ApiError::new("ValidationError", 400, text));
         }

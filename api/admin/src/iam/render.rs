@@ -48,7 +48,7 @@ fn with_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
     xml.element("PermissionsBoundary", content)
 }
 
-/// Renders a user as in list responses.
+/// Renders a user in the short form that list responses use.
 pub fn user(user: &User) -> Xml {
     Xml::default()
         .text("Path", user.path())
@@ -75,7 +75,7 @@ pub fn group(group: &Group) -> Xml {
         .text("CreateDate", date(group.entity.created_s))
 }
 
-/// Renders a role as in list responses.
+/// Renders a role in the short form that list responses use.
 pub fn role(role: &Role) -> Xml {
     Xml::default()
         .text("Path", role.path())
@@ -96,7 +96,7 @@ pub fn role_details(stored_role: &Role) -> Xml {
     )
 }
 
-/// Renders a managed policy as in list responses.
+/// Renders a managed policy in the short form that list responses use.
 pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
     let arn = policy.arn();
     let (attachment_count, boundary_usage_count) = directory.usage_counts(&arn);

@@ -165,7 +165,8 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Always empty, since there are no compute instances that could assume a role.
+/// Lists instance profiles. The list is always empty, since there are no compute instances that
+/// could assume a role.
 pub(super) fn list_instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     if ctx.get("RoleName").is_some() {
         role(ctx)?;

@@ -84,7 +84,8 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     )
 }
 
-/// Renders a statement's source policy, parsed from the policy name that decisions use.
+/// Renders the name and type of the policy that contains a statement. Both are parsed from the
+/// policy's label in authorization decisions.
 fn render_source_policy(matched: &MatchedStatement<'_>) -> Xml {
     let name = matched
         .policy

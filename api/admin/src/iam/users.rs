@@ -133,7 +133,8 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Returns an empty list for an unsupported user feature. Tools query these before deleting a user.
+/// Returns an empty list for an unsupported user feature. IAM tools list these features before
+/// deleting a user.
 fn empty_user_list(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
         user(ctx)?;

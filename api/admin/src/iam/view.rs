@@ -16,8 +16,8 @@ const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstu
 /// Maximum number of tags added to the condition context. No operation accepts more.
 const TAGS_MAX: usize = 50;
 
-/// Random values and a timestamp for entities that an operation creates. They stay the same when
-/// the operation is retried.
+/// Random values and a timestamp for entities that an operation creates. Generated once per call,
+/// so that retries use the same values.
 pub struct GeneratedValues {
     /// Creation time and unique id for a new entity.
     pub creation: CreationInfo,
@@ -51,15 +51,15 @@ fn random_string(alphabet: &[u8], length: usize) -> String {
 pub enum Target {
     /// No particular resource (`*`).
     All,
-    /// `UserName`, or else the caller.
+    /// The user in `UserName`, or the caller if that parameter is absent.
     User,
-    /// `GroupName`.
+    /// The group in `GroupName`.
     Group,
-    /// `RoleName`.
+    /// The role in `RoleName`.
     Role,
-    /// `PolicyArn`, or the policy being created.
+    /// The policy in `PolicyArn`, or the policy being created.
     Policy,
-    /// `OpenIDConnectProviderArn`, or the provider being created.
+    /// The provider in `OpenIDConnectProviderArn`, or the provider being created.
     Provider,
     /// The user who owns `AccessKeyId`.
     KeyOwner,
@@ -98,7 +98,7 @@ impl<'a> CallContext<'a> {
         self.call.parameters.required(name)
     }
 
-    /// Returns the user named by the call, or else the caller.
+    /// Returns the `UserName` parameter, defaulting to the caller's name.
     pub fn user_name(&self) -> Result<&'a str, ApiError> {
         self.get("UserName")
             .or(self.identity.principal.name.as_deref())
@@ -251,8 +251,8 @@ impl<'a> CallContext<'a> {
         Some(format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{name}"))
     }
 
-    /// Returns the permissions boundary of the call's user or role: the requested one if the call
-    /// sets it, and otherwise the stored one.
+    /// Returns the permissions boundary of the call's user or role: the requested boundary if the
+    /// call sets one, and otherwise the stored boundary.
     fn boundary(&self) -> Option<&str> {
         let directory = self.directory;
         match &*self.call.action {
@@ -287,11 +287,11 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Builds the condition context. Parameters that the operation does not use are ignored,
-    /// because a caller can add any.
+    /// Builds the context for policy conditions. Parameters that the operation does not use are
+    /// ignored, because a caller could add them to satisfy a condition.
     pub fn condition_context(&self, target: Target) -> Context {
         let mut context = caller::context(self.call, self.directory, &self.identity.principal);
-        // IAM is a global service, with its endpoint in this region.
+        // IAM is a global service, so AWS always reports its region as us-east-1.
         context.remove("aws:RequestedRegion");
         context.add("aws:RequestedRegion", "us-east-1");
         if let Some((_, tags)) = self.resource_arn_and_tags(target) {

@@ -20,7 +20,7 @@ const CHAINED_SECONDS_MAX: u64 = 3600;
 const SECONDS_MIN: u64 = 900;
 const SECONDS_DEFAULT: u64 = 3600;
 
-/// `AssumeRole`.
+/// Handles `AssumeRole`.
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
@@ -284,7 +284,8 @@ impl RoleCaller<'_> {
     }
 }
 
-/// Returns the session policies: the inline one, and the current text of the managed ones.
+/// Returns the text of the session policies: the inline policy, and the current version of each
+/// managed policy.
 pub fn session_policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
     let directory = directory(config);
     let managed_policy_text = |arn: &str| {

@@ -1,4 +1,5 @@
-//! Issues temporary credentials, and creates the secret that they are derived from on first use.
+//! Issues temporary credentials. They are derived from a cluster-wide secret, which is created on
+//! first use.
 
 use super::super::response::{ApiError, Xml};
 use std::sync::Arc;

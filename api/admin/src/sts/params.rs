@@ -104,7 +104,7 @@ pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
 
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct SessionTags {
-    /// Keys and values.
+    /// All tags, as key-value pairs.
     pub pairs: Vec<(String, String)>,
     /// Keys of the tags that chained sessions inherit.
     pub transitive_keys: Vec<String>,
@@ -189,8 +189,8 @@ impl SessionTags {
         }
     }
 
-    /// Returns the new session's condition keys: the requested tags plus the inherited ones, which
-    /// cannot be overridden.
+    /// Returns the new session's condition keys: the requested tags plus the inherited keys. Fails
+    /// if a requested tag would override an inherited tag.
     pub fn condition_keys(
         &self,
         inherited: &[(String, String)],

@@ -19,7 +19,7 @@ const SECONDS_MAX: u64 = 129_600;
 /// Maximum session duration for root.
 const ROOT_SECONDS_MAX: u64 = 3600;
 
-/// `GetCallerIdentity`, which any authenticated caller may use.
+/// Handles `GetCallerIdentity`, which any authenticated caller may use.
 pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
     let principal = &identity.principal;
@@ -29,7 +29,7 @@ pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
         .text("Account", ACCOUNT))
 }
 
-/// `GetAccessKeyInfo`. All keys belong to the single account.
+/// Handles `GetAccessKeyInfo`. All keys belong to the cluster's single account.
 pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
     call.signer()?;
     call.parameters.required("AccessKeyId")?;
@@ -55,7 +55,7 @@ fn seconds(call: &Call) -> Result<u64, ApiError> {
     )
 }
 
-/// `GetSessionToken`: temporary credentials for the same user.
+/// Handles `GetSessionToken`, which issues temporary credentials for the calling user.
 pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     let seconds = seconds(call)?;
@@ -81,8 +81,8 @@ pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> 
     ))
 }
 
-/// `GetFederationToken`: credentials for a federated user, limited to what both the caller's
-/// policies and the session policies allow.
+/// Handles `GetFederationToken`, which issues credentials for a federated user, limited to what
+/// both the caller's policies and the session policies allow.
 pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
@@ -103,13 +103,14 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     );
     if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &condition_context) {
         // A user that can own buckets needs no policy to delegate a subset of its own permissions.
-        // Since it chooses the federated user's name, that name must not grant any extra access.
+        // The caller chooses the federated user's name freely, so in that case the name must not
+        // grant any extra access.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }
         session_context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
     }
-    // Session tags override the user's own, so they always need a policy.
+    // Session tags override the user's own tags, so setting them always requires permission.
     if !tags.pairs.is_empty() {
         caller::authorize(call, &identity, "sts:TagSession", &arn, &condition_context)?;
     }

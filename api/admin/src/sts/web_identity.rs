@@ -24,7 +24,7 @@ const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
 /// Claims that describe the token itself. All other claims become condition keys.
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
-/// `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
+/// Handles `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;

@@ -66,8 +66,8 @@ impl LogFile {
 }
 
 impl FileTarget {
-    /// Rotates a full file and opens a new one. If rotation fails, keeps the full file, and retries
-    /// after another `rotate_bytes`.
+    /// Rotates a full file and opens a new one. If rotation fails, keeps appending to the full file
+    /// and retries after another `rotate_bytes`.
     fn rotate_and_reopen(&self, full_file: OpenFile) -> io::Result<OpenFile> {
         match rotate(&self.path, self.keep) {
             Ok(()) => OpenFile::open(self),

@@ -1,9 +1,10 @@
-//! The audit log: one JSON line for each request, and for each additional object that it touches,
-//! with the principal, source address, action, decision and result.
+//! The audit log: one JSON line per request, plus one for each additional object that the request
+//! touches. A line records the principal, source address, action, decision and result.
 //!
-//! A request appends its line to an in-memory queue and continues. A single task drains the queue
-//! to the target, retrying until it succeeds. When the queue is full, lines are dropped and counted
-//! or, if so configured, requests are rejected before it fills up.
+//! A request appends its line to an in-memory queue and does not wait for the write. A single task
+//! drains the queue to the audit target (a file, syslog or a webhook), retrying until the write
+//! succeeds. When the queue is full, lines are dropped and counted. Alternatively, the gateway can
+//! be configured to reject requests before the queue fills up.
 //!
 //! Lines never contain secrets: no signatures, tokens or query strings.
 
@@ -147,8 +148,8 @@ impl AuditLog {
         self.log.is_some() || self.recent_requests.is_some()
     }
 
-    /// Whether new requests may be served. With `OnFailure::Refuse`, they may not while their lines
-    /// could be lost.
+    /// Whether new requests may be served. With `OnFailure::Refuse`, returns false while their log
+    /// lines could be lost.
     pub fn accepts_requests(&self) -> bool {
         self.log
             .as_ref()

@@ -14,8 +14,8 @@ const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 #[derive(Default)]
 pub(super) struct Queue {
     pending: Mutex<PendingLines>,
-    /// If set, lines of admitted requests are never dropped, and admission bounds the queue
-    /// instead. A single multi-object delete can produce 1,000 lines.
+    /// If set, lines of admitted requests are never dropped, and the queue is bounded by rejecting
+    /// new requests instead. A single multi-object delete can produce 1,000 lines.
     is_lossless: bool,
     /// Wakes the writer.
     writer_wakeup: Notify,

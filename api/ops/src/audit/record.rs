@@ -51,8 +51,8 @@ pub struct Record<'a> {
     /// Time to the last byte of the response.
     pub duration: Duration,
     pub user_agent: Option<&'a str>,
-    /// Whether the request was rejected because it could not be logged. Its line then has lower
-    /// priority than those of served requests.
+    /// Whether the request was rejected because the audit log was unavailable. Such lines have
+    /// lower priority than the lines of served requests.
     pub is_shed: bool,
 }
 

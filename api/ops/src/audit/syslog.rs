@@ -132,7 +132,8 @@ impl Syslog {
 }
 
 impl Connection {
-    /// Detects a server that has closed the connection, before a message is lost on it.
+    /// Returns false if the server has closed the connection. Checked before sending, so that the
+    /// message is not lost.
     fn is_open(&self) -> bool {
         let Self::Tcp(stream) = self else { return true };
         matches!(stream.try_read(&mut [0; 64]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)

@@ -1,9 +1,9 @@
 //! Sends audit lines to a webhook in batches, each a POST with a JSON array.
 //!
 //! A rejected batch is retried in smaller parts, since it may have been too large. If a single line
-//! is rejected, the sink probes with an empty array instead of interpreting the status. If that is
-//! accepted, the line is dropped. Otherwise the target rejects everything, as with a wrong token,
-//! and all lines wait until it is fixed.
+//! is rejected, the sink probes with an empty array instead of interpreting the status. If the
+//! probe succeeds, the line is dropped. Otherwise the webhook is rejecting every request (for
+//! example, because of a wrong token), and all lines stay queued until it recovers.
 
 use super::AuditError;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use tenfour_outbound::events::{SendError, Token};
 /// Maximum size of a batch.
 const POST_BYTES_MAX: usize = 1 << 20;
 
-/// Result of a write, with the number of leading bytes that it consumed.
+/// Result of a write, with the number of input bytes consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     Written(usize),

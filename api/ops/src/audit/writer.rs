@@ -62,7 +62,8 @@ impl Sink {
         })
     }
 
-    /// Writes some leading lines. After an error, the same lines can be retried.
+    /// Writes one or more lines from the start of `lines`. After an error, the same lines can be
+    /// retried.
     async fn write(&mut self, lines: &Bytes) -> Result<WriteOutcome, WriteError> {
         match self {
             Self::File(file) => {

@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While the map is full, only one in this many misses tries to evict, because eviction is too slow
-/// to attempt on every request.
+/// While the map is full, eviction is attempted once per this many misses, because it is too slow
+/// to run on every request.
 const EVICTION_CHECK_EVERY: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;

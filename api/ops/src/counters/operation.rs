@@ -1,5 +1,5 @@
-//! The S3 operation names under which requests are counted. The set is small and fixed, whatever
-//! clients send.
+//! The S3 operation names under which requests are counted. The set is small and fixed, so clients
+//! cannot increase the metrics' cardinality.
 
 use tenfour_types::native;
 
@@ -39,7 +39,7 @@ pub enum Operation {
     Other,
 }
 
-/// What a request addresses, by its host and path.
+/// The kind of resource that a request addresses, derived from its host and path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResourceKind {
     /// Neither a bucket nor an object.

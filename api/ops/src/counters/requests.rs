@@ -113,8 +113,8 @@ impl RequestCounters {
         self.buckets_max.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the counters of an existing bucket. At the limit, those of deleted buckets are
-    /// evicted.
+    /// Returns the counters of an existing bucket. When the limit is reached, counters of deleted
+    /// buckets are evicted.
     pub fn bucket_counters(
         &self,
         name: &str,

@@ -1,7 +1,7 @@
 //! Keeps the slowest requests of the last one to two minutes, with the details that an operator
 //! needs to trace them.
 //!
-//! Any other request costs only two atomic loads.
+//! A request that is not among the slowest costs only two atomic loads.
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use tenfour_types::{BucketName, Level};
 /// Name of the rule among a bucket's documents.
 pub const DOCUMENT_NAME: &str = "encryption";
 
-/// From this level on, every gateway enforces [`Rule::blocks_customer_keys`].
+/// From this cluster feature level on, every gateway enforces [`Rule::blocks_customer_keys`].
 pub const BLOCKED_TYPES_LEVEL: Level = Level(4);
 
 /// A bucket's default encryption rule. The default value means SSE-S3.
@@ -32,7 +32,7 @@ pub struct Rule {
 struct ParsedRule(Option<Rule>);
 
 impl Rule {
-    /// Returns a bucket's rule. An unparsable one falls back to SSE-S3, so that nothing is stored
+    /// Returns a bucket's rule. An unparsable rule falls back to SSE-S3, so that nothing is stored
     /// unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
         let text = settings.documents.get(DOCUMENT_NAME)?;

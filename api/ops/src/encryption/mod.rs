@@ -1,13 +1,14 @@
 //! Server-side encryption with the cluster's key (SSE-S3), a key that the client names (SSE-KMS),
-//! or a key that it sends with each request (SSE-C).
+//! or a key that the client sends with each request (SSE-C).
 //!
-//! [`WriteEncryption`] holds a write's data key, which encrypts the data on its way into stripes,
-//! and the wrapped key, which is carried among the object's headers. All parts of an upload share
-//! one data key.
+//! [`WriteEncryption`] holds a write's data key, which encrypts the data before erasure coding, and
+//! the wrapped key, which is stored in the object's headers. All parts of an upload share one data
+//! key.
 //!
-//! Invariant: an object's encryption parameters are revealed only to requesters that may read it,
-//! and SSE-C data only to those that supply its key. Checksums leak information about the data, so
-//! with SSE-KMS they require the same permission on the key.
+//! Invariant: an object's encryption parameters are revealed only to requesters that may read the
+//! object, and SSE-C data only to requesters that supply its key. Checksums leak information about
+//! the data, so with SSE-KMS, reading checksums requires the same key permission as reading the
+//! data.
 
 pub mod bucket_default;
 mod permission;
@@ -46,10 +47,10 @@ pub struct WriteEncryption {
     customer_key: Option<CustomerKey>,
     /// The SSE-KMS key as the client named it. The object stores the resolved id.
     key_name: Option<String>,
-    /// The bucket rule that this write relies on, if it relies on one. The write fails if the rule
-    /// changes.
+    /// The bucket default that this write depends on: `Some(None)` if the bucket had no rule, and
+    /// `None` if the default is irrelevant. The write fails if the default changes.
     applied_default: Option<Option<Rule>>,
-    /// The requester's use of the key; `None` for the gateway's own writes.
+    /// The requester's authorization to use the key; `None` for the gateway's own writes.
     key_use: Option<KeyUse>,
 }
 
@@ -179,7 +180,7 @@ impl WriteEncryption {
     }
 
     /// Prepares the completion of an upload with this encryption. Applies the same checks as for a
-    /// part, since the object would be unreadable with an unusable key. SSE-C is not checked,
+    /// part, since the object would be unreadable if the key were unusable. SSE-C is not checked,
     /// because the request carries no key.
     pub async fn for_completion(
         backend: &dyn Backend,
@@ -273,7 +274,8 @@ impl WriteEncryption {
     }
 }
 
-/// Denies a write with SSE-C if the bucket blocks that. Returns the rule that allowed it.
+/// Denies an SSE-C write if the bucket blocks SSE-C. Otherwise returns the bucket rule that was
+/// checked.
 async fn check_sse_c_allowed(
     backend: &dyn Backend,
     bucket: &BucketName,
@@ -293,7 +295,7 @@ async fn check_sse_c_allowed(
     }
 }
 
-/// Returns the gateway's default rule, if it is enabled and the cluster's level supports
+/// Returns the gateway's default rule, if it is enabled and the cluster feature level supports
 /// encryption.
 pub fn cluster_default(backend: &dyn Backend) -> Option<Rule> {
     (backend.encryption_settings().by_default && backend.level() >= VERSIONS).then(Rule::default)
@@ -319,8 +321,8 @@ pub enum ReadScope {
     Bytes,
 }
 
-/// Checks the key permissions and SSE-C key that `scope` requires. If the data is to be read, gives
-/// the body its data key.
+/// Checks the key permissions and SSE-C key that `scope` requires. For `ReadScope::Bytes`, also
+/// passes the data key to the body stream.
 pub async fn unlock(
     backend: &dyn Backend,
     access: &AccessRequest,

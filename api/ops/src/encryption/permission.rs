@@ -65,8 +65,8 @@ fn decide(
     }
 }
 
-/// A write's use of a key. It is reauthorized against newer keys and policies until the write
-/// commits.
+/// A write's authorization to use a key. It is rechecked against each newer configuration until the
+/// write commits.
 pub(super) struct KeyUse {
     pub(super) keys: Arc<KeyManager>,
     pub(super) requester: Requester,

@@ -124,7 +124,8 @@ pub fn customer_key<T: AsRef<str>>(
     }
     let requirement_error = |requirement: &str| {
         invalid_argument(format!(
-            "Requests specifying Server Side Encryption with Customer provided keys must {requirement}."
+            "Requests specifying Server Side Encryption with Customer provided keys must \
+             {requirement}."
         ))
     };
     if !is_secure {

@@ -57,9 +57,9 @@ impl Source for KeyedSource<'_> {
     }
 }
 
-/// Authorizes a write only while the bucket's default is the one that it applied. Otherwise a
-/// gateway with a stale configuration could store plaintext after a new default was acknowledged.
-/// Also rechecks that the key is usable, and permitted to the writer.
+/// Authorizes a write only while the bucket's default encryption is unchanged since the write
+/// started. Otherwise a gateway with a stale configuration could store plaintext after a new
+/// default was acknowledged. Also rechecks that the key is usable and that the writer may use it.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorize,
     applied_default: Option<&'a Option<Rule>>,

@@ -9,7 +9,6 @@ use tenfour_types::Attributes;
 pub struct Expiry<'a> {
     /// Milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The id of the rule.
     pub rule: &'a str,
 }
 
@@ -46,7 +45,7 @@ impl Filter {
     }
 }
 
-/// Returns the first midnight that is at least `days` days after `moment_ms`.
+/// Returns the first midnight that is at least `days` days after `time_ms`.
 fn midnight_after(time_ms: u64, days: u32, day: Duration) -> u64 {
     let day = day_ms(day);
     time_ms
@@ -115,7 +114,7 @@ impl Lifecycle {
         immediate.or_else(|| self.object_expiry(subject, day))
     }
 
-    /// Returns the expiry of a version that became noncurrent at `replaced_ms` and has `newer`
+    /// Returns the expiry of a version that became noncurrent at `replaced_ms`, given the number of
     /// newer noncurrent versions.
     pub fn noncurrent_expiry(
         &self,

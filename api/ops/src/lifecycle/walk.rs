@@ -29,8 +29,8 @@ pub struct ExpiryScan {
 }
 
 impl ExpiryScan {
-    /// Processes the next version. Returns the previous key's marker and this version, each if it
-    /// has expired.
+    /// Processes the next version. Returns up to two expired entries: the previous key's delete
+    /// marker, and this version.
     pub fn next(
         &mut self,
         entry: VersionEntry,

@@ -33,7 +33,7 @@ pub struct AccessRequest {
 
 #[derive(Default)]
 struct AccessDetails {
-    /// All of them must be allowed.
+    /// The actions that must all be allowed.
     actions: Vec<&'static str>,
     /// The operation's main action. It determines which condition keys the request has.
     main_action: &'static str,
@@ -52,7 +52,7 @@ struct AccessDetails {
     context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
 }
 
-/// What is known about the target object, on which policies and ACLs may depend.
+/// The known state of the requested object. Policies and ACLs may depend on it.
 #[derive(Clone, Default)]
 enum ObjectState {
     #[default]
@@ -85,7 +85,6 @@ impl AccessRequest {
         &self.requester
     }
 
-    /// Attaches the request's context.
     pub fn with_request_context(self, request_context: Option<&RequestContext>) -> Self {
         Self {
             requester: self.requester.with_request_context(request_context),
@@ -179,7 +178,7 @@ impl AccessRequest {
         })
     }
 
-    /// Attaches the target object's attributes; `None` means that it does not exist.
+    /// Attaches the requested object's attributes; `None` means that the object does not exist.
     pub fn with_object(&self, object: Option<Attributes>) -> Self {
         self.with_details(AccessDetails {
             object: object.map_or(ObjectState::Absent, ObjectState::Present),
@@ -207,7 +206,8 @@ impl AccessRequest {
         matches!(self.details.object, ObjectState::Absent)
     }
 
-    /// Returns whether the decision was based on different attributes, or on the object's absence.
+    /// Returns whether the decision assumed attributes other than `object`, or assumed that the
+    /// object was absent.
     pub fn is_stale_for(&self, object: &Attributes) -> bool {
         match &self.details.object {
             ObjectState::Unknown => false,
@@ -325,7 +325,7 @@ impl AccessRequest {
             .buckets
             .get(&self.bucket)
             .ok_or(AccessError::NoSuchBucket)?;
-        // Clients send the account id; those of release 0.1 send the access key.
+        // Current clients send the account id; clients of release 0.1 send the access key.
         let is_expected = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
         if self.expected_owner.as_ref().is_none_or(is_expected) {
             Ok((identity, bucket.clone()))
@@ -397,8 +397,7 @@ impl AccessRequest {
         })
     }
 
-    /// Returns the grant that allows `action`, from the bucket's ACL or from the object's, which is
-    /// among its attributes.
+    /// Returns the grant in the bucket's or the object's ACL that allows `action`.
     fn acl_grant(
         &self,
         bucket: &Bucket,
@@ -468,7 +467,7 @@ fn has_prefix(key: &str, prefixes: &[&str]) -> bool {
 
 /// Returns whether any identity policy may have conditions on object tags.
 fn identity_policies_use_tags(config: &Config) -> bool {
-    /// The number of such documents.
+    /// Number of IAM documents that may refer to object tags.
     #[derive(Default)]
     struct TagPolicyCount(usize);
     let count =
@@ -534,8 +533,8 @@ impl Authorize for AccessRequest {
     }
 }
 
-/// Authorizes only the lookup on which a decision depends. Its result must not reach the client
-/// before the real decision.
+/// Authorizes only the object lookup that an access decision needs. The lookup's result must not
+/// reach the client before the request itself is authorized.
 pub struct LookupAccess<'a>(pub &'a AccessRequest);
 
 impl LookupAccess<'_> {

@@ -12,14 +12,15 @@ use tenfour_types::Level;
 /// Name of the settings document with the bucket's policy.
 pub const POLICY: &str = "policy";
 
-/// Gateways of earlier levels cannot parse a policy with ids.
+/// Gateways below this cluster feature level cannot parse a policy with ids.
 const PRINCIPAL_IDS_LEVEL: Level = Level(4);
 
 /// A bucket policy and the ids that it is bound to.
 pub struct StoredPolicy<'a> {
     /// The policy text, as the client sent it.
     pub text: &'a str,
-    /// Empty if the policy was stored before level 4: its principals are then matched by ARN.
+    /// Empty if the policy was stored before feature level 4; its principals are then matched by
+    /// ARN.
     pub ids: PrincipalIds,
 }
 
@@ -36,7 +37,7 @@ impl<'a> StoredPolicy<'a> {
         Some(Self { text, ids })
     }
 
-    /// Returns the document to store in a cluster at `level`.
+    /// Returns the document to store at cluster feature level `level`.
     pub fn to_document(&self, level: Level) -> String {
         if self.ids.is_empty() || level < PRINCIPAL_IDS_LEVEL {
             return self.text.to_owned();

@@ -17,11 +17,11 @@ pub struct Verdict {
     pub decision: Decision,
 }
 
-/// What the audit log records about one resource of a request.
+/// The audit log entry for one resource of a request.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// The first denial, or else the operation's own action, which is decided before any additional
-    /// ones.
+    /// The first denial, or else the verdict on the operation's main action, which is evaluated
+    /// first.
     pub verdict: Verdict,
     /// The version that the request named for this resource.
     pub version_id: Option<String>,
@@ -29,7 +29,8 @@ pub struct Entry {
     pub error: Option<String>,
 }
 
-/// The decisions about a request's target, and about the other objects that it touches.
+/// The authorization decisions for a request's main resource and for any other objects that the
+/// request accesses.
 #[derive(Default)]
 pub struct AuditTrail(Mutex<State>);
 
@@ -95,7 +96,7 @@ impl AuditTrail {
             .or_else(|| state.branches.iter().find_map(|other| other.first()))
     }
 
-    /// One entry for each resource that was decided on, starting with the request's own target.
+    /// Returns one entry per resource with a decision, starting with the request's main resource.
     pub fn entries(&self) -> Vec<Entry> {
         let state = self.0.lock();
         state

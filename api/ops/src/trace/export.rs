@@ -1,6 +1,7 @@
 //! Trace sampling, and batched export to a collector with OTLP over HTTP.
 //!
-//! Requests never wait for the collector. Spans that it does not accept are dropped and counted.
+//! Requests never wait for the collector. Spans that the collector does not accept are dropped and
+//! counted.
 
 use super::otlp::{FinishedRequest, message, spans};
 use super::{Trace, TraceParent};
@@ -26,8 +27,8 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct TracingConfig {
     /// URL of the collector, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// Fraction of requests to trace, from 0 to 1. Requests that their clients sample are always
-    /// traced.
+    /// Fraction of requests to trace, from 0 to 1. Requests that the client marks as sampled are
+    /// always traced.
     pub sample: f64,
     /// This gateway's name.
     pub gateway: String,

@@ -1,9 +1,9 @@
 //! OpenTelemetry traces of individual requests: what a request waited for, and when each disk
 //! responded.
 //!
-//! The trace is a task-local while the request is polled, and its operations record their spans
-//! there. It is not propagated to nodes or metadata replicas; their spans show response times as
-//! seen by the gateway. Without a trace, each span costs one task-local lookup.
+//! The trace is stored in a task-local while the request is polled, and the request's operations
+//! add their spans to it. Traces are not propagated to nodes or metadata replicas, so spans show
+//! response times as seen by the gateway. Without a trace, each span costs one task-local lookup.
 
 mod export;
 mod otlp;
@@ -52,7 +52,7 @@ struct ChildSpan {
 /// A shard, and the disk that it was written to or read from.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardLocation {
-    /// `None` if the target is not in the cluster map.
+    /// `None` if the disk is not in the cluster map.
     pub node: Option<NodeId>,
     /// The disk that the request was sent to.
     pub target: TargetId,

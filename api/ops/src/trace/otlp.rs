@@ -20,7 +20,6 @@ pub struct FinishedRequest {
     pub operation: String,
     /// The ID that the client received in `x-amz-request-id`.
     pub request_id: String,
-    /// The HTTP method.
     pub method: String,
     /// The URL path, without the query.
     pub path: String,

@@ -24,7 +24,7 @@ pub struct ExpectedChecksums {
     pub md5: Option<[u8; 16]>,
     /// The client's checksum, if any.
     pub checksum: Option<Checksum>,
-    /// The client's checksum, if its algorithm is one that is not stored.
+    /// The client's checksum, if its algorithm is verified but not stored.
     pub transient: Option<TransientChecksum>,
     /// Additional algorithms to compute for storage.
     pub stored_kinds: Vec<ChecksumKind>,
@@ -68,7 +68,7 @@ impl Pull {
         }
     }
 
-    /// Posts as many READs as memory allows. Waits for memory only if none is in flight.
+    /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
     async fn post_reads(&mut self) -> Result<(), TransferError> {
         while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining_bytes > 0 {
             let bytes = usize::try_from(self.remaining_bytes)

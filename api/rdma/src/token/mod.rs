@@ -394,7 +394,7 @@ impl TokenService {
     }
 
     /// Writes `bytes` of an object into the client's memory. If the descriptor is not supported,
-    /// nothing is consumed from `sink`.
+    /// nothing is consumed from the object's stream.
     pub async fn deliver(
         &self,
         owner: &str,

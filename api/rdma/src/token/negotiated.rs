@@ -17,7 +17,8 @@ pub(super) struct PendingTransfer {
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
     pub(super) prepare: Prepare,
-    /// Declared before `queue_pair`, so that it is dropped before the queue pair that it is exposed to.
+    /// Declared before the queue pair to which the buffer is exposed, so that the buffer is dropped
+    /// first.
     pub(super) staging: Option<(Exposed<Buffer>, Permit)>,
     pub(super) queue_pair: ForeignPair,
     pub(super) allocator: ClientAllocator,

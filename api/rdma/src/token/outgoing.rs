@@ -35,7 +35,7 @@ impl From<DeliverError> for Rejection {
     }
 }
 
-/// Writes the output of `sink`, which must be exactly `total_bytes` long. The last WRITE carries
+/// Writes the object's stream, which must be exactly `bytes` long. The last WRITE carries
 /// `immediate`, if given.
 pub(super) async fn deliver(
     body: &mut dyn BodyStream,
@@ -69,7 +69,7 @@ struct Writer<'a> {
     destination: RemoteAddress,
     allocator: &'a ClientAllocator,
     total_bytes: u64,
-    /// Bytes copied into chunks, including the current one.
+    /// Bytes copied so far, including those in the current chunk.
     copied_bytes: u64,
     chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
@@ -186,7 +186,7 @@ impl Writer<'_> {
 
 impl Drop for Writer<'_> {
     /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
-    /// that was cancelled while being posted has already closed it.
+    /// that was cancelled while being posted has already closed the queue pair.
     fn drop(&mut self) {
         if !self.pending_writes.is_empty() {
             self.queue_pair.close();

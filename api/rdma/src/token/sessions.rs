@@ -1,6 +1,6 @@
 //! The table of connections and prepared transfers, with their owners and expiry.
 //!
-//! Invariants: only its owner can look up a session, and a session ends with its queue pair. A
+//! Invariants: a session can be looked up only by its owner, and ends with its queue pair. A
 //! session with a transfer in progress never expires as idle.
 
 use super::super::memory::ClientAllocator;
@@ -33,7 +33,7 @@ struct Table {
     has_sweeper: bool,
 }
 
-/// A queue pair connected to a client's.
+/// A local queue pair connected to a client's queue pair.
 pub(super) struct Connection {
     owner: String,
     /// Declared before the permits, so that it is dropped first.

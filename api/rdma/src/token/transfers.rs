@@ -87,8 +87,8 @@ impl TokenService {
         })
     }
 
-    /// Connects the local queue pair once the client's is ready. Removes the transfer from the
-    /// table, whatever the result.
+    /// Connects the local queue pair once the client's queue pair is ready. Removes the transfer
+    /// from the table, whatever the result.
     pub async fn ready(
         &self,
         owner: &str,

@@ -1,8 +1,8 @@
-//! Buffers request bodies other than object data (XML, JSON). Size limits, pacing and declared
-//! digests are checked before the S3 library reads them.
+//! Buffers request bodies other than object data (XML, JSON). Size limits, transfer rate and
+//! declared digests are checked before the S3 library (`s3s`) reads a body.
 //!
-//! The library holds such a body in memory, so it gets a single frame: otherwise each chunk,
-//! however short, would pin its receive buffer.
+//! The library holds such a body in memory, so the body is passed as a single frame: otherwise each
+//! chunk, however short, would pin its receive buffer.
 //!
 //! The library reports every body failure as an internal error, so the real error is stored in a
 //! shared `BodyState`, from which the response is built. That state also holds the body's memory
@@ -89,7 +89,7 @@ pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
         .is_some_and(|value| value.as_bytes().starts_with(b"STREAMING-"))
 }
 
-/// Wraps a body for the library. It is received in full when first polled. With `is_aws_chunked`,
+/// Wraps a body for `s3s`. The body is received in full when first polled. With `is_aws_chunked`,
 /// digests are not verified here, since they do not cover the framing.
 pub fn verified_body<B>(
     body: B,

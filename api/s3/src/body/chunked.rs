@@ -36,8 +36,8 @@ impl From<WrongSignature> for FramingError {
 pub enum Step {
     /// Supply another frame, or call `finish` if there is none.
     NeedInput,
-    /// This many bytes at the front of the frame are data. Take them, and pass them to
-    /// [`Decoder::consume`].
+    /// This many bytes at the front of the frame are data. The caller must split them off and pass
+    /// them to [`Decoder::consume`].
     Data(usize),
     /// The body is complete and valid.
     End,
@@ -50,7 +50,7 @@ enum State {
     Data(u64),
     /// Reading the CRLF after the data, with this many bytes left.
     AfterData(u8),
-    /// Everything after the last, empty chunk.
+    /// Collecting the bytes that follow the final, empty chunk.
     Trailers(Vec<u8>),
     End,
 }

@@ -148,8 +148,8 @@ impl ExpectedDigests {
     }
 }
 
-/// Rejects checksums that can be verified only while object data streams through, for a request
-/// that carries no such data.
+/// Rejects verify-only checksums on a request without object data. These checksums can be verified
+/// only while object data is streamed.
 pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
     match values(headers).find(|(name, _)| checksum::kind(name).is_none()) {
         Some((name, _)) => Err(invalid(format!(

@@ -1,9 +1,9 @@
-//! Finds the end of the file in the body of a browser form while it streams.
+//! Finds the end of the file in a streamed browser form upload.
 //!
-//! More fields may follow the file, so its size is known only when its delimiter arrives.
+//! More fields may follow the file, so its size is known only when the closing delimiter arrives.
 //!
-//! Invariant: the last byte of the file is not released before that, so a reader that has every
-//! byte also knows the size.
+//! Invariant: the last byte of the file is withheld until the delimiter arrives, so a reader that
+//! has every byte also knows the size.
 
 use bytes::Bytes;
 
@@ -58,12 +58,12 @@ impl FileScanner {
         bytes.into()
     }
 
-    /// The size of the file, once its end was found.
+    /// Returns the file size, once the end of the file has been found.
     pub fn size(&self) -> Option<u64> {
         self.is_complete.then_some(self.emitted_bytes)
     }
 
-    /// An upper bound of the size, if the body has `unread` more bytes.
+    /// Returns an upper bound on the file size, given that the body has `unread` more bytes.
     pub fn size_max(&self, unread: u64) -> u64 {
         let received_bytes = self.emitted_bytes + self.pending.len() as u64;
         self.size().unwrap_or(

@@ -1,5 +1,5 @@
-//! Tracks idle clients, so that the one that has been idle longest can be evicted when others wait
-//! for a connection.
+//! Tracks idle clients, so that the longest-idle client can be evicted when new clients are waiting
+//! for a connection slot.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

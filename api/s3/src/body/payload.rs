@@ -56,7 +56,7 @@ pub struct RawBody {
 }
 
 impl RawBody {
-    /// Wraps a body that was admitted.
+    /// Wraps the body of a request that passed validation.
     pub fn new(
         body: Incoming,
         payload: Payload,
@@ -123,8 +123,8 @@ pub struct FormFile {
 }
 
 impl BodySource<Incoming> {
-    /// A file that is larger than `sizes` allows fails as [`SourceError::TooLong`], a smaller one
-    /// as [`SourceError::Truncated`].
+    /// Opens the file of a form upload. A file above the `sizes` range fails with
+    /// [`SourceError::TooLong`], and a file below it with [`SourceError::Truncated`].
     pub fn from_form(
         file: FormFile,
         sizes: &RangeInclusive<u64>,

@@ -1,5 +1,5 @@
-//! Tracks the reading of a request body for its connection: whether it was read to the end, and
-//! whether its client is idle while others wait for a connection.
+//! Tracks whether a request body was read to the end, and whether its client is idle while other
+//! clients wait for a connection slot.
 
 use super::idle::IdleSenders;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl BodyProgress {
         self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// Awaits `unless_evicted`, or returns `None` if the client is evicted for being idle.
+    /// Awaits `future`, or returns `None` if the client is evicted for being idle.
     pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let Some(idle_senders) = &self.idle_senders else {
             return Some(future.await);

@@ -126,8 +126,8 @@ impl Cors {
         }
     }
 
-    /// Captures what `add_headers` needs from a request. Returns `None` early if it has no `Origin`
-    /// and no bucket has settings.
+    /// Captures the request fields that `add_headers` needs. Returns `None` early if the request
+    /// has no `Origin` and no bucket has settings.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;

@@ -41,7 +41,8 @@ impl AccessCheck {
         }
     }
 
-    /// Authorizes with the cached configuration, refreshing it if that denies access.
+    /// Authorizes against the cached configuration. If access is denied, refreshes the
+    /// configuration and tries again.
     async fn authorize_with_refresh(
         &self,
         access: AccessRequest,
@@ -79,7 +80,7 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = requester(context);
         self.key_usage.record(&requester, "s3");
-        // Use the headers as the client sent them: some that are stored with the object are hidden
+        // Use the headers as the client sent them, because normalization hides some stored headers
         // from the library.
         let original_headers = normalize::cloned_original_headers(context.extensions_mut());
         let operation = context.s3_op().name();

@@ -1,8 +1,8 @@
 //! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams
 //! like the body of a PUT.
 //!
-//! s3s would hold the whole file in memory, so it gets a [`placeholder`] to route, and the real
-//! form travels in the request's extensions.
+//! s3s would buffer the whole file in memory, so it is given a [`placeholder`] request to route,
+//! and the real form is passed in the request's extensions.
 
 use crate::body::form_file::FileScanner;
 use crate::body::payload::FormFile;
@@ -28,7 +28,7 @@ pub const FIELDS_BYTES_MAX: usize = 256 << 10;
 /// files can be packed like other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
-/// RFC 2046 allows 72, including the leading hyphens.
+/// Maximum boundary length. RFC 2046 allows 72 bytes, including the leading hyphens.
 const BOUNDARY_BYTES_MAX: usize = 256;
 /// Placeholder for the file name in field values.
 const FILE_NAME_PLACEHOLDER: &str = "${filename}";
@@ -49,7 +49,7 @@ pub struct FormUpload {
 pub struct PendingUpload(Arc<Mutex<Option<FormUpload>>>);
 
 impl PendingUpload {
-    /// Returns the upload on the first call.
+    /// Takes the upload. Later calls return `None`.
     pub fn take(&self) -> Option<FormUpload> {
         self.0.lock().take()
     }
@@ -134,7 +134,8 @@ pub struct Form<'a> {
 }
 
 impl<'a> Form<'a> {
-    /// `None` if the bytes are malformed, or end before the file starts.
+    /// Parses the fields before the file. Returns `None` if the input is malformed or ends before
+    /// the file starts.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (boundary, mut rest) = split(bytes.trim_ascii_start(), b"\r\n")?;
         if boundary.len() > BOUNDARY_BYTES_MAX || !boundary.starts_with(b"--") {
@@ -183,7 +184,7 @@ fn substitute_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
     Some(fields)
 }
 
-/// Splits `bytes` around the first occurrence of `at`.
+/// Splits `bytes` around the first occurrence of `separator`.
 fn split<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     let offset = memchr::memmem::find(bytes, separator)?;
     Some((&bytes[..offset], &bytes[offset + separator.len()..]))

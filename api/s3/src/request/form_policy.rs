@@ -1,4 +1,4 @@
-//! The policy of a browser form: parsing, as leniently as S3, and evaluation.
+//! Parses and evaluates the POST policy of a browser form. Parsing is as lenient as in S3.
 
 use super::form::Fields;
 use super::normalize::dates;
@@ -30,8 +30,8 @@ enum Condition {
     Size(u64, u64),
 }
 
-/// Checks the fields of a form for `bucket` against its policy, if it has one. Returns the sizes
-/// that the file may have.
+/// Checks the fields of a form for `bucket` against the form's policy, if there is one. Returns the
+/// allowed range of file sizes.
 pub fn enforce(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min, mut max) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else {

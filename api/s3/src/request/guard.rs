@@ -25,7 +25,7 @@ use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 
 /// Maximum number of tags in an XML body, since the library allocates a few hundred bytes even for
-/// an empty one. The longest valid part list has 160,000.
+/// an empty element. The longest valid part list has 160,000 tags.
 pub const XML_TAGS_MAX: usize = 200_000;
 /// Maximum size of a browser form: its file, and fields before and after it.
 const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
@@ -138,8 +138,8 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
     })
 }
 
-/// Clients such as Terraform try S3 Control for the tags of a bucket, and fall back to the S3 API
-/// on `MethodNotAllowed`.
+/// Rejects S3 Control requests. Clients such as Terraform try S3 Control for bucket tags, and fall
+/// back to the S3 API on `MethodNotAllowed`.
 fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id")
     {

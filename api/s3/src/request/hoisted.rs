@@ -1,8 +1,8 @@
-//! Headers that a client sent as query parameters. SDKs hoist them there when they presign a URL,
-//! and S3 reads both places.
+//! Handles headers sent as query parameters. SDKs hoist headers into the query when they presign a
+//! URL, and S3 accepts both forms.
 //!
-//! They are copied into the headers before anything else reads the request. SigV4 covers them in
-//! the query, and SigV2 as headers.
+//! These parameters are copied into the headers before anything else reads the request. SigV4 signs
+//! them as part of the query, and SigV2 as headers.
 
 use super::headers::joined_values;
 use super::signature::SignatureKind;
@@ -39,7 +39,8 @@ pub fn merge(
 ) -> Result<(), Rejection> {
     match signature {
         SignatureKind::Form => Ok(()),
-        // If a header contradicts the query, the signature decides which one is right.
+        // If a header conflicts with the query, the header is kept, and the signature check
+        // verifies its value.
         SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => {
             copy_missing_headers(headers, query, is_amz)
         }

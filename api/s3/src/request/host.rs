@@ -136,7 +136,8 @@ fn may_have_bucket_prefix(host: &str) -> bool {
 }
 
 /// Rejects a ListBuckets request that was meant as an object listing. The host may name a
-/// nonexistent bucket, and a mirroring client that saw it as empty would delete its own copies.
+/// nonexistent bucket, and a mirroring client would take the response for an empty bucket and
+/// delete its own copies.
 pub fn check_list_buckets(
     operation: &str,
     headers: &HeaderMap,
@@ -292,9 +293,9 @@ impl MisaddressedRequests {
     }
 }
 
-/// Returns whether the request, read as path-style, deletes exactly this bucket, which is how an
-/// operator frees the host name. If the client meant to delete an object of that name, the request
-/// fails unless the bucket is empty.
+/// Returns whether the request, read as path-style, deletes exactly this bucket. Operators need
+/// such a request to free the host name. If the client meant to delete an object of that name, the
+/// request fails unless the bucket is empty.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()

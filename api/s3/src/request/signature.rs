@@ -1,5 +1,5 @@
-//! Checks how a request is signed: it must have at most one signature, of an allowed kind, that
-//! covers every header that affects it.
+//! Checks how a request is signed. A request may have at most one signature, which must be of an
+//! allowed kind and cover every header that affects the request.
 //!
 //! s3s verifies the signatures themselves. This module rejects the cases that s3s would let
 //! through.
@@ -25,8 +25,8 @@ const BASIC_DATE: &[BorrowedFormatItem<'_>] =
 /// The header in which SDKs send the request date.
 const AMZ_DATE: &str = "x-amz-date";
 
-/// The RDMA descriptor of NIXL's Dell engine. It affects the request like an `x-amz-*` header, so
-/// it must be signed.
+/// Header with the RDMA descriptor of NIXL's Dell engine. It affects the request like an `x-amz-*`
+/// header, so it must be signed.
 pub const RDMA_INFO: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
@@ -119,7 +119,8 @@ pub fn claimed_access_key(parts: &Parts, query: &Query) -> Option<String> {
     }
 }
 
-/// Determines how the request is signed, and checks that every header that affects it is covered.
+/// Determines how the request is signed, and checks that the signature covers every header that
+/// affects the request.
 pub fn signature_kind(
     parts: &Parts,
     query: &Query,
@@ -199,7 +200,8 @@ pub fn signature_kind(
     }
 }
 
-/// `setting` is the value of the option `sigv2` that enables this kind of signature.
+/// Checks whether a SigV2 request is acceptable. `setting` is the value of the `sigv2` option that
+/// would enable this kind of signature.
 fn check_sigv2(
     parts: &Parts,
     query: &Query,

@@ -54,8 +54,8 @@ const SUBRESOURCES: [&str; 42] = [
     "versions",
     "website",
 ];
-/// Names that would overwrite or delete an object if they were ignored: short forms of `tagging`,
-/// and other vendors' appends and links.
+/// Parameters that, if ignored, would cause an object to be overwritten or deleted: short forms of
+/// `tagging`, and other vendors' append and symlink operations.
 const NEAR_MISSES: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
 /// Rejects a request that s3s routed to `operation` although its query names a different
@@ -100,7 +100,8 @@ pub fn reject_unknown_subresource(
     }
 }
 
-/// Only `x-amz-*` parameters are read as headers, so this descriptor would be ignored.
+/// Whether `name` is an `x-rdma-*` parameter. Only `x-amz-*` query parameters are treated as
+/// headers, so such a descriptor would be ignored.
 fn is_rdma_descriptor(name: &str) -> bool {
     name.get(..7)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))

@@ -1,7 +1,7 @@
 //! Rejects headers and XML elements that request an unsupported feature.
 //!
-//! s3s skips what it does not know, so without these tables such a request would succeed without
-//! the protection that it requested. `gateway/tests/s3_model.py` checks the tables against
+//! s3s ignores unknown headers and elements, so without these tables such a request would succeed
+//! without the requested protection. `gateway/tests/s3_model.py` checks the tables against
 //! botocore's model of S3.
 
 use crate::errors::{Rejection, not_implemented};
@@ -37,8 +37,8 @@ const ELEMENTS: [Feature; 3] = [
     ("EventHoldDuration", None, EVENT_HOLD),
 ];
 
-/// Prefixes of headers that protect data, with their implemented members. Other members, including
-/// future ones, are rejected.
+/// Prefixes of data protection headers, each with the headers that are implemented. Any other
+/// header with such a prefix is rejected.
 const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     ("x-amz-object-lock-", &[LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]),
     (

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// A copy that finishes within this time gets its real status code. Longer than a copy waits in the
-/// queue, and shorter than client timeouts.
+/// A copy that finishes within this time gets its real status code. Longer than a copy's maximum
+/// queueing time, and shorter than client timeouts.
 pub const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(20);
 /// Interval between keep-alive spaces.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);

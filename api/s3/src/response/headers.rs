@@ -16,7 +16,7 @@ use tenfour_types::{Attributes, Manifest, VersionId};
 /// Content type of an object that was stored without one.
 const DEFAULT_TYPE: &str = "binary/octet-stream";
 
-/// Reports the request's front end and the transports that carried its shards: `http`,
+/// Reports the request's protocol and the transports that carried its shards: `http`,
 /// `http; fabric=shm,tcp`, or `http+verbs` if the body was transferred by RDMA.
 pub const TRANSPORT: HeaderName = HeaderName::from_static("x-tenfour-transport");
 

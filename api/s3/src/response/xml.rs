@@ -103,7 +103,7 @@ pub fn answer(response: &mut HttpResponse) {
 /// An element that s3s does not know, to be added to a response.
 #[derive(Clone)]
 pub struct Insertion {
-    /// The tag before which it is inserted.
+    /// The element is inserted before this tag.
     pub before: &'static str,
     /// The serialised element.
     pub xml: String,

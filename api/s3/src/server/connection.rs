@@ -40,11 +40,11 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers: the most that an object can store if all have three-letter
-/// names. Space for all of them is reserved on every parse.
+/// Maximum number of request headers. Enough for the most headers that an object can store (all
+/// with three-letter names). Space for this many is reserved on every parse.
 const HEADERS_MAX: usize = 512;
-/// After a new connection has waited this long, a client that paused while reading its response is
-/// disconnected.
+/// Once a new connection has waited this long for a permit, a shortage is signaled, which
+/// disconnects clients that have stopped reading their responses.
 const SHORTAGE_AFTER: Duration = Duration::from_secs(2);
 /// The shorter wait that applies directly after a shortage, since new connections often come in
 /// bursts.

@@ -15,8 +15,8 @@ use tenfour_types::Scaled;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// Interval between eviction attempts. An attempt frees nothing if the connection has just received
-/// a request, or if none was idle.
+/// Interval between eviction attempts. An attempt frees nothing if no connection is idle, or if the
+/// chosen connection has just received a request.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 /// A new connection counts as idle only after this long without a request.
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
@@ -138,7 +138,7 @@ impl ConnectionPermit {
 }
 
 impl ActiveRequest {
-    /// Wraps a response body, so that the connection stays busy until it is sent.
+    /// Wraps a response body, so that the connection stays busy until the body is sent.
     pub fn wrap_body(self, body: s3s::Body, tracker: Option<RequestTracker>) -> ResponseBody {
         ResponseBody {
             body,

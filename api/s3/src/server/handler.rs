@@ -51,11 +51,11 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-/// Memory budget for the XML bodies of all unsigned requests. It is separate, so that they cannot
-/// starve authenticated users.
+/// Memory budget for the XML bodies of all unsigned requests. A separate budget keeps anonymous
+/// clients from starving authenticated users.
 const ANONYMOUS_DOCUMENTS_BYTES: u64 = 8 << 20;
-/// One connection in this many may be receiving a POST form. Beyond that, the longest-stalled form
-/// sender is evicted.
+/// Divides the connection limit to give the maximum number of concurrent POST form uploads. Beyond
+/// that, the longest-stalled form sender is evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for all other request bodies, except object data.
 const DOCUMENTS_BYTES: u64 = 32 << 20;
@@ -155,7 +155,8 @@ impl Handler {
         &self.tokens
     }
 
-    /// Stores bucket access logs every `interval` until `end` resolves, and then flushes the rest.
+    /// Stores bucket access logs every `interval` until `shutdown` resolves, and then flushes the
+    /// remaining entries.
     pub async fn store_logs(&self, interval: Duration, shutdown: impl Future<Output = ()>) {
         let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
         let stop_signal = Notify::new();
@@ -388,8 +389,8 @@ impl Handler {
         }
     }
 
-    /// Receives and authenticates the fields of a POST form. Until then its sender is
-    /// unauthenticated, and may be evicted.
+    /// Receives and authenticates the fields of a POST form. The sender may be evicted until the
+    /// fields have arrived.
     async fn receive_form(
         &self,
         mut parts: Parts,

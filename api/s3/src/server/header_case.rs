@@ -1,9 +1,9 @@
-//! The capitalization of response headers. HTTP ignores it, but libs3 and other old clients
-//! recognize only S3's.
+//! Capitalizes response header names as S3 does. HTTP header names are case-insensitive, but libs3
+//! and other old clients recognize only S3's spelling.
 //!
-//! hyper writes names in lower case unless a message carries its private map of spellings, which it
-//! attaches to requests so that proxies can forward them. So hyper parses one request with S3's
-//! spellings, in memory, and every response gets a copy of that map.
+//! hyper writes names in lower case unless a message carries hyper's private header case map, which
+//! it attaches to requests for use by proxies. This module has hyper parse one in-memory request
+//! with S3's spellings, and every response gets a copy of the resulting map.
 
 use hyper::body::Incoming;
 use hyper::http::Extensions;

@@ -1,5 +1,5 @@
-//! The S3 server's listening socket. It is bound first, so that a gateway with a port conflict or a
-//! bad certificate fails before it affects the cluster.
+//! The S3 server's listening socket. It is bound early, so that a gateway with a port conflict or a
+//! bad certificate fails before affecting the cluster.
 //!
 //! Until the gateway is ready, health checks succeed, and all other requests get a 503 with the
 //! reason.
@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 /// Timeout for a connection accepted before the gateway is ready. Such a connection serves one
 /// request.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of such connections served at once; others wait.
+/// Maximum number of concurrent connections before the gateway is ready. Further connections wait.
 const NOT_READY_CONNECTIONS_MAX: usize = 64;
 /// Delay after a failed accept, for example because of too many open files.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

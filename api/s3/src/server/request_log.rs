@@ -395,7 +395,7 @@ fn query_pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     })
 }
 
-/// Redacts signatures, tokens and all access keys other than `public_key` from a URL's query.
+/// Redacts signatures, tokens and all access keys other than `loggable_key` from a URL's query.
 fn redact_secrets(url: &str, loggable_key: Option<&str>) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();

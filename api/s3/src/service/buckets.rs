@@ -50,7 +50,7 @@ fn arn_header(bucket: &str) -> HeaderMap {
     to_header_map(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
-/// The condition keys in the body of a `CreateBucket` request.
+/// Returns the condition keys supplied by the body of a `CreateBucket` request.
 fn condition_keys(
     request: &S3Request<CreateBucketInput>,
 ) -> Result<Vec<ConditionValue>, Rejection> {
@@ -168,8 +168,8 @@ impl Operations {
         }
         match buckets::create(&*self.backend, &caller, name.clone(), settings).await {
             Ok(_) => {}
-            // In us-east-1, recreating one's own bucket succeeds. Not with Object Lock, though,
-            // which would silently stay off.
+            // In us-east-1, recreating one's own bucket succeeds. A request for Object Lock fails
+            // instead, because Object Lock would silently stay disabled.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
                 if without_object_lock && &*self.region == DEFAULT_REGION =>
             {

@@ -131,8 +131,8 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. The source reports a file size outside `sizes` as too long or
-/// truncated.
+/// Maps a write error to an S3 error. The source reports a file size outside the allowed range as
+/// too long or truncated.
 fn map_upload_error(
     error: WriteError,
     source: &dyn Source,

@@ -240,7 +240,8 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects tag and size filters for actions whose targets have no tags or size.
+/// Rejects tag and size filters for actions that apply to delete markers or uploads, which have no
+/// tags or size.
 fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid(format!("{action} cannot be specified with Tags.")));
@@ -371,7 +372,8 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
             .find(|[shorter, longer]| longer.starts_with(shorter))
         {
             let text = format!(
-                "Found overlapping prefixes '{shorter}' and '{longer}' for same action type '{action}'"
+                "Found overlapping prefixes '{shorter}' and '{longer}' for same action type \
+                 '{action}'"
             );
             return Err(invalid(text));
         }
@@ -476,7 +478,7 @@ mod tests {
             .expect("a configuration")
     }
 
-    /// Wraps `rest` in a rule with an id and a status.
+    /// Wraps XML elements in a rule with an id and a status.
     fn rule(elements: &str) -> String {
         format!("<Rule><ID>a</ID><Status>Enabled</Status>{elements}</Rule>")
     }

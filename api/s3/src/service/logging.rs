@@ -69,15 +69,16 @@ impl Operations {
     }
 
     /// Refreshes the cached configuration, so that this gateway applies a changed setting at once.
-    /// Other gateways notice with their next request. Failure is harmless.
+    /// Other gateways pick up the change with their next request. Failure is harmless.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
 
-/// Validates the target bucket. It must have the same owner, and must not deny log delivery. Root
-/// owns the buckets of all IAM users, so a common owner does not isolate teams. Therefore the
-/// target must also allow log delivery, or the requester must be allowed to write the logs.
+/// Validates the target bucket, which must have the same owner as the source bucket and must not
+/// deny log delivery. Root owns the buckets of all IAM users, so a common owner does not isolate
+/// teams. Therefore the target must also allow log delivery, or the requester must be allowed to
+/// write the logs.
 fn check_target(
     config: &Config,
     access: &AccessRequest,

@@ -83,7 +83,8 @@ impl Operations {
         ))
     }
 
-    /// Returns the distinct targets that the rules name. Fails if one is not configured.
+    /// Returns the distinct event targets that the rules name. Fails if any target is not
+    /// configured.
     fn resolve_targets(
         &self,
         notification_rules: &NotificationRules,

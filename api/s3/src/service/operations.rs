@@ -24,7 +24,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// The checksum stored with an object if the client specifies none.
 pub(super) const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 
-/// Maximum number of concurrent anonymous uploads. Where policies allow them, anyone can send them.
+/// Maximum number of concurrent anonymous uploads. Limited because anyone can upload to a bucket
+/// whose policy allows it.
 const ANONYMOUS_UPLOADS_MAX: usize = 32;
 
 /// The S3 operation handlers. Clones share the limit on concurrent copies.
@@ -151,7 +152,7 @@ pub(super) fn open_body<T>(
         let source = body.open(expected, requester.secret_key(), date, default_kinds)?;
         Some((source, body.has_signed_chunks()))
     });
-    // Request validation did not recognise the path as an object's.
+    // There is no body only if request validation did not recognise the path as an object path.
     opened.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,

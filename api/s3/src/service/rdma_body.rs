@@ -62,8 +62,8 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     })
 }
 
-/// Finds another vendor's RDMA header. Such clients ignore `x-amz-rdma-reply`, and treat any
-/// success as a completed transfer.
+/// Finds another vendor's RDMA header. Clients that send one ignore `x-amz-rdma-reply`, and treat
+/// any successful response as a completed transfer.
 fn vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma = |name: &str| {
         name == META_TOKEN_HEADER || name.contains("-rdma-") && !name.starts_with(USER_PREFIX)
@@ -199,8 +199,8 @@ impl Operations {
     ) -> S3Result<(PutResult, HeaderMap)> {
         check_no_body(request)?;
         if let Destination::Object { headers, .. } = &mut destination {
-            // The descriptor grants access to the client's memory, so readers of the object must
-            // not get it.
+            // The descriptor grants access to the client's memory, so it must not be stored where
+            // readers of the object can see it.
             headers.0.retain(|(name, _)| name != META_TOKEN_HEADER);
         }
         let expected = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;

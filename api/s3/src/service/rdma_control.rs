@@ -1,9 +1,9 @@
 //! Control requests of S3 over RDMA: connect, disconnect, prepare, ready and cancel. Their
 //! arguments are HTTP headers.
 //!
-//! Their paths name no bucket, so a dedicated s3s service accepts any path and routes it here. That
-//! service verifies the signature as usual, over every `x-amz-*` header, and sessions belong to the
-//! signer. The operations are implemented in `crate::rdma::token`.
+//! Control paths name no bucket, so a dedicated s3s service accepts any path and routes it here.
+//! That service verifies the signature as usual, over every `x-amz-*` header, and sessions belong
+//! to the signer. The operations are implemented in the `token` module of `api/rdma`.
 
 use super::rdma_body::{count_rejection, transfer_headers};
 use super::translate;

@@ -216,7 +216,7 @@ fn parse_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Rejection
     attributes::parse_mode(mode.as_str()).map_err(|_| malformed())
 }
 
-/// Parses the requested retention. An empty one removes the current retention.
+/// Parses the requested retention. An empty `Retention` element removes the current retention.
 fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Rejection> {
     let (mode, retain_until) = match (input.mode, input.retain_until_date) {
         (None, None) => return Ok(None),

@@ -1,6 +1,6 @@
-//! Handlers for bucket settings that have no effect here. Settings that need no action are stored
-//! and returned; the others are rejected. Unset settings get S3's responses, because bucket
-//! management tools query all of them.
+//! Handlers for bucket settings that have no effect in this server. Settings that need no action
+//! are stored and returned; the others are rejected. Reading an unset setting returns the same
+//! response as S3, because bucket management tools query every setting.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom, to_s3_error};
@@ -19,7 +19,7 @@ use tenfour_ops::requester::AccessRequest;
 
 const ACCELERATE: &str = "accelerate";
 const PAYMENT: &str = "requestPayment";
-/// Stored value for a setting that new buckets have by default, but that was deleted from this one.
+/// Stored value that marks a default setting as deleted from this bucket.
 pub(super) const REMOVED: &str = "";
 
 /// A constant error response: code, status and message.

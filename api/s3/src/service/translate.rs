@@ -24,8 +24,8 @@ pub fn key(key: &str) -> Result<ObjectKey, Rejection> {
         .map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
 }
 
-/// Parses a version id. An empty id is rejected rather than ignored, because deleting that version
-/// would delete the object.
+/// Parses a version id. An empty id is rejected rather than ignored, because ignoring it would turn
+/// the deletion of a version into a deletion of the object.
 pub fn parse_version_id(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
         return Err(invalid("Version id cannot be the empty string"));
@@ -65,8 +65,8 @@ pub fn etag(etag: ETag) -> dto::ETag {
     dto::ETag::Strong(etag.to_string())
 }
 
-/// Converts a time for a response, truncated to whole seconds as in headers. Clients that compare
-/// the two treat any difference as a changed object.
+/// Converts a time for a response body, truncated to whole seconds as in headers. Clients that
+/// compare the body's time with the header's treat any difference as a changed object.
 pub fn timestamp(ms: u64) -> Timestamp {
     Timestamp::from(date(ms / 1000 * 1000))
 }

@@ -34,8 +34,8 @@ use tenfour_ops::upload::{self, Completed, Completion, ListedPart};
 use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
-/// A completion that takes longer gets an early 200 response, whose body is kept alive until it
-/// finishes. As in S3, any error is then reported in that body.
+/// A completion that takes longer than this gets an early 200 response, whose body is kept alive
+/// until the completion finishes. As in S3, any error is then reported in that body.
 const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(5);
 
 impl Operations {

@@ -1,4 +1,5 @@
-//! Simulated clocks: derives each machine's monotonic and wall clock from world time.
+//! Simulated clocks: derives each machine's monotonic and wall clock from world time (the
+//! simulation's global time).
 
 use super::gate::real_syscall;
 use super::threads::is_active;

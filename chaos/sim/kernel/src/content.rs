@@ -1,8 +1,8 @@
 //! File contents, and the loss of unflushed writes on a power cut.
 //!
 //! Contents are stored as sparse pages. Each page written since the last flush has an undo record
-//! with its previous contents. A flush drops the undo records. A power cut applies them fully,
-//! partly or not at all, depending on the seed.
+//! with its previous contents. A flush drops the undo records. A power cut applies all, some or
+//! none of them, depending on the seed.
 
 use super::random::Random;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub struct FileContent {
     /// File length.
     pub bytes: u64,
     pages: Vec<Page>,
-    /// Oldest first. There can be more than one while a flush is in progress.
+    /// Undo records, oldest first. There can be several while a flush is in progress.
     undo: Vec<UndoRecord>,
     /// Number of undo records, counted from the oldest, that the flush in progress covers.
     flushing_records: usize,

@@ -1,9 +1,9 @@
 //! The file descriptor table, and `epoll` readiness notification.
 //!
-//! Simulated descriptors start at [`FIRST_FD`]; lower ones belong to the real kernel, and are used
-//! only for file-backed memory. As in POSIX, the lowest free descriptor is allocated, except that
-//! those of a killed machine are never reused. Invariant: the last close of a file removes it from
-//! every epoll set.
+//! Simulated descriptors start at [`FIRST_FD`]; lower descriptors belong to the real kernel, and
+//! are used only for file-backed memory. As in POSIX, the lowest free descriptor is allocated,
+//! except that a killed machine's descriptors are never reused. Invariant: the last close of a file
+//! removes the file from every epoll set.
 
 use super::killed::DEAD_MACHINE;
 use super::sockets::{Listener, Stream};
@@ -79,7 +79,7 @@ impl Descriptors {
         self.last_id
     }
 
-    /// Allocates a descriptor for the open file `open`.
+    /// Allocates a descriptor for an open file.
     pub fn assign_fd(&mut self, file_id: usize, machine: Machine, is_blocking: bool) -> i32 {
         if let Some(file) = self.files.get_mut(&file_id) {
             file.ref_count += 1;

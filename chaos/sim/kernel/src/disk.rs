@@ -1,7 +1,7 @@
 //! The simulated file system. Each machine's files are under `/NAME`.
 //!
 //! Like a file, a directory records its changes since the last flush. A power cut reverts the most
-//! recent of them; the seed determines how many. A rename within one directory is atomic.
+//! recent changes; the seed determines how many. A rename within one directory is atomic.
 
 use super::content::FileContent;
 use super::random::Random;
@@ -131,7 +131,7 @@ impl Disks {
         }
     }
 
-    /// Resolves `path` relative to the directory `from`.
+    /// Resolves `path` relative to a base directory.
     pub fn resolve<'a>(&mut self, base_dir: u64, path: &'a str) -> Result<Entry<'a>, i32> {
         let mut dir = if path.starts_with('/') {
             ROOT
@@ -209,7 +209,7 @@ impl Disks {
         }
     }
 
-    /// Decrements the inode's open count, and releases the lock if `open` holds it.
+    /// Decrements the inode's open count, and releases the lock if the closed file holds it.
     pub fn on_close(&mut self, inode: u64, file_id: usize) {
         if let Some(inode) = self.inodes.get_mut(&inode) {
             inode.open_count -= 1;

@@ -38,7 +38,7 @@ pub fn cut_link(from: Machine, to: Machine, is_cut: bool) {
     });
 }
 
-/// Adds `by` nanoseconds of latency to all traffic to and from a machine.
+/// Adds latency, in nanoseconds, to all traffic to and from a machine.
 pub fn slow_down(machine: Machine, latency_ns: u64) {
     with_world(|world| world.network.set_extra_latency(machine, latency_ns));
 }

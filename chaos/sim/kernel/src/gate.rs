@@ -1,9 +1,9 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
 //! While [`CLOSED`] is set, the kernel raises a signal for each `syscall` instruction instead of
-//! executing it, whether it comes from the standard library, glibc's internals or a crate's own
-//! assembly. Only the instructions in the gate below are exempt. No call can therefore be missed:
-//! one that is not simulated aborts the run, and its number is printed.
+//! executing it, whether the instruction is in the standard library, in glibc or in a crate's own
+//! assembly. Only the gate, the assembly stub below, is exempt. No call can therefore be missed: an
+//! unsimulated call aborts the run and prints its number.
 //!
 //! A signal costs more than most simulated calls, so the libc wrappers that the servers use most
 //! are overridden here to enter the simulation directly.
@@ -80,7 +80,7 @@ pub fn enable() -> bool {
     install(libc::SIGSYS, on_sigsys)
 }
 
-/// Installs `handler` for `signal`. Returns whether it succeeded.
+/// Installs `handler` for `signal`. Returns true on success.
 pub fn install(signal: i32, handler: Handler) -> bool {
     let action = KernelSigaction {
         handler: handler as *const () as usize,
@@ -140,8 +140,7 @@ fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     -1
 }
 
-/// Overrides glibc's `syscall`. Always takes six arguments; those that a call does not use are
-/// ignored.
+/// Overrides glibc's `syscall`. Always takes six arguments; unused arguments are ignored.
 #[unsafe(no_mangle)]
 extern "C" fn syscall(
     number: libc::c_long,

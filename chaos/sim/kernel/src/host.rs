@@ -38,8 +38,8 @@ impl CpuList {
         self.0.len().max(1)
     }
 
-    /// Pins the calling thread, and whatever it spawns afterwards, to one CPU. Simulated threads
-    /// run one at a time, and waking one on another CPU is slower.
+    /// Pins the calling thread, and any threads or processes that it spawns afterwards, to one CPU.
+    /// Simulated threads run one at a time, and waking a thread on another CPU is slower.
     pub fn pin(&self, slot: usize) {
         let Some(cpu) = self.0.get(slot % self.count()) else {
             return;

@@ -1,7 +1,7 @@
 //! Detection of peers that vanish silently, after a link cut or a power cut.
 //!
-//! As with real TCP, a connection notices only if it has keep-alive enabled or has unacknowledged
-//! data.
+//! As with real TCP, a connection detects a vanished peer only if it has keep-alive enabled or has
+//! unacknowledged data.
 
 use super::world::{Event, Machine, World};
 

@@ -25,7 +25,7 @@ pub fn park_if_safe(number: libc::c_long, arguments: [usize; 6]) {
 }
 
 /// Returns whether sled may make this call while holding a lock, or from a pool thread that has not
-/// yet been named. Neither case involves a timed wait.
+/// yet been named. sled makes no timed waits in either case.
 fn may_come_from_sled(number: libc::c_long, [_, op, _, timeout, ..]: [usize; 6]) -> bool {
     match number {
         libc::SYS_futex => {

@@ -1,12 +1,12 @@
 //! A simulated operating system that runs many machines in one process: threads, time, randomness,
 //! files and TCP.
 //!
-//! The servers run on it unchanged, including the standard library, and cannot see the real
-//! machine. The seed fully determines a run. This crate knows nothing about tenfour.
+//! The servers, including the standard library, run on it unchanged and cannot see the real
+//! machine. The seed fully determines a run. This crate does not depend on tenfour.
 //!
-//! Start at [`init`] and [`start`], which create the world and run a program on one of its
-//! machines. `gate` intercepts system calls, `syscalls` dispatches them, `threads` is the
-//! scheduler, and [`faults`] injects faults.
+//! The entry points are [`init`], which creates the simulated world, and [`start`], which runs a
+//! program on one machine. `gate` intercepts system calls, `syscalls` dispatches them, `threads` is
+//! the scheduler, and [`faults`] injects faults.
 //!
 //! Registers and system call numbers are those of x86-64; on other architectures the crate is
 //! empty.
@@ -72,7 +72,7 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Gives a simulated thread access to the world, with the gate open.
+/// Gives a simulated thread access to the world, with system call interception suspended.
 fn with_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
     gate::open();
     let result = with(work);

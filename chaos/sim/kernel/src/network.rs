@@ -12,8 +12,8 @@ const REMOTE_LATENCY_NS: (u64, u64) = (30_000, 200_000);
 /// One segment in this many has a much higher latency.
 const LATE_ONCE_IN: u64 = 200;
 const LATE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// On a machine with delayed segments, one in this many arrives so late that its sender may have
-/// timed out and retried.
+/// On a machine with delayed segments, one segment in this many arrives so late that its sender may
+/// have timed out and retried.
 const DELAYED_ONCE_IN: u64 = 30;
 const DELAYED_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
@@ -101,7 +101,8 @@ impl Network {
         };
     }
 
-    /// Adds `by` nanoseconds of latency to all traffic to and from a machine; 0 removes it.
+    /// Adds latency, in nanoseconds, to all traffic to and from a machine; 0 removes the extra
+    /// latency.
     pub fn set_extra_latency(&mut self, machine: Machine, latency_ns: u64) {
         if latency_ns > 0 {
             self.extra_latency.insert(machine, latency_ns)

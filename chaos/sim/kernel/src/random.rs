@@ -35,7 +35,7 @@ impl Random {
         self.below(times) == 0
     }
 
-    /// Fills `into` with random bytes.
+    /// Fills the buffer with random bytes.
     pub fn fill(&mut self, buffer: &mut [u8]) {
         for chunk in buffer.chunks_mut(8) {
             chunk.copy_from_slice(&self.next_u64().to_le_bytes()[..chunk.len()]);

@@ -29,7 +29,7 @@ enum Segment {
     Data(Vec<u8>),
     /// The peer has finished sending.
     Fin,
-    /// The peer has reset the connection, or does not know it.
+    /// The peer has reset the connection, or has no record of it.
     Reset,
     /// The handshake has completed.
     Connected,
@@ -86,7 +86,7 @@ impl Stream {
         }
     }
 
-    /// Marks the stream's machine as powered off: it sends nothing more, not even a FIN.
+    /// Marks the stream's machine as powered off: the stream sends nothing more, not even a FIN.
     pub fn mark_dead(&mut self) {
         self.is_broken = true;
     }

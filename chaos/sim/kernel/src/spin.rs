@@ -1,9 +1,9 @@
 //! Detects and suspends threads that busy-wait on memory without making system calls.
 //!
 //! A timer samples the running thread. If its registers and the top of its stack match earlier
-//! samples, with no simulated call in between, the thread is spinning. It is then suspended, which
-//! is deterministic because its state does not depend on when the sample was taken. A thread that
-//! computes has different registers in each sample, and is left alone.
+//! samples, with no simulated call in between, the thread is spinning. Suspending the thread is
+//! deterministic, because its state does not depend on when the sample was taken. A thread that
+//! makes progress has different registers in each sample, and is not suspended.
 
 use super::gate::{self, real_syscall};
 use super::threads;
@@ -58,7 +58,7 @@ impl SpinDetector {
     }
 }
 
-/// Starts the sampling timer. Returns whether it succeeded.
+/// Starts the sampling timer. Returns true on success.
 pub fn start_sampling() -> bool {
     let interval = libc::timeval {
         tv_sec: 0,

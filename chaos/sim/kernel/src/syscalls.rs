@@ -39,8 +39,8 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
         | libc::SYS_memfd_create
         | libc::SYS_sigaltstack => return real_syscall(number, arguments),
         libc::SYS_exit => threads::exit(),
-        // All machines share the stdout and stderr locks, so a thread that holds one must not be
-        // preempted or killed.
+        // All machines share the stdout and stderr locks, so a thread that holds either lock must
+        // not be preempted or killed.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
             return if killed::is_killed() {
                 error(libc::EBADF)
@@ -325,7 +325,8 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
     })
 }
 
-/// Runs `work`. If the descriptor is in blocking mode, retries for as long as it returns `EAGAIN`.
+/// Runs `work`. If the descriptor is in blocking mode, retries for as long as `work` returns
+/// `EAGAIN`.
 pub fn retry_blocking(fd: i32, mut work: impl FnMut() -> SyscallResult) -> SyscallResult {
     /// Retry interval of a blocked call.
     const POLL_NS: u64 = 100_000;

@@ -1,5 +1,5 @@
-//! The scheduler. Simulated threads are real threads, of which only one runs at a time; the seed
-//! chooses the next.
+//! The scheduler. Simulated threads are real threads, but only the thread that has the turn runs;
+//! the seed determines which thread runs next.
 //!
 //! A thread yields its turn when it would block, and occasionally at other system calls. Code
 //! between two system calls is not preempted. Invariant: exactly one thread has the turn, even
@@ -177,7 +177,7 @@ impl Threads {
         }
     }
 
-    /// Wakes the threads that are joining a thread that has exited.
+    /// Wakes the threads that wait in `pthread_join` for an exited thread.
     fn wake_joiners(&mut self) {
         for word in std::mem::take(&mut self.join_futexes) {
             if !self.futex_waiters.contains_key(&word) {
@@ -298,8 +298,8 @@ fn reap() {
     with(|world| world.threads.wake_joiners());
 }
 
-/// Blocks the current thread until it is woken, or until world time `until`. Returns whether it was
-/// woken.
+/// Blocks the current thread until it is woken, or until the given world time. Returns whether it
+/// was woken.
 pub fn wait(deadline: Option<u64>) -> bool {
     with(|world| {
         let current = world.threads.current;
@@ -466,7 +466,7 @@ unsafe extern "C" fn pthread_create(
     if code != 0 {
         super::abort("failed to create a thread on the host");
     }
-    // Until the new thread blocks, it runs concurrently with this one, inside glibc.
+    // Until the new thread blocks, it runs concurrently with the spawning thread, inside glibc.
     while !spawn.has_started.load(Ordering::Acquire) {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
     }

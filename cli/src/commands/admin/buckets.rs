@@ -86,7 +86,7 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
         .await
         .map_err(to_error)?;
         let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
-        // Prefer `CreateBucket`, which every level supports.
+        // Prefer `CreateBucket`, which every cluster feature level supports.
         let command = match settings == BucketSettings::default() {
             true => ClusterCommand::CreateBucket {
                 name,

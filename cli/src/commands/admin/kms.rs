@@ -367,8 +367,8 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
     Ok(())
 }
 
-/// Reseals all keys with the newest master key. A gateway that lacks it can no longer use any key,
-/// and this command cannot check that all have it.
+/// Reseals all keys with the newest master key. A gateway without that master key can no longer use
+/// any key, and this command cannot verify that every gateway has it.
 async fn reseal(kms: &KmsArguments) -> Result<()> {
     let master_keys = kms.keys()?.master_keys()?;
     let Some(new_master_key) = master_keys.iter().next_back() else {

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates `count` groups, or the recommended number for the targets. With a configuration file for
-/// all hosts, existing groups are not an error.
+/// Creates `count` placement groups, or the recommended number for the registered disks. With a
+/// shared configuration file (one for all hosts), existing groups are not an error.
 pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let expected = cluster
         .config
@@ -78,8 +78,8 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let (groups, targets, nodes) = (map.groups.len(), map.targets.len(), map.nodes.len());
     match result {
         Ok(_) => println!("{groups} placement groups over {targets} disks on {nodes} nodes"),
-        // With a file for all hosts, deployment jobs may rerun this command. Without one, scripts
-        // rely on the error.
+        // With a shared configuration file, deployment jobs may rerun this command. Otherwise,
+        // scripts rely on the error.
         Err(ClusterRejection::GroupsExist) if !expected.is_empty() => {
             println!("placement groups already exist: {groups}");
         }

@@ -1,5 +1,7 @@
 //! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups
 //! between replicas online.
+//!
+//! Group 0, the cluster configuration group, runs on every replica and cannot be moved.
 
 use super::commit_cluster_command;
 use anyhow::{Context, Result, bail};
@@ -178,8 +180,8 @@ fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()>
     Ok(())
 }
 
-/// Moves all groups off `replica`, to the replicas that host the fewest. A group stays if all other
-/// replicas already host it.
+/// Moves each group on `replica` to the replica that hosts the fewest groups. A group is not moved
+/// if all other replicas already host it.
 pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
     loop {
         let status = metadata.status().await?;

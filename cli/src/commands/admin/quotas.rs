@@ -36,7 +36,7 @@ pub struct QuotaSubject {
     user: Option<String>,
 }
 
-/// A limit, or `none`.
+/// A limit given on the command line. The value `none` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limit<T>(Option<T>);
 
@@ -151,7 +151,7 @@ async fn change_quota(
     }
 }
 
-/// Changes a bucket's quota. It is enforced once the metadata groups have received their shares.
+/// Changes a bucket's quota. The quota is enforced once each metadata group has received its share.
 async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,
@@ -226,8 +226,8 @@ async fn change_user_quota(
     bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
 }
 
-/// Returns the owner id for an access key. A user's quota is stored under this id, regardless of
-/// which of its keys is given.
+/// Returns the owner id for an access key. A user's quota is stored under this id, so that it
+/// applies to all of the user's keys.
 fn owner_id(config: &Config, access_key: &str) -> Result<String> {
     ensure!(
         config.users.contains_key(access_key),
@@ -249,8 +249,8 @@ fn find_bucket<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> 
 const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
      minutes";
 
-/// Returns the usage of all buckets, or of `only`. Waits for a new cluster to finish its initial
-/// count.
+/// Returns the usage of all buckets, or only of `bucket`. Waits for a new cluster to finish its
+/// initial count.
 async fn fetch_usage(
     metadata: &Metadata,
     config: &Arc<Config>,

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
-/// Applies any given rate limits, and prints the current ones.
+/// Applies the given rate limits, if any, and prints the limits now in effect.
 pub(super) async fn set_rate(
     metadata: &Metadata,
     slots: Option<u32>,

@@ -1,8 +1,9 @@
 //! `tenfour admin replica`: adds, replaces and removes metadata replicas.
 //!
 //! A new replica catches up as a learner before it votes, and the replica that it replaces leaves
-//! in the same membership change. No intermediate state has an unintended voter, or a fault
-//! tolerance that differs from before or after. Every command can be rerun after an interruption.
+//! in the same membership change. At every step the voters are thus the intended ones, and fault
+//! tolerance is that of either the old or the new membership. Every command can be rerun after an
+//! interruption.
 
 use super::move_group;
 use anyhow::{Context, Result, bail};
@@ -92,15 +93,15 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 .replica_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            // A replica missing since a restore is only a learner. If `new` already votes, this may
-            // be a rerun after an interruption.
+            // A replica that has not rejoined since a restore is only a learner, so check all
+            // members. If `new` already votes, this may be a rerun after an interruption.
             if !is_member(&status, old) && !voters.contains(&new) {
                 bail!("{}", unknown_replica_message(old, &voters));
             }
             let remaining_voters = voters.iter().copied().filter(|voter| *voter != old);
             let new_voters: BTreeSet<u64> = remaining_voters.chain([new]).collect();
-            // Compare tolerances and not counts: an interrupted change leaves both replicas voting,
-            // so there is one extra voter.
+            // Compare fault tolerance rather than voter counts: an interrupted change leaves both
+            // replicas voting, so there is one extra voter.
             if new == old || tolerated_losses(new_voters.len()) < tolerated_losses(voters.len()) {
                 bail!(
                     "replica {new} at {address} is already a voter; give the address of a new \
@@ -211,7 +212,8 @@ fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
     )
 }
 
-/// Returns the voters of group 0, to which every membership change is applied first.
+/// Returns the voters of group 0 (the cluster configuration group), to which every membership
+/// change is applied first.
 fn voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
     let group = status
         .group(MetaGroupId(0))
@@ -227,8 +229,8 @@ fn is_member(status: &MetadataStatus, replica: u64) -> bool {
         .any(|group| group.voters.contains(&replica) || group.learners.contains(&replica))
 }
 
-/// At the first level, a voter change drops any other learner, such as a replica that is rejoining
-/// after losing its store.
+/// Fails if another replica is a learner at cluster feature level 1. At that level, a voter change
+/// drops all other learners, such as a replica that is rejoining after losing its store.
 fn check_no_other_learner(
     metadata: &Metadata,
     status: &MetadataStatus,

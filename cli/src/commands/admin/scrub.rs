@@ -1,7 +1,7 @@
 //! `tenfour admin scrub`: makes every node verify all its shards now.
 //!
-//! The request is stored in group 0, so it survives a leader change, and a node that is down scrubs
-//! when it returns.
+//! The request is stored in the cluster configuration group (group 0), so it survives a leader
+//! change, and a node that is down scrubs when it returns.
 
 use anyhow::{Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Stop waiting for repair if the number of bad shards has not decreased for this long.
 const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts a scrub on all nodes; with `wait`, waits for it and for the resulting repairs.
+/// Starts a scrub on all nodes. With `wait`, waits for the scrub and the resulting repairs to
+/// finish.
 pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     let metadata = connect(section).await?;
     let before = sum(&cluster_status(&metadata).await?);

@@ -86,8 +86,8 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 .map(ToString::to_string)
                 .unwrap_or_default();
             eprintln!(
-                "the token is valid for {lifetime}; on the new machine, run: tenfour join {address} \
-                 --token …"
+                "the token is valid for {lifetime}; on the new machine, run: tenfour join \
+                 {address} --token …"
             );
         }
         TokenCommand::List { .. } => {

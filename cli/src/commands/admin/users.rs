@@ -157,8 +157,8 @@ async fn add(
     let metadata = connect(&cluster.section()?).await?;
     commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
-        // If a user with this name exists, persist it, so that policies with that name keep
-        // referring to it.
+        // If a user with this name exists, persist its identity first, so that policies that name
+        // it keep referring to that user.
         let persist_changes = directory(config).persist_user(&user.display_name);
         let documents = persist_changes
             .map(|changes| changes.documents)
@@ -207,8 +207,9 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
     Ok(())
 }
 
-/// Builds a change from the current configuration and commits it. At levels that support IAM, the
-/// commit is conditional on the identities' revision, and the change is rebuilt after a conflict.
+/// Builds a change from the current configuration and commits it. If the cluster feature level
+/// supports IAM, the commit is conditional on the identities' revision, and the change is rebuilt
+/// after a conflict.
 async fn commit_identity_change(
     metadata: &Metadata,
     build_change: impl Fn(&Config) -> Result<IdentityChange>,
@@ -297,8 +298,8 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns the time of last use of each access key. Omits unused keys, and those whose index group
-/// does not respond.
+/// Returns the time of last use of each access key. Omits keys that were never used or whose index
+/// group does not respond.
 async fn fetch_last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut groups: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config
@@ -410,7 +411,7 @@ async fn rotate_secret(
         secret_key,
         ..find_user(&*metadata.refresh_config().await?, access_key)?.clone()
     };
-    // Save before printing, since the reader may close the pipe early.
+    // Save before printing, since printing fails if the reader of stdout closes the pipe early.
     let save_result = save_root_credentials(cluster, &user);
     print_keys(&user);
     save_result
@@ -440,8 +441,8 @@ fn print_keys(user: &User) {
     );
 }
 
-/// Disabling affects all of the user's access keys. Enabling affects only the given key, since the
-/// others may have been deactivated deliberately.
+/// Enables or disables a user. Disabling affects all of the user's access keys. Enabling affects
+/// only the given key, since the others may have been deactivated deliberately.
 async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
     let metadata = connect(&cluster.section()?).await?;
     commit_identity_change(&metadata, |config| {

@@ -1,5 +1,5 @@
-//! Assigns a joining machine its entry in `cluster.toml`: its host, an id that was never used, and
-//! the host that it replaces, if any.
+//! Assigns a joining machine its entry in `cluster.toml`: a host name, an id that was never used,
+//! and the host that it replaces, if any.
 
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,18 +18,18 @@ const HOST_ID_LIMIT: u32 = 1000;
 pub struct JoinOptions {
     /// The machine's host name.
     pub name: String,
-    /// The address at which other hosts reach it.
+    /// The address at which other hosts reach the machine.
     pub address: String,
-    /// Its failure domain.
+    /// The machine's failure domain.
     pub rack: Option<String>,
-    /// Processes to run. If empty, the host's roles in `cluster.toml` apply, or else it runs a
-    /// node.
+    /// Processes to run. If empty, defaults to the host's roles in `cluster.toml`, or to a node if
+    /// the host is not listed.
     pub roles: Vec<String>,
     /// Disk directories; if empty, the default for all nodes.
     pub disks: Vec<String>,
     /// Capacity to use on each disk.
     pub capacity: Option<ByteSize>,
-    /// The host that it replaces: a host name, a host id, or a metadata replica id.
+    /// The host that the machine replaces: a host name, a host id, or a metadata replica id.
     pub replaces: Option<String>,
 }
 
@@ -58,7 +58,8 @@ pub struct HostAssignment {
 struct ReplacedHost {
     host: Option<u32>,
     replica: Option<u64>,
-    /// The replica's id differs from the one in the file, because it once lost its store.
+    /// Whether the replica's id differs from the id in `cluster.toml`, because the replica once
+    /// lost its store.
     is_renumbered: bool,
 }
 
@@ -71,7 +72,7 @@ impl UsedIds {
         has_replica || roles.any(|role| role == "node") && self.nodes.contains(&host.id)
     }
 
-    /// Returns whether the host's node was removed, and it has no replica either.
+    /// Returns whether the host's node was removed and the host has no metadata replica.
     fn is_removed(&self, id: u32) -> bool {
         self.removed.contains(&id) && !self.replicas.contains_key(&id.into())
     }
@@ -179,8 +180,8 @@ pub fn assign(
     })
 }
 
-/// Rejects a name that another joining machine already has. Both would get the same host id, and
-/// thus the same disk ids.
+/// Rejects a name that another joining machine already has. Both machines would get the same host
+/// id, and thus the same disk ids.
 fn reject_duplicate_name(
     joined_hosts: &BTreeMap<u32, String>,
     used: &UsedIds,

@@ -38,7 +38,8 @@ pub fn check_no_conflicts(
         && read_cluster_section(&file).map_or(true, |existing| existing.id != cluster.id)
     {
         bail!(
-            "{} belongs to another cluster: move it away, or choose another directory with --into",
+            "{} belongs to another cluster: rename or remove it, or choose another directory with \
+             --into",
             file.display()
         );
     }
@@ -46,7 +47,7 @@ pub fn check_no_conflicts(
         let role_file = config_dir.join(format!("{role}.toml"));
         if role_file.try_exists().with_path(&role_file)? {
             bail!(
-                "{} would take precedence over cluster.toml: move it away",
+                "{} would take precedence over cluster.toml: rename or remove it",
                 role_file.display()
             );
         }
@@ -61,7 +62,7 @@ pub fn check_no_conflicts(
         };
         if fs::read_to_string(&file).is_ok_and(|existing| existing.trim() != key.trim()) {
             bail!(
-                "{} contains a key that differs from the cluster's: move it away",
+                "{} contains a key that differs from the cluster's: rename or remove it",
                 file.display()
             );
         }
@@ -117,7 +118,7 @@ pub fn write_files(
         write_key(&file, key)?;
     }
     save_replicas(&file, &cluster.id, replicas)?;
-    // Written last, since processes can start as soon as it exists.
+    // Write `cluster.toml` last, since processes can start as soon as it exists.
     replace_private_text(&file, text)?;
     Ok(file)
 }

@@ -1,8 +1,8 @@
 //! `tenfour join`: adds this machine to a running cluster.
 //!
-//! A join token opens an encrypted connection to a metadata replica, which returns the cluster's
-//! configuration and keys. The machine is then a member, and does the rest itself: it takes a host
-//! id that was never used, writes its files, and prints the remaining steps.
+//! The machine uses a join token to open an encrypted connection to a metadata replica, which
+//! returns the cluster's configuration and keys. Using those keys, the command registers an unused
+//! host id, writes the local files, and prints the remaining steps.
 
 mod assignment;
 mod install;
@@ -26,7 +26,7 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::{HostPort, is_host_name};
 
 const DEFAULT_REPLICA_PORT: u16 = 9101;
-/// Exists if systemd is running.
+/// This directory exists only if systemd is running.
 const SYSTEMD_RUN_DIR: &str = "/run/systemd/system";
 
 /// Options of `tenfour join`.

@@ -34,7 +34,8 @@ impl UsedIds {
                 used.disks.extend(targets.iter().map(|target| target.0));
             }
             Ok(_) => bail!("unexpected response type from the metadata service"),
-            // The query is unavailable until the upgrade has raised the level.
+            // During an upgrade, this query is unavailable until the cluster feature level has been
+            // raised.
             Err(MetadataError::Level { .. }) => used.is_complete = false,
             Err(error) => return Err(error.into()),
         }
@@ -46,7 +47,8 @@ impl UsedIds {
             .then(|| self.nodes.last().map_or(1, |last| last + 1))
     }
 
-    /// Avoids the range of directory-derived ids while lower ones are free.
+    /// Returns the next unused disk id. Avoids the range of directory-derived ids while lower ids
+    /// are free.
     fn next_disk_id(&self) -> Option<u32> {
         let next_id_below = |limit| {
             self.disks
@@ -61,7 +63,7 @@ impl UsedIds {
         (self.is_complete && next < FIRST_ASSIGNED_ID).then_some(next)
     }
 
-    /// Returns `None` while the cluster is being upgraded.
+    /// Formats the next free ids. Returns `None` while the cluster is being upgraded.
     pub fn to_text(&self) -> Option<String> {
         let (node, disk) = (self.next_node_id()?, self.next_disk_id()?);
         Some(format!("next free ids: node {node}, disk {disk}"))

@@ -98,8 +98,8 @@ fn role_of(process_dir: &Path) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Parses a `stat` file into the name and the sum of user and system ticks. The name is in
-/// parentheses, and may itself contain some.
+/// Parses a `stat` file into the thread name and the sum of user and system ticks. The name is in
+/// parentheses, and may itself contain parentheses.
 fn parse_stat(text: &str) -> Option<(String, u64)> {
     let (head, rest) = text.rsplit_once(") ")?;
     let (_, name) = head.split_once('(')?;

@@ -1,8 +1,8 @@
 //! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status,
 //! metrics, and the CPU usage of this host's processes.
 //!
-//! Every part is bounded, and unavailable parts are listed with the reason. No keys or objects are
-//! collected.
+//! Every part is limited in size or collection time, and unavailable parts are listed with the
+//! reason. No keys or object data are collected.
 
 mod archive;
 mod host;
@@ -33,7 +33,7 @@ const LOGS_MAX: usize = 200;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The systemd units whose journals are included.
 const UNIT_PATTERN: &str = "tenfour*";
-/// The archive's first member, which lists the others.
+/// Name of the archive's first member, which lists the other members.
 const CONTENTS_FILE: &str = "CONTENTS.txt";
 
 /// Options of `tenfour support`.
@@ -107,7 +107,8 @@ pub async fn run(
 ) -> Result<()> {
     let path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
-    // Any other source may be unavailable, but the cluster's location must be valid.
+    // The cluster's location must be valid. Any other failure only leaves a part of the bundle
+    // missing.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with \
@@ -227,8 +228,8 @@ async fn output(mut command: Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&combined).into_owned())
 }
 
-/// Adds the configuration files: the `--config` file and its siblings, or those of every
-/// `tenfour up` process.
+/// Adds the configuration files: the `--config` file and the other TOML files in its directory, or
+/// the files of every `tenfour up` process.
 fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir)

@@ -1,4 +1,4 @@
-//! Removes secrets from configuration. By design, keys and tokens are in separate files, but a URL
+//! Removes secrets from configuration. Keys and tokens are normally in separate files, but a URL
 //! may contain a secret.
 
 use tenfour_report::units::ByteSize;

@@ -188,7 +188,8 @@ fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
         }
     };
     let mut rates: Vec<_> = after.disks.iter().map(rate).collect();
-    // A hung disk completes no operations, so the age of its current one counts too.
+    // A hung disk completes no operations, so also count how long its current operation has been
+    // running.
     let latency = |disk: &DiskRate| {
         let write_latency = disk.write_seconds.unwrap_or(0.0) + disk.flush_seconds.unwrap_or(0.0);
         write_latency

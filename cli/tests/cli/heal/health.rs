@@ -1,5 +1,5 @@
-//! The text, the JSON, the check and the metrics agree on the health of one host with five disks,
-//! and follow the loss of a disk.
+//! Tests that the status text, JSON, check and metrics agree on the health of one host with five
+//! disks, before and after a disk is lost.
 
 use super::{is_full_width, target, wait_until};
 use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, http_get, program};
@@ -130,7 +130,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     );
     assert_eq!(degraded["groups_at_full_width"], 0);
 
-    // Poison the target now, as the node would after ten minutes.
+    // Mark the disk as lost now, as the node would after ten minutes.
     block_on(async {
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
             .await

@@ -118,8 +118,8 @@ impl Hosts {
         text
     }
 
-    /// Lays out the placement groups and starts a gateway. Returns it and a client with a new
-    /// bucket.
+    /// Creates the placement groups and starts a gateway. Returns the gateway and a client with a
+    /// new bucket.
     fn start_serving(&self) -> (Process, S3) {
         self.admin_ok(&["lay-groups"]);
         let gateway = self.start("gateway", 3, TIMEOUT_SCALE);

@@ -18,7 +18,7 @@ const CUDA_DEVICE_TYPES: [i32; 2] = [2, 13];
 const READ_ONLY_FLAG: u64 = 1;
 const CAPSULE_NAME: &CStr = c"dltensor";
 const VERSIONED_CAPSULE_NAME: &CStr = c"dltensor_versioned";
-/// The stream to wait on for arrays that name none.
+/// The CUDA stream to wait on if an array specifies no stream.
 const DEFAULT_STREAM: u64 = 1;
 
 /// `DLTensor`
@@ -219,7 +219,7 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
 }
 
 /// Returns the number of elements; fails unless the array is contiguous in C or Fortran order.
-/// `unit` is the stride of one element.
+/// `element_stride` is the stride of one element.
 fn element_count(shape: &[i64], strides: Option<&[i64]>, element_stride: i64) -> PyResult<usize> {
     let count = shape
         .iter()

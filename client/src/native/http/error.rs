@@ -20,8 +20,8 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
                 reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
                 message,
             );
-            // A 503 from a gateway means that nothing happened. A 503 from a proxy may mean that it
-            // lost the gateway mid-request.
+            // A 503 from a gateway means that the request had no effect. A 503 from a proxy may
+            // mean that the proxy lost its connection to the gateway mid-request.
             if status == StatusCode::SERVICE_UNAVAILABLE && !is_s3_error {
                 s3_error.retry = Retry::OutcomeUnknown;
             }
@@ -46,7 +46,8 @@ pub(super) fn rejection(code: String, message: String) -> Refusal {
     }
 }
 
-/// Infers the error code for a response without one: from a HEAD request, or from a proxy.
+/// Infers the error code from the status, for responses that carry no code: HEAD responses and
+/// proxy errors.
 fn code_for_status(status: StatusCode) -> &'static str {
     match status.as_u16() {
         401 | 403 => "AccessDenied",

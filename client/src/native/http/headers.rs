@@ -104,8 +104,8 @@ pub(super) fn precondition_header(condition: &Precondition) -> Option<(String, S
 /// Requests the object's checksums in the response.
 pub(super) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
 
-/// Builds the range, condition and checksum-mode headers. HTTP would return the whole object for an
-/// empty or inverted range, so it is rejected here, as in the native protocol.
+/// Builds the range, condition and checksum-mode headers. An empty or inverted range is rejected
+/// here, as in the native protocol, because HTTP would return the whole object.
 pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
         matches,

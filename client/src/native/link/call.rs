@@ -106,8 +106,8 @@ impl Call {
             .await
     }
 
-    /// Waits for the request's next event. A timeout closes the connection, since nothing else
-    /// reliably stops the gateway from using the grants.
+    /// Waits for the request's next event. A timeout closes the connection, which is the only
+    /// reliable way to stop the gateway from using the grants.
     pub(in crate::native) async fn next_event(&mut self, time_limit: Duration) -> Event {
         match timeout(time_limit.scaled(), self.events.recv()).await {
             Ok(Some(event)) => event,

@@ -1,5 +1,5 @@
-//! Binds the connection's encryption to the login, so that an intermediary can neither eavesdrop
-//! nor downgrade it. This is needed because the handshake key is public.
+//! Binds the connection's encryption to the login, so that an intermediary can neither eavesdrop on
+//! the connection nor downgrade it. The binding is needed because the handshake key is public.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -33,8 +33,8 @@ pub(super) fn transport_binding(
     ))
 }
 
-/// Returns the customer key to send with requests, if any. Fails if there is one and the connection
-/// is not encrypted.
+/// Returns the customer key to send with requests, if any. Fails if a key is configured and the
+/// connection is not encrypted.
 pub(super) fn customer_key(
     connection: &Connection,
     config: &ClientConfig,

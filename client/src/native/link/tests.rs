@@ -1,5 +1,5 @@
-//! Tests of requests that end while waiting to be sent. Holding the sealer's lock blocks all sends,
-//! which makes that moment deterministic.
+//! Tests of requests that are cancelled or fail while waiting to be sent. Holding the sealer's lock
+//! blocks all sends, which makes the timing deterministic.
 
 use super::*;
 use crate::native::{Client, GetOptions, Inner, PutOptions, Route, SharedLink};

@@ -1,11 +1,12 @@
-//! Expands a node's `disks`, `capacity` and `disk_ids` options into targets.
+//! Expands a node's `disks`, `capacity` and `disk_ids` options into `[[target]]` sections, one per
+//! disk.
 
 use super::ranges::expand;
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
-/// The disks of node 7 have the ids 7001 to 7999.
+/// Size of each node's disk id range: the disks of node 7 have the ids 7001 to 7999.
 pub(super) const DISKS_PER_NODE: u32 = 1000;
 
 /// Appends a node's `disks` to its `target` list.

@@ -1,6 +1,7 @@
-//! A configuration file shared by all hosts of a cluster. Each process finds its part by host name.
+//! A configuration file shared by all hosts of a cluster. Each process finds its host's section by
+//! host name.
 //!
-//! That part is expanded into the options of a per-process file, so both kinds of file accept the
+//! The section is expanded into the options of a per-process file, so both kinds of file accept the
 //! same options.
 
 mod disks;
@@ -135,8 +136,8 @@ impl Host {
         )
     }
 
-    /// Returns the host's address with `port`. Peers connect to it regardless of the listen
-    /// address.
+    /// Returns the host's address with `port`. Peers connect to this address regardless of the
+    /// listen address.
     pub fn endpoint(&self, port: u16) -> String {
         let host = if self.address.contains(':') {
             format!("[{}]", self.address)

@@ -32,7 +32,7 @@ impl Layout {
 
     /// Removes the markers of an earlier bootstrap. Called when no node holds data, so that a
     /// cluster whose directories were emptied can start afresh. A replica that still has its store
-    /// recreates them.
+    /// recreates the markers.
     pub(super) fn remove_bootstrap_markers(&self, replica: &str, dir: &Path) -> Result<()> {
         for marker in bootstrap_markers(&self.config_file(replica), dir) {
             match fs::remove_file(&marker) {

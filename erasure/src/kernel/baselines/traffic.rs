@@ -70,7 +70,7 @@ impl Traffic {
     }
 }
 
-/// A vector whose load the compiler can be kept from optimizing away.
+/// A vector with a barrier that prevents the compiler from optimizing its load away.
 trait KeepAlive: Vector {
     /// # Safety
     /// The CPU must support the instruction set.

@@ -1,4 +1,4 @@
-//! 8 streams on AVX2, or 16 in two vectors.
+//! Multi-stream MD5 with AVX2: 8 streams in one vector, or 16 in two.
 
 use std::arch::x86_64::{
     __m256i, _mm256_add_epi32, _mm256_and_si256, _mm256_andnot_si256, _mm256_loadu_si256,

@@ -1,4 +1,5 @@
-//! 16 streams on AVX-512: each of the four functions is one instruction, and so is a rotation.
+//! Multi-stream MD5 with AVX-512: 16 streams. Each of the four round functions, and each rotation,
+//! is a single instruction.
 
 use std::arch::x86_64::{
     __m512i, _mm512_add_epi32, _mm512_i32gather_epi32, _mm512_i32scatter_epi32, _mm512_loadu_si512,

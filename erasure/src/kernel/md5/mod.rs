@@ -325,8 +325,8 @@ unsafe fn advance<W: Words>(
     }
 }
 
-/// Compresses whole blocks of one stream, like [`compress`]. Also returns the CRC-64/NVME `before`,
-/// extended over `blocks`.
+/// Compresses whole blocks of one stream, like [`compress`]. Also extends the CRC-64/NVME
+/// `previous_crc` over `blocks`, and returns the result.
 pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {

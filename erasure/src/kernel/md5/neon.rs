@@ -1,6 +1,7 @@
-//! 16 streams in four AArch64 vectors, which take as long as one because each instruction of a step
-//! depends on the previous one. Up to four streams are twice as fast in general-purpose registers
-//! (according to LLVM's models of Neoverse V2 and N1; not measured on hardware).
+//! Multi-stream MD5 with NEON: 16 streams in four vectors. Four vectors take as long as one,
+//! because each instruction of a step depends on the previous one. Up to four streams are twice as
+//! fast in general-purpose registers (according to LLVM's models of Neoverse V2 and N1; not
+//! measured on hardware).
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,

@@ -13,8 +13,8 @@ use crate::kernel::x86::crc64::{fold_constants, remainder};
 /// Bytes folded per step.
 const FOLD_BYTES: usize = size_of::<__m128i>();
 
-/// Compresses the stream's whole blocks, of which there must be at least one, and returns the
-/// CRC-64/NVME `before`, extended over them.
+/// Compresses the stream's whole blocks, of which there must be at least one. Also extends the
+/// CRC-64/NVME `previous_crc` over those blocks, and returns the result.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.

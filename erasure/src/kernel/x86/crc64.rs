@@ -42,8 +42,8 @@ pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     ]
 }
 
-/// Returns the initial value (all ones, XORed into the first 8 bytes), shifted back by one vector
-/// of `vector_bits` bits.
+/// Returns the CRC's initial value (all ones, XORed into the first 8 bytes), shifted back by one
+/// vector of `vector_bits` bits.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     multiply_by_x_power(u64::MAX, -vector_bits).cast_signed()
 }

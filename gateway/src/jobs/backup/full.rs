@@ -14,7 +14,8 @@ pub(super) struct FullBackupTask {
     task: JoinSet<Result<BackupInfo, BackupError>>,
     /// The backup's number; 0 until it is allocated.
     number: Arc<AtomicU64>,
-    /// Whether it runs slowly, because incremental backups were possible when it started.
+    /// Whether the backup is rate-limited, because incremental backups were possible when it
+    /// started.
     is_throttled: bool,
 }
 
@@ -43,9 +44,9 @@ impl FullBackupTask {
         Some((self.number(), result.ok().and_then(Result::err)))
     }
 
-    /// Cancels a throttled backup if incremental backups have become impossible, as after a split,
-    /// and returns its number. Otherwise there would be no new backup until it completed, and none
-    /// could build on it.
+    /// Cancels a throttled backup if incremental backups have become impossible, as after a group
+    /// split, and returns its number. Otherwise there would be no new backup until the throttled
+    /// one completed, and no increment could build on it.
     pub(super) fn cancel_if_blocking(&mut self, can_take_increment: bool) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_increment && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())

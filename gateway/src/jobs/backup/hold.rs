@@ -1,15 +1,15 @@
-//! Keeps the data that the newest metadata backup references readable, independently of any one
+//! Keeps the data referenced by the newest metadata backup readable, independently of any one
 //! gateway.
 //!
 //! Otherwise, an object overwritten or deleted since the backup would be unrecoverable after a loss
 //! of the metadata: its new version is not in the backup, and its old data would have been
-//! collected. A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader from before the
-//! snapshot on, which prevents the collection of anything released since. Its watermark advances
-//! when a later backup completes. If none completes for a long time, or a target is full, the lease
-//! is ended to free space, until the next backup starts.
+//! collected. A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader that started before
+//! the snapshot, which prevents garbage collection of any data released later. The lease's
+//! watermark advances when a later backup completes. If no backup completes for a long time, or a
+//! disk is full, the lease is ended to free space, until the next backup starts.
 //!
 //! All gateways maintain the lease, with idempotent commands. If no gateway is running, the
-//! metadata service ends it after a day, like a gateway's lease.
+//! metadata service ends the lease after a day, as it does a gateway's lease.
 
 use crate::gateway::Gateway;
 use tenfour_metadata_client::MetadataError;
@@ -102,7 +102,7 @@ pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     }
 }
 
-/// The query also renews the lease.
+/// Returns whether the lease is alive. The query also renews the lease.
 async fn is_alive(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
     let response = gateway
         .metadata()

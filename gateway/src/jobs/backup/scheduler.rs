@@ -1,9 +1,10 @@
-//! Schedules periodic metadata backups across all gateways, and decides how long the data that the
-//! newest backup references is held.
+//! Schedules periodic metadata backups across all gateways, and decides how long the data
+//! referenced by the newest backup is retained.
 //!
-//! Every gateway polls, and starts a backup if the newest is too old; if several do, group 0
-//! accepts only one. Clocks affect only the timing. From level 3 on these backups are incremental,
-//! with an occasional full backup alongside them.
+//! Every gateway polls, and starts a backup if the newest is too old. If several gateways do so,
+//! the cluster configuration group (group 0) accepts only one. Clocks affect only the timing. From
+//! cluster feature level 3 on, these backups are incremental, with an occasional full backup
+//! alongside them.
 
 use super::BackupError;
 use super::full::FullBackupTask;
@@ -23,9 +24,10 @@ const POLLS_PER_INTERVAL: u32 = 10;
 /// Bounds of the poll interval.
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(200), Duration::from_secs(60));
-/// Interval between checks for full targets.
+/// Interval between checks for full disks.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many intervals without a new backup, the data held for the newest one is released.
+/// After this many intervals without a new backup, the data retained for the newest backup is
+/// released.
 const RETENTION_INTERVALS: u32 = 6;
 /// The timeout of a full backup grows with each consecutive abandoned attempt, up to this factor.
 /// Otherwise backups that are slower than expected would never complete.
@@ -93,9 +95,9 @@ struct ObservedBackups {
     interval: Duration,
     /// The most recently allocated backup number, and when it was first observed.
     last_started: (u64, Instant),
-    /// Likewise for the newest complete backup.
+    /// The number of the newest complete backup, and when it was first observed.
     newest: (u64, Instant),
-    /// Likewise for the most recently started full backup.
+    /// The number of the most recently started full backup, and when it was first observed.
     last_full_started: (u64, Instant),
     /// Full backups started since the last one completed.
     full_attempts: u32,
@@ -237,7 +239,7 @@ impl SchedulerTask {
         }
     }
 
-    /// Releases the data held for the backup if a target has reported being full.
+    /// Releases the data retained for the backup if a disk has reported being full.
     async fn release_held_space(&mut self) {
         let rejections = self
             .gateway
@@ -334,7 +336,7 @@ impl ObservedBackups {
     }
 
     /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
-    /// last one.
+    /// last backup.
     fn is_in_progress(&self, backups: &Backups, now: Instant) -> bool {
         let bytes = backups.newest().map_or(0, |newest| newest.bytes);
         let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();

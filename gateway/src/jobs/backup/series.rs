@@ -16,8 +16,8 @@ use tenfour_types::level::INCREMENTAL_BACKUPS;
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// A new full backup is due when the increments exceed the last one's size divided by this, since
-/// it is then cheaper to restore.
+/// A new full backup is due when the increments' total size exceeds the last full backup's size
+/// divided by this, since a full backup is then cheaper to restore.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
@@ -31,9 +31,9 @@ const URGENT_RATE: u64 = 64 << 20;
 /// The cluster's record of its backups.
 pub(super) struct Series {
     pub(super) state: BackupSeries,
-    /// Whether incremental backups are supported (level 3 and later).
+    /// Whether incremental backups are supported (cluster feature level 3 and later).
     pub(super) is_incremental: bool,
-    /// How long a backup stays restorable, subject to the limit on their number.
+    /// How long a backup stays restorable, subject to the limit on the number of backups.
     pub(super) retention: Duration,
 }
 
@@ -81,7 +81,7 @@ impl Series {
     }
 
     /// Whether a full backup is needed, because the increments are too many or too large, or
-    /// because the last one has lost shards. Backup shards are not repaired.
+    /// because the last full backup has lost shards. Backup shards are not repaired.
     pub(super) fn needs_full(&self, lost_disks: &[TargetId]) -> bool {
         let Some(full) = self.newest_full() else {
             return true;
@@ -115,8 +115,8 @@ impl Series {
         }
     }
 
-    /// Returns the time allowed for another gateway's full backup. Before the first of a series, it
-    /// is estimated from the largest existing backup.
+    /// Returns the time allowed for another gateway's full backup. Before the first full backup of
+    /// a series, the size is estimated from the largest existing backup.
     pub(super) fn full_backup_timeout(&self, can_increment: bool) -> Duration {
         let largest = || {
             self.state
@@ -132,7 +132,7 @@ impl Series {
     }
 }
 
-/// Returns the targets that are permanently out of service, including those removed from the map.
+/// Returns the disks that are permanently out of service, including those removed from the map.
 /// Their backup shards are lost.
 pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, MetadataError> {
     let ClusterResponse::Removed {

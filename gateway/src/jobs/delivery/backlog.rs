@@ -1,5 +1,5 @@
-//! Decides which gateway delivers a backlog, and when: the primary immediately, and the others only
-//! if it stalls.
+//! Decides which gateway delivers an event backlog, and when: the primary gateway immediately, and
+//! the others only if the backlog stalls.
 
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
@@ -8,8 +8,8 @@ use tenfour_metadata_client::api::index::Backlog;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// If a backlog stalls for this long, the next gateway in rank delivers it too, since the primary
-/// may not have its target configured.
+/// If a backlog stalls for this long, the next gateway in rank delivers it too, since the backlog's
+/// event target may not be configured on the primary.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -27,7 +27,8 @@ pub(super) enum BacklogAction {
 
 /// This gateway's view of a backlog.
 pub(super) struct BacklogState {
-    /// All events below this number are delivered; `last_progress_at` is when that last advanced.
+    /// All events below this number are delivered. `last_progress_at` is when the number last
+    /// advanced.
     delivered_below: u64,
     last_progress_at: Instant,
     /// Whether this gateway was the last to advance the backlog.

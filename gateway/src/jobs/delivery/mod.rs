@@ -1,9 +1,9 @@
 //! Delivers events from the index groups' outboxes: each at least once, and in order per key.
 //!
-//! An outbox has one *backlog* per target, so an unavailable target delays only its own events.
-//! Backlogs are distributed among the live gateways. Two gateways may briefly work on the same one,
-//! if a gateway is slow or restarts; events are then duplicated, but each gateway still sends them
-//! in order.
+//! An outbox has one *backlog* per event target, so an unavailable target delays only its own
+//! events. Backlogs are distributed among the live gateways. Two gateways may briefly deliver the
+//! same backlog, if a gateway is slow or restarts; events are then duplicated, but each gateway
+//! still sends them in order.
 //!
 //! While no bucket has a notification configuration, the outboxes are polled only once a minute.
 
@@ -34,13 +34,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Interval between polls of the outboxes while any bucket has a notification configuration.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Interval between polls while no bucket has one.
+/// Interval between polls while no bucket has a notification configuration.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks of the cached bucket configuration.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the list of live gateways is cached.
 const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
-/// A gateway that has been silent for this long is considered dead.
+/// A gateway that has sent no heartbeat for this long is considered dead.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 /// Number of events read at once.
 const PAGE_SIZE: u32 = 500;
@@ -132,7 +132,7 @@ impl Delivery {
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
     fn record_outcome(&mut self, job_result: Option<(BacklogId, PageOutcome)>) -> bool {
         let Some((id, outcome)) = job_result else {
-            // The job panicked, and its backlog is unknown, so reset all of them.
+            // The job panicked, and its backlog is unknown, so reset the state of all backlogs.
             self.backlogs.clear();
             return false;
         };

@@ -1,16 +1,18 @@
-//! Tracks events that a target rejects while it accepts others. They are eventually dropped,
+//! Tracks events that a target rejects while it accepts others. Such events are eventually dropped,
 //! because they would otherwise block later events forever.
 //!
-//! Whether the target accepts others is observed, not inferred from the status. A target with a
-//! wrong token or address rejects everything, in which case all events wait until it is fixed. If
-//! only events behind a rejected one remain, they are tried out of order, one more on each attempt.
+//! Whether the target accepts other events is observed, not inferred from the status code. A target
+//! with a wrong token or address rejects everything, in which case all events wait until its
+//! configuration is fixed. If only events behind a rejected one remain, they are tried out of
+//! order, one more on each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// An event is dropped only after this many rejections, spanning at least the following duration.
+/// An event is dropped only after this many rejections, spanning at least
+/// `REJECTED_DURATION_BEFORE_DROP`.
 const ATTEMPTS_BEFORE_DROP: u32 = 5;
 const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 

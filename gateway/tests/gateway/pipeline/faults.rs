@@ -292,8 +292,8 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.slow_disk(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
-    // Whether the shard whose home is `target` is stored there; `None` if the stripe has no such
-    // shard.
+    // Whether the shard assigned to disk `target` is stored there; `None` if the stripe has no
+    // shard on that disk.
     let is_at_home = |row: &StripeRow, target| {
         let index =
             ShardIndex::all().find(|index| map.home(row, *index) == Some(TargetId(target)))?;
@@ -389,7 +389,7 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     {
         round_trip(&gateway, &format!("object-{seed}"), seed, 10 * MIB).await;
         seed += 1;
-        assert!(seed < 60, "the target never filled up");
+        assert!(seed < 60, "the disk never filled up");
     }
     let rows = cluster.stripes().await;
     assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
@@ -473,7 +473,8 @@ async fn damaged_shards_are_read_around_and_counted() {
     );
 }
 
-/// Nodes do not verify the data that a gateway fetches, but still repair damage that it reports.
+/// Nodes do not verify the data that a gateway fetches, but they repair damage that the gateway
+/// reports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_found_by_reads_is_reported_and_repaired() {
     let cluster = Cluster::start(14, 1).await;

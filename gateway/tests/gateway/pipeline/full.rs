@@ -1,5 +1,5 @@
-//! Tests that full disks may narrow a stripe's spread, but never so far that losing one or two
-//! nodes loses the object.
+//! Tests that full disks may reduce the number of nodes that a stripe spans, but never so far that
+//! losing one or two nodes loses the object.
 
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
@@ -102,7 +102,7 @@ async fn down_nodes_do_not_cause_rejection() {
         .await
         .unwrap();
     assert_eq!(min_node_tolerance(&cluster).await, Some(1));
-    // A stripe on five nodes survives one node loss, and so does one on four.
+    // A stripe survives one node loss whether it spans five nodes or four.
     fill_disks(&cluster, 0..=0);
     let mut stored = Vec::new();
     assert!(

@@ -1,5 +1,5 @@
-//! Tests that, in clusters with few nodes, full disks never narrow a stripe so far that one disk
-//! loss destroys it.
+//! Tests that, in clusters with few nodes, full disks never concentrate a stripe on so few disks
+//! that one disk loss destroys it.
 
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
@@ -47,8 +47,8 @@ async fn fill_and_store(
     panic!("no PUT was rejected");
 }
 
-/// With the first disk full, stripes must keep the `expected` tolerance. With the second full too
-/// they cannot, so PUTs must be rejected.
+/// With the first disk full, stripes must keep the `expected` tolerance. With the second disk also
+/// full, that is impossible, so PUTs must be rejected.
 async fn assert_tolerance_kept_or_rejected(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored_count = 0;

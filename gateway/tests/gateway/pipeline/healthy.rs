@@ -461,7 +461,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
 async fn requests_exceeding_memory_all_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes plus the spares.
+    // Enough for two full stripes plus the spare buffers.
     config.pool_bytes = 36 * MIB;
     let gateway = cluster.gateway_with(config).await;
     let requests = (0..8).map(|number| {
@@ -479,7 +479,7 @@ async fn requests_exceeding_memory_all_finish() {
 async fn slow_uploads_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes plus the spares. A slow upload takes 10 s per stripe.
+    // Enough for two full stripes plus the spare buffers. A slow upload takes 10 s per stripe.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
@@ -517,7 +517,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
 async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes plus the spares.
+    // Enough for two full stripes plus the spare buffers.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
@@ -570,7 +570,7 @@ async fn slow_steady_readers_leave_memory_for_others() {
     let body = pattern(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    // Reach the limit on memory lent to connections, so that further data is copied.
+    // Reach the limit on pool memory held by client connections, so that further data is copied.
     let mut object_reader = gateway
         .get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64)))
         .await

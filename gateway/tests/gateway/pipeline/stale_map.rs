@@ -35,8 +35,8 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_map_is_refreshed_transparently() {
     let cluster = Cluster::start(15, 1).await;
-    // Add a replica that never responds, so that waiting for map updates from it leaves the gateway
-    // behind.
+    // Add a replica that never responds. While the gateway waits for map updates from that replica,
+    // its map goes stale.
     let silent_replica = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = cluster.gateway_config();
     config

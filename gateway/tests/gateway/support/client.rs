@@ -178,7 +178,7 @@ impl TestRequest {
     }
 }
 
-/// Builds a POST form that stores `k`, signed at `signed` and valid until `until`.
+/// Builds a POST form upload for the key `k`, with the given signing and expiration times.
 pub fn form(
     path: &str,
     user: (&str, &str),

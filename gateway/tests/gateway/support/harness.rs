@@ -25,8 +25,8 @@ use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, Headers, NodeId, ObjectKey, StripeRow, TargetId};
 
 const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
-/// Longer than any test. Nodes send no heartbeats here, and the tests cover the gateway's own
-/// failure detection.
+/// Longer than any test. Nodes send no heartbeats here, so the metadata service must not mark them
+/// down; the tests cover the gateway's own failure detection.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
 /// Returns the cluster key.

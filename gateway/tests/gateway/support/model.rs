@@ -33,8 +33,8 @@ use tenfour_types::{
 
 /// Reads of keys with this suffix fail midway.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
-/// Writes to keys with this suffix fail unless their data arrives promptly, like a pipeline that
-/// fails to store earlier stripes.
+/// Writes to keys with this suffix fail unless their data arrives promptly. Simulates a pipeline
+/// that fails to store an earlier stripe.
 pub const WRITE_TIMES_OUT_SUFFIX: &str = ".hasty";
 /// Uploads to keys with this suffix complete just before they would be aborted.
 pub const COMPLETES_SUFFIX: &str = ".completes";
@@ -296,8 +296,8 @@ impl Model {
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexDone::Deleted { existed })
             }
-            // The null version is the only one. Conditions also cover size and modification time,
-            // unlike a precondition.
+            // The null version is the only version. Unlike a precondition, `conditions` also covers
+            // size and modification time.
             IndexCommand::DeleteVersion {
                 bucket,
                 key,

@@ -1,5 +1,5 @@
 //! Transfers data over a real RDMA device with our client, using both public protocols, and
-//! compares it with what plain HTTP reads.
+//! verifies the data over plain HTTP.
 // Without verbs, the dropped values have no destructor.
 #![allow(clippy::drop_non_drop)]
 
@@ -331,7 +331,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             "{conflict}"
         );
         // A range is written to the start of the buffer, whether it spans chunks or lies in the
-        // last one.
+        // last chunk.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
             let buffer = client.buffer(end - start).await.unwrap();
@@ -454,7 +454,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         let bytes = pattern(4, 2 << 20);
         let body = registered_copy(&client, &bytes).await;
         let mut failures = 0;
-        // A wrong key, a region that is too short, and one with the wrong access right.
+        // A wrong key, a region that is too short, and a region with the wrong access rights.
         for fault in ["key", "range", "right"] {
             let connection = client.connect().await.unwrap();
             let pair = connection.pair();
@@ -612,8 +612,8 @@ async fn vanished_client_fails_only_its_own_transfer() {
     .await;
 }
 
-/// Returns a queue pair, and the gateway's end that is connected to it. The gateway's operations
-/// wait until this pair is connected too.
+/// Returns an unconnected queue pair, and the gateway's end, which is already connected to it. The
+/// gateway's operations stall until the local pair is connected too.
 async fn half_connected(server: &ModelServer, domain: &ForeignDomain) -> (ForeignPair, Connected) {
     let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
     let local = pair.local();

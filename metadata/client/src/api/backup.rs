@@ -1,7 +1,7 @@
-//! Group 0's record of metadata backups: their numbers and ages, which are retained, and which the
-//! next one can build on.
+//! The record of metadata backups in group 0 (the cluster configuration group): their numbers and
+//! ages, which backups are retained, and which the next backup can build on.
 //!
-//! It is never needed to locate a backup, which is done by scanning the disks.
+//! This record is never needed to locate a backup, which is done by scanning the disks.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{MetaGroupId, TargetId};
@@ -9,7 +9,8 @@ use tenfour_types::{MetaGroupId, TargetId};
 /// Holder name of the lease that pins the data referenced by the newest backup. It belongs to no
 /// gateway.
 pub const BACKUP_HOLDER: &str = "the newest metadata backup";
-/// Number of complete backups retained below level 3. Older ones are deleted from the disks.
+/// Number of complete backups retained below cluster feature level 3. Older backups are deleted
+/// from the disks.
 pub const BACKUPS_KEPT: usize = 3;
 /// Minimum number of full backups retained regardless of age, with all later increments.
 pub const FULL_KEPT_MIN: usize = 2;
@@ -31,8 +32,8 @@ impl Backups {
         self.kept.last()
     }
 
-    /// Returns the highest number of a complete backup. The newest may have a lower one, since full
-    /// backups take long.
+    /// Returns the highest number of a complete backup. The most recently completed backup may have
+    /// a lower number, since full backups take long.
     pub fn highest_number(&self) -> u64 {
         self.kept.iter().map(|kept| kept.number).max().unwrap_or(0)
     }
@@ -53,12 +54,12 @@ pub struct BackupInfo {
     pub taken_ms: u64,
     /// Total size of all snapshots.
     pub bytes: u64,
-    /// The log index of each group's snapshot. From level 3 on, it is kept only for the newest
+    /// The log index of each group's snapshot. From feature level 3 on, kept only for the newest
     /// backup.
     pub applied: Vec<(MetaGroupId, u64)>,
 }
 
-/// The backups and their dependencies, from level 3 on.
+/// The backups and their dependencies, from feature level 3 on.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BackupSeries {
     pub backups: Backups,
@@ -72,7 +73,7 @@ impl BackupSeries {
         backup != self.full.last_started && self.backups.is_obsolete(backup)
     }
 
-    /// Whether a full backup is in progress, or was abandoned without that being detected yet.
+    /// Whether a full backup is in progress, or was abandoned and this has not been detected yet.
     pub fn is_full_in_progress(&self) -> bool {
         self.full.last_started > self.full.kept.last().map_or(0, |full| full.number)
     }
@@ -83,8 +84,8 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started: u64,
-    /// Highest number of a complete backup when that full backup started. Increments based on it
-    /// have higher numbers.
+    /// Highest number of a complete backup when the latest full backup started. Increments based on
+    /// that full backup have higher numbers.
     pub started_after: u64,
     /// Random id of the newest backup's series; increments build only on backups of the same
     /// series. It is 0 just after a restore, which forces the next backup to be a full one.
@@ -102,17 +103,17 @@ pub struct FullBackup {
     /// Time of the snapshot, in milliseconds since the Unix epoch.
     pub taken_ms: u64,
     pub bytes: u64,
-    /// Targets that were permanently out of service when it started.
+    /// Disks that were permanently out of service when the backup started.
     pub lost: Vec<TargetId>,
 }
 
-/// A backup that has just completed, from level 3 on.
+/// A backup that has just completed, from feature level 3 on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishedBackup {
     pub backup: BackupInfo,
     /// The series that it belongs to.
     pub series: u128,
-    /// For a full backup, the targets that were permanently out of service when it started.
+    /// For a full backup, the disks that were permanently out of service when it started.
     pub lost: Option<Vec<TargetId>>,
     /// Restores to this time or later must remain possible. In milliseconds since the Unix epoch.
     pub keep_from_ms: u64,

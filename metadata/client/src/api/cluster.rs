@@ -1,9 +1,11 @@
-//! Commands and queries of group 0, which holds the cluster map, buckets, users and leases.
+//! Commands and queries of group 0, the cluster configuration group, which holds the cluster map,
+//! buckets, users and leases.
 //!
 //! A change that requests are authorized against (a bucket, a user) raises the [`ConfigVersion`],
-//! and is acknowledged only after every index group has committed its fence. A gateway that
-//! compares the version in an index group's response with its own therefore notices every change
-//! acknowledged before its request started, without querying group 0.
+//! and is acknowledged only after every index group has committed a fence: a log entry that records
+//! the change in that group. A gateway that compares the version in an index group's response with
+//! its own therefore notices every change acknowledged before its request started, without querying
+//! group 0.
 
 #![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 
@@ -51,23 +53,23 @@ pub enum ClusterCommand {
         /// The first user.
         root: Option<User>,
     },
-    /// Registers a node and its targets; sent at every start. Adds or updates the node in the map
-    /// as Up, except that an Out node stays Out until `SetNodeState`. Rejected entirely if it lists
-    /// another node's target. Poisoned targets stay poisoned, while the others are registered.
+    /// Registers a node and its disks; sent at every start. Adds or updates the node in the map as
+    /// Up, except that an Out node stays Out until `SetNodeState`. Rejected entirely if it lists
+    /// another node's disk. Poisoned disks stay poisoned, while the others are registered.
     RegisterNode {
         node: NodeId,
         /// Fabric endpoints of the node's shard service, in order of preference.
         endpoints: Vec<String>,
         rack: String,
-        /// Targets and their weights (capacity in GiB, at least 1).
+        /// Disks and their weights (capacity in GiB, at least 1).
         targets: Vec<(TargetId, u32)>,
     },
     /// Records the failure detector's decision.
     SetNodeState { node: NodeId, state: NodeState },
-    /// Takes a target out of service permanently, after a failed flush or the loss of its
-    /// directory.
+    /// Takes a disk out of service permanently, after a failed flush or the loss of its directory.
     PoisonTarget { target: TargetId },
-    /// Creates the placement groups over the registered targets. Rejected if they already exist.
+    /// Creates the placement groups over the registered disks. Rejected if the groups already
+    /// exist.
     BuildGroups {
         /// `None` selects the default for the size of the map.
         count: Option<u32>,
@@ -111,17 +113,17 @@ pub enum ClusterCommand {
     /// Records that an index group has committed all fences up to `number` (internal: sent by the
     /// fence driver).
     FenceDone { group: MetaGroupId, number: u64 },
-    /// Allocates the id of a target that replaces a lost one on the same node. The reply is
-    /// [`ClusterDone::Target`], and stays the same until that target is registered. The
-    /// registration poisons the lost target in the same epoch, so that its slots move only once.
+    /// Allocates the id of a disk that replaces a lost disk on the same node. The reply is
+    /// [`ClusterDone::Target`], and stays the same until the new disk is registered. The
+    /// registration poisons the lost disk in the same epoch, so that its slots move only once.
     ReplaceTarget {
         node: NodeId,
-        /// The lost target, or one that it had itself replaced.
+        /// The lost disk, or a disk that the lost disk had itself replaced.
         target: TargetId,
     },
-    /// Records that repair has found every shard of these slots on the target, using a map whose
-    /// fences all index groups had committed, so their previous targets are no longer needed. Slots
-    /// that have moved since are skipped.
+    /// Records that repair has found every shard of these slots on the disk, so the slots' previous
+    /// disks are no longer needed. Repair must have used a map whose fences all index groups had
+    /// committed. Slots that have moved since are skipped.
     SlotsRepaired {
         target: TargetId,
         /// Epoch of the map that repair used.
@@ -136,8 +138,8 @@ pub enum ClusterCommand {
         replaces: Option<u128>,
         state_mark: StateMark,
     },
-    /// Raises the cluster's level, which enables that level's messages and formats. A lower level
-    /// is ignored. This is the only command allowed before `Bootstrap`, so that a new cluster
+    /// Raises the cluster feature level, which enables that level's messages and formats. A lower
+    /// level is ignored. This is the only command allowed before `Bootstrap`, so that a new cluster
     /// starts at its level.
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterDone::Backup`].
@@ -156,12 +158,12 @@ pub enum ClusterCommand {
     AdmitNodes { nodes: Vec<NodeId> },
     /// Starts draining a node. It serves its shards until they have moved.
     DrainNode { node: NodeId },
-    /// Replaces a node, slot by slot, with one that has not been admitted yet, which drains the old
-    /// node.
+    /// Replaces a node, slot by slot, with a node that has not been admitted yet. The old node is
+    /// drained.
     ReplaceNode { from: NodeId, to: NodeId },
     /// Removes a node from the map permanently. Rejected while any slot needs it.
     RemoveNode { node: NodeId },
-    /// Moves slots to other targets (internal: sent by the balancer). Rejected if the map has
+    /// Moves slots to other disks (internal: sent by the balancer). Rejected if the map has
     /// changed.
     MoveSlots {
         /// Epoch of the map from which the moves were planned.
@@ -172,7 +174,7 @@ pub enum ClusterCommand {
     /// the reply finds every shard that the node will ever hold. Rejected while any slot needs the
     /// node; undone by `AdmitNodes`.
     CloseNode { node: NodeId },
-    /// Sets how fast slots move when no data is lost.
+    /// Sets the rate of slot moves that are not caused by data loss.
     SetRebalanceRate { rate: RebalanceRate },
     /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
@@ -263,8 +265,8 @@ pub enum ClusterCommand {
     },
     /// Cancels the current move, unless the new replica is already a voter.
     CancelMove,
-    /// Enables or disables automatic moves of index groups to replicas that host fewer. From then
-    /// on, group 0 tracks which replicas host which group.
+    /// Enables or disables automatic moves of index groups to replicas that host fewer groups. From
+    /// then on, group 0 tracks which replicas host which group.
     SpreadGroups { is_enabled: bool },
 }
 
@@ -284,7 +286,7 @@ pub enum ClusterDone {
         /// Must be passed to [`ClusterCommand::FinishCloseBucket`].
         round: u64,
     },
-    /// The id for a replacement target.
+    /// The id for a replacement disk.
     Target(TargetId),
     /// The current state mark.
     StateMark(StateMark),
@@ -385,7 +387,7 @@ pub enum ClusterQuery {
     WasRemoved {
         node: NodeId,
     },
-    /// The ids of removed nodes and targets, which are never reused.
+    /// The ids of removed nodes and disks, which are never reused.
     Removed,
     /// The split in progress, and the threshold for automatic splits.
     Splits,
@@ -393,7 +395,7 @@ pub enum ClusterQuery {
     MapSince {
         known: Epoch,
     },
-    /// The targets' usage, as last reported by their nodes.
+    /// The disks' usage, as last reported by their nodes.
     Targets,
     /// The changes to buckets, users and slots since `known`, or all of them if that is too old.
     ConfigChangesSince {
@@ -467,7 +469,7 @@ pub enum ClusterResponse {
     ConfigIsPaged,
 }
 
-/// The operator's limits on slot moves when no data is lost.
+/// The operator's limits on slot moves that are not caused by data loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RebalanceRate {
     /// Maximum number of slots moving at once. 0 starts no new moves; `None` derives it from the
@@ -482,11 +484,11 @@ pub struct RebalanceRate {
 pub struct Rebalancing {
     /// The operator's limits.
     pub pace: RebalanceRate,
-    /// Rate at which data has reached its new targets over the last minute, if known.
+    /// Rate at which data has reached its new disks over the last minute, if known.
     pub bytes_per_second: Option<u64>,
 }
 
-/// How group 0 sees the cluster.
+/// The cluster's status, as seen by the leader of group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterStatus {
     pub cluster: ClusterId,
@@ -508,7 +510,7 @@ pub struct ClusterStatus {
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
     /// Time since the leader last heard from each lease's holder, or since it became leader.
     pub holders_silent_ms: BTreeMap<LeaseId, u64>,
-    /// Each node's last reported target status.
+    /// Each node's last reported disk status.
     pub targets: BTreeMap<NodeId, Vec<TargetStatus>>,
     /// The disks that each node last reported as offline.
     pub disks_out: BTreeMap<NodeId, Vec<OfflineDisk>>,
@@ -542,16 +544,16 @@ pub struct Heartbeat {
     pub node: NodeId,
     /// Epoch of the node's map.
     pub epoch: Epoch,
-    /// Targets that the node has taken out of service.
+    /// Disks that the node has taken out of service.
     pub poisoned: Vec<TargetId>,
     pub repair: RepairProgress,
     pub collect: GcProgress,
     pub scrub: ScrubProgress,
-    /// Not all of the node's targets are open yet. Leaders of earlier versions ignore this, and
-    /// mark the node as up.
+    /// Set while some of the node's disks are still opening. Leaders of earlier versions ignore
+    /// this, and mark the node as up.
     pub is_opening: bool,
     pub targets: Vec<TargetStatus>,
-    /// Targets that the node is not serving. Not sent by earlier versions.
+    /// Disks that the node is not serving. Not sent by earlier versions.
     pub disks_out: Vec<OfflineDisk>,
     /// The node's clock, in milliseconds since the Unix epoch; 0 from earlier versions.
     pub clock_ms: u64,

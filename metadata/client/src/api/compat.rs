@@ -1,4 +1,5 @@
-//! Encodings for processes of earlier levels, which omit the fields that were appended later.
+//! Encodings for processes at earlier cluster feature levels, which omit the fields that were
+//! appended later.
 //!
 //! postcard is not self-describing, and level 1 rejects trailing bytes. Later levels accept both
 //! forms (`Frame::decode_extensible`), so messages from level 1 need no conversion. The tests pin
@@ -85,7 +86,7 @@ mod tests {
         bytes_read: 4,
         bytes_per_second: 5,
     };
-    /// Node 7, epoch 300, target 3 poisoned, and `REPAIR`.
+    /// Node 7, epoch 300, disk 3 poisoned, and `REPAIR`.
     const HEARTBEAT: &[u8] = &[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5];
     /// Epoch 300.
     const HEARTBEAT_RESPONSE: &[u8] = &[0xac, 2];

@@ -1,5 +1,9 @@
 //! Commands and queries of the index groups (1..n), which hold objects, uploads and the stripe
 //! table.
+//!
+//! A fence is a numbered decision of group 0 (the cluster configuration group) that every index
+//! group commits in order. An override records that a shard is stored on a disk other than its
+//! home, the disk that its placement group assigns.
 
 mod lifecycle;
 mod rejection;
@@ -112,11 +116,11 @@ pub enum IndexCommand {
     /// Adds the next stripe rows to the secondary index for [`StripeSelector`] (internal: repeated
     /// by the group's leader until the index is complete).
     IndexStripes { limit: u32 },
-    /// Updates the overrides of shards that repair has moved to other targets, because one node
-    /// held too many shards of their stripe. As with `ClearOverrides`, a shard whose override has
-    /// changed is skipped.
+    /// Updates the overrides of shards that repair has moved to other disks, because one node held
+    /// too many shards of their stripe. A shard whose override has changed in the meantime is
+    /// skipped.
     SpreadShards {
-        /// The shards, and their new targets.
+        /// The shards, and their new disks.
         shards: Vec<(DisplacedShard, TargetId)>,
     },
     /// Like `PutObject`, for an object with attributes or in a versioned bucket.
@@ -174,7 +178,7 @@ pub enum IndexCommand {
         below: u64,
         /// The error of the next event's delivery; empty if there was none.
         error: String,
-        /// Those of the removed events that were dropped rather than delivered.
+        /// Numbers of the removed events that were dropped rather than delivered.
         dropped: Vec<u64>,
     },
     /// Records the progress of this group's lifecycle scan. Sent by a gateway without a lease, and
@@ -199,8 +203,8 @@ pub enum IndexCommand {
         /// The stripes that `to` names.
         stripes: Vec<StripeRow>,
     },
-    /// Counts the usage of the next rows whose keys will leave in a split (internal: sent by the
-    /// group's leader).
+    /// Counts the usage of the next rows whose keys will move to the new group in a split
+    /// (internal: sent by the group's leader).
     CountLeaving {
         /// Approximate maximum number of rows.
         limit: u32,
@@ -240,11 +244,12 @@ pub struct EncryptedCopy {
 pub struct DisplacedShard {
     pub stripe: StripeId,
     pub index: ShardIndex,
-    /// The target that its override names.
+    /// The disk that the override names.
     pub target: TargetId,
 }
 
-/// A decision of group 0.
+/// A numbered decision of the cluster configuration group (group 0), which every index group
+/// commits in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fence {
     /// Buckets or users changed. Commands authorized under an earlier version must be authorized
@@ -270,8 +275,8 @@ pub enum Fence {
     BucketReopened(BucketId),
     /// The bucket was deleted.
     BucketRemoved(BucketId),
-    /// Commits with shards on these targets are rejected; they were written under a map in which
-    /// the targets still had slots.
+    /// Commits with shards on these disks are rejected; such shards were written under a map in
+    /// which the disks still had slots.
     TargetsClosed(Vec<TargetId>),
     /// Reverses `TargetsClosed`.
     TargetsOpened(Vec<TargetId>),
@@ -311,7 +316,7 @@ pub enum Fence {
 /// Maximum number of moves per fence, which keeps its Raft entry far below the size limit.
 pub const MOVES_MAX: usize = 16 << 10;
 
-/// The reassignment of a placement group's slot to another target.
+/// The reassignment of a placement group's slot to another disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SlotMove {
     pub group: GroupId,
@@ -327,7 +332,7 @@ pub struct Watermark {
     pub commands_below: u64,
     /// Every stripe of the lease below this counter is committed or abandoned.
     pub stripes_below: u64,
-    /// Every read of the lease that saw this group at a log index below this one has ended.
+    /// Every read of the lease that observed this group below this log index has finished.
     pub reads_below: u64,
 }
 
@@ -533,6 +538,6 @@ pub enum StripeSelector {
     Group(GroupId),
     /// Rows that have an override for this shard of the group.
     OverrideFrom(GroupId, ShardIndex),
-    /// Rows that have an override to this target.
+    /// Rows that have an override to this disk.
     OverrideOn(TargetId),
 }

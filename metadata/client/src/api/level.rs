@@ -1,16 +1,16 @@
-//! The cluster's level as operators see it.
+//! The cluster feature level, as reported to operators.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::Level;
 
-/// The cluster's level, and what prevents raising it.
+/// The cluster feature level, and what prevents raising it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LevelStatus {
     /// The current level.
     pub level: Level,
     /// The highest level that the responding replica supports.
     pub newest: Level,
-    /// Descriptions of the processes that support less, or have not reported; empty if the level
-    /// can be raised.
+    /// Descriptions of the processes that support only a lower level, or have not reported; empty
+    /// if the level can be raised.
     pub behind: Vec<String>,
 }

@@ -21,7 +21,8 @@ pub struct RepairProgress {
 /// Progress of a node's garbage collection, counted since the process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GcProgress {
-    /// Completed passes over all its targets, including those skipped because nothing had changed.
+    /// Completed passes over all the node's disks, including passes skipped because nothing had
+    /// changed.
     pub rounds: u64,
     /// Shard copies tombstoned as garbage.
     pub copies_buried: u64,
@@ -30,8 +31,8 @@ pub struct GcProgress {
     pub copies_open: u64,
     /// In the last round: copies that are unknown to the metadata service. They are kept.
     pub copies_unknown: u64,
-    /// Targets on which collection is suspended, because the metadata's state mark differs from
-    /// theirs.
+    /// Disks on which collection is suspended, because their state mark differs from the metadata
+    /// service's.
     pub targets_barred: u32,
     /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
@@ -39,24 +40,24 @@ pub struct GcProgress {
     pub bytes_moved: u64,
 }
 
-/// Progress of a node's scrub, over all its targets.
+/// Progress of a node's scrub, over all its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// The latest scrub request ([`super::cluster::ClusterDone::Scrub`]) after which all targets in
+    /// The latest scrub request ([`super::cluster::ClusterDone::Scrub`]) after which all disks in
     /// service have been read completely.
     pub fulfilled: u64,
-    /// Number of targets being scrubbed.
+    /// Number of disks being scrubbed.
     pub running: u32,
-    /// Bytes read so far on those targets.
+    /// Bytes read so far on the disks being scrubbed.
     pub bytes_read: u64,
-    /// Total bytes to read on those targets.
+    /// Total bytes to read on the disks being scrubbed.
     pub bytes_to_read: u64,
-    /// Age of the oldest target's last completed cycle; `None` if some target has not completed
-    /// one.
+    /// Age of the oldest completed scrub cycle among the disks; `None` if some disk has not
+    /// completed one.
     pub ended_seconds_ago: Option<u64>,
     /// Shards found intact since the node started.
     pub whole: u64,
-    /// Copies found damaged since then.
+    /// Copies found damaged since the node started.
     pub damaged: u64,
     /// Copies that the disk could not read.
     pub unreadable: u64,

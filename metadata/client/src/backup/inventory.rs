@@ -20,6 +20,6 @@ pub struct UsedIds {
     pub lease: LeaseId,
     /// The highest backup number, including incomplete backups.
     pub backup: u64,
-    /// The targets that were found, and their nodes.
+    /// The disks that were found, and their nodes.
     pub targets: Vec<(NodeId, TargetId)>,
 }

@@ -1,13 +1,13 @@
 //! A consistent snapshot of all Raft groups, read in chunks.
 //!
-//! **Why it is consistent.** The groups are linked only by fences: group 0 numbers its decisions,
-//! and each index group commits them in that order. All index groups are frozen first, then
-//! group 0. An index group's last fence never exceeds group 0's, and both only increase, so if they
-//! are equal, no fence was created or committed between the two freezes, and the states match. If
-//! any differs (a process joined or left, or a bucket changed), all groups are frozen again. Index
-//! groups share no keys, and each has its own row for a stripe that they share after a split, so
-//! the time between their freezes does not matter: an object written meanwhile is either completely
-//! in the snapshot or absent.
+//! **Why it is consistent.** The groups are linked only by fences: numbered decisions of group 0
+//! (the cluster configuration group), which each index group commits in order. All index groups are
+//! frozen first, then group 0. An index group's last fence never exceeds group 0's, and both only
+//! increase, so if they are equal, no fence was created or committed between the two freezes, and
+//! the states match. If any differs (a process joined or left, or a bucket changed), all groups are
+//! frozen again. Index groups share no keys, and each has its own row for a stripe that they share
+//! after a split, so the time between their freezes does not matter: an object written meanwhile is
+//! either completely in the snapshot or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response};
@@ -93,8 +93,8 @@ impl Metadata {
                             .is_some_and(|cluster_export| cluster_export.fence == export.fence)
                     }) =>
                 {
-                    // A group that was split before the snapshot has passed half its keys to one
-                    // that this client may not have known.
+                    // A split before the snapshot may have moved keys to a group that this client
+                    // did not know about.
                     self.refresh_config().await?;
                     let exported_groups = exports.iter().skip(1).map(|export| export.group);
                     if exported_groups.eq(self.index_groups()) {

@@ -65,8 +65,8 @@ pub(super) async fn run(shared: Weak<Shared>) {
             return;
         };
         let metadata = Metadata { shared: strong };
-        // Do this before reading the new state, so that a process with that state also knows the
-        // replicas of that time.
+        // Discover replicas before reading the new state, so that the known replicas are at least
+        // as recent as that state.
         if let Some(link) = link.as_ref().filter(|_| poll_result.is_some()) {
             metadata.discover_from(link).await;
         }

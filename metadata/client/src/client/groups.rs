@@ -221,7 +221,8 @@ impl Metadata {
         }
     }
 
-    /// Sends a query to all index groups. The responses reflect a single division of the keys.
+    /// Sends a query to all index groups. All responses reflect the same assignment of keys to
+    /// groups.
     pub async fn query_all(
         &self,
         query: &IndexQuery,

@@ -87,8 +87,8 @@ struct GroupState {
     reads: BTreeMap<u64, usize>,
     /// The highest log index that was seen.
     highest_seen: u64,
-    /// The floor of the previous round. Any read that had its response by then holds a ticket by
-    /// now.
+    /// The read floor of the previous round. Any read that had received its response by then has
+    /// since acquired a ticket.
     previous_floor: u64,
     published: Watermark,
 }
@@ -194,7 +194,7 @@ impl Lease {
         }
     }
 
-    /// Keeps the data that a read saw at this log index until the ticket is dropped. Must be called
+    /// Pins the data that a read saw at this log index until the ticket is dropped. Must be called
     /// immediately after the response, with no await in between; [`Lease::query`] avoids that gap.
     pub fn read(&self, group: MetaGroupId, applied: u64) -> ReadTicket {
         let mut state = self.shared.state.lock();
@@ -356,9 +356,9 @@ impl Shared {
         Ok((pending, response.applied))
     }
 
-    /// Repeats a watermark while more can be released. It is not advanced, because reads that have
-    /// just completed get a round to register. Pauses for as long as each batch took, to leave the
-    /// group time for other work.
+    /// Resends a watermark while more data can be released. The watermark is not advanced, so that
+    /// reads that have just completed get a round to register. Pauses for as long as each batch
+    /// took, to leave the group time for other work.
     async fn drain_releases(
         &self,
         group: MetaGroupId,

@@ -1,8 +1,8 @@
-//! The client's view of the cluster's level. It only increases, so whatever was allowed stays
-//! allowed.
+//! The client's view of the cluster feature level. The level only increases, so a feature that was
+//! allowed stays allowed.
 //!
-//! Invariant: a client sends nothing from a newer level until the cluster has reached it, because
-//! an older replica could not apply it.
+//! Invariant: a client sends no message of a newer level until the cluster has reached that level,
+//! because an older replica could not apply the message.
 
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse, LevelStatus};
 use crate::client::{Metadata, MetadataError};

@@ -208,7 +208,8 @@ impl Metadata {
         let mut next = Some(MetaGroupId(0));
         while let Some(group) = next {
             let request = match self.level() {
-                // Level 1 replicas need the full set of voters, and remove all other members.
+                // At feature level 1 the request must list all voters; unlisted members are
+                // removed.
                 Level::FIRST => {
                     MembersRequest::SetVoters(self.voters_with(group, added, removed).await?)
                 }
@@ -278,9 +279,10 @@ impl Metadata {
     }
 }
 
-/// Polls a replica at least once, until it has reached the targets of the groups in which it votes,
-/// and updates the positions of those that lagged. Under load every follower is always a few
-/// entries behind; only one that stays behind cannot replace another.
+/// Polls a replica at least once, until its applied index reaches the leader's reported index in
+/// every group where it votes, and refreshes its indexes for the lagging groups. Under load every
+/// follower is always a few entries behind; only a follower that keeps lagging is unfit for
+/// failover.
 async fn await_catch_up(
     link: &Link,
     replica: &mut ReplicaStatus,

@@ -223,8 +223,9 @@ impl Metadata {
         self.shared.config.load_full()
     }
 
-    /// Sends a command to group 0, and returns once its fences are committed in every index group.
-    /// If a leader is lost, it is retransmitted under the same random id, so it is applied once.
+    /// Sends a command to group 0 (the cluster configuration group), and returns once every index
+    /// group has committed the resulting fences. If a leader is lost, the command is retransmitted
+    /// under the same random id, so it is applied once.
     pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
         self.require_level(CLUSTER_COMMANDS.level_of(&command))
             .await?;
@@ -316,8 +317,8 @@ impl Metadata {
             .await
     }
 
-    /// Acquires a lease, and ends the earlier ones of `holder`, a gateway name that is unique and
-    /// stable across restarts. An empty name ends none.
+    /// Acquires a lease, and ends the earlier leases of `holder`, a gateway name that is unique and
+    /// stable across restarts. An empty name ends no leases.
     pub async fn lease(&self, holder: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder).await
     }

@@ -49,8 +49,8 @@ impl MetadataStatus {
             .map(|(_, group_status)| group_status)
     }
 
-    /// Returns the group's leader, if it responded. A deposed leader that has not noticed does not
-    /// count.
+    /// Returns the group's leader, if it responded. A deposed leader that still reports itself as
+    /// leader does not count.
     pub fn leader(&self, group: MetaGroupId) -> Option<u64> {
         self.most_authoritative_status(group)
             .filter(|(replica, group_status)| group_status.leader == Some(*replica))
@@ -178,7 +178,7 @@ mod tests {
                     },
                 )
             };
-            // The first has two addresses.
+            // The first replica has two addresses.
             let replicas = [(applied[0], 1)]
                 .into_iter()
                 .chain(applied.into_iter().zip(1..));
@@ -213,7 +213,11 @@ mod tests {
             .iter_mut()
             .for_each(|(_, replica)| replica.groups[0].leader = None);
         assert_eq!(leaderless.voters(&group_status(90_000)), (3, 0));
-        assert_eq!(leaderless.voters(&purged), (2, 1), "one needs a snapshot");
+        assert_eq!(
+            leaderless.voters(&purged),
+            (2, 1),
+            "one replica needs a snapshot"
+        );
         let mut with_lost_store = replicas([9, 9, 9]);
         let (_, third) = with_lost_store.replicas.last_mut().unwrap();
         third.groups = vec![GroupStatus {

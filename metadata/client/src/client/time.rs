@@ -12,8 +12,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Metadata {
-    /// Asks for the cluster time to be committed soon. Returns false if the request failed or the
-    /// cluster's level does not support it.
+    /// Requests that the cluster time be committed soon. Returns false if the request failed or the
+    /// cluster feature level does not support it.
     pub async fn refresh_time(&self) -> bool {
         let query = ClusterQuery::RefreshTime;
         CLUSTER_QUERIES.level_of(&query) <= self.level() && self.cluster_query(query).await.is_ok()

@@ -2,8 +2,8 @@
 //! itself.
 //!
 //! Each table and each table list has a checksum over its own metadata. fjall trusts a damaged
-//! list, and silently omits tables. It also allocates whatever a damaged length says, which kills
-//! the process at every start.
+//! list, and silently omits tables. It also allocates as much memory as a damaged length field
+//! specifies, which crashes the process at every start.
 //!
 //! ```text
 //! keyspaces/N/current    list number u64 | list XXH3 u128 | 0 u8

@@ -15,7 +15,8 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 11;
-/// Upper bound on the encoded size of zero-valued fields that only one of two versions knows.
+/// Maximum encoded size of the trailing fields that an older sender omits. `decode_extensible` pads
+/// the body with this many zeros.
 const EXTENSION_BYTES_MAX: usize = 256;
 /// Minimum growth of the read buffer.
 const READ_BYTES: usize = 32 << 10;
@@ -36,19 +37,19 @@ pub enum Kind {
     SnapshotEnd = 5,
     /// Peer: initialises a group of a new cluster.
     Initialise = 6,
-    /// Peer: asks how much of an interrupted snapshot has arrived. From level 3 on.
+    /// Peer: queries how much of an interrupted snapshot has arrived. Requires feature level 3.
     SnapshotResume = 7,
-    /// Peer: one heartbeat for all groups that the sender leads. From level 3 on.
+    /// Peer: one heartbeat for all groups that the sender leads. Requires feature level 3.
     GroupHeartbeats = 8,
-    /// Peer: a leader confirms its leadership of a group. From level 3 on.
+    /// Peer: a leader confirms its leadership of a group. Requires feature level 3.
     ConfirmLeader = 9,
-    /// An envelope for an index group.
+    /// A command for an index group.
     Commit = 16,
     /// A read of an index group.
     Query = 17,
-    /// A command for group 0.
+    /// A command for the cluster configuration group (group 0).
     Cluster = 18,
-    /// A read of group 0.
+    /// A read of the cluster configuration group (group 0).
     ClusterQuery = 19,
     /// A node's heartbeat.
     Heartbeat = 20,
@@ -66,7 +67,7 @@ pub enum Kind {
     Export = 26,
     /// A join request from a machine that has a token but no key.
     Join = 27,
-    /// Requests a group's members, as confirmed by a majority. From level 3 on.
+    /// Requests a group's members, as confirmed by a majority. Requires feature level 3.
     Confirm = 28,
     /// A successful response, whose body depends on the request.
     Done = 64,
@@ -203,7 +204,7 @@ impl Frame {
     }
 
     /// Like `decode`, for a type that has more or fewer trailing fields in the sender's version.
-    /// Missing fields decode as zero, empty or `None`, and unknown ones are ignored.
+    /// Missing fields decode as zero, empty or `None`, and unknown fields are ignored.
     pub fn decode_extensible<T: DeserializeOwned>(&self) -> Option<T> {
         let decoded = postcard::take_from_bytes(&self.body)
             .ok()

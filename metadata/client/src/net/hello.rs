@@ -13,12 +13,12 @@ pub struct Hello {
     pub protocol: u16,
     pub cluster: ClusterId,
     pub role: Role,
-    /// The newest level that the sender supports. Appended after the other fields, where older
-    /// versions ignore it.
+    /// The highest cluster feature level that the sender supports. Appended after the other fields,
+    /// where older versions ignore it.
     #[serde(skip)]
     pub max_feature_level: Level,
-    /// The sender's encryption offer for this connection. Appended after the level, for the same
-    /// reason.
+    /// The sender's encryption offer for this connection. Appended after the feature level, where
+    /// older versions ignore it.
     #[serde(skip)]
     pub encryption: EncryptionOffer,
 }

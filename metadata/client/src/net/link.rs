@@ -125,8 +125,8 @@ impl ConnectFailures {
         doubled.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
-    /// Records a failure. A wrong peer is logged from the second time on: the first error goes to
-    /// the caller, which may not retry.
+    /// Records a failure. A wrong peer is logged only from the second consecutive failure: the
+    /// first error is returned to the caller, which may not retry.
     fn add(&mut self, error: LinkError, now: Instant) {
         self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
             self.wrong_peer_count + 1
@@ -276,7 +276,7 @@ type ResponseSender = oneshot::Sender<Frame>;
 pub struct Connection {
     pub replica: u64,
     pub incarnation: u128,
-    /// The newest level that the replica supports.
+    /// The highest cluster feature level that the replica supports.
     pub max_feature_level: Level,
     outbox: Arc<Outbox>,
     shared: Arc<Shared>,

@@ -1,11 +1,11 @@
 //! The metadata service's TCP transport: framed, multiplexed, and authenticated by the cluster key
 //! before the first request.
 //!
-//! It is independent of Raft and of the state machines: a frame has a kind, a group and a body. One
-//! listener serves clients and peers, and a process keeps one connection to each replica, shared by
-//! all groups. Both ends prove the cluster key and name their cluster, and a replica also names its
-//! incarnation, so that neither another cluster nor a replica that lost its store is mistaken for a
-//! member. Traffic is encrypted if both ends agree.
+//! The transport is independent of Raft and of the state machines: a frame has a kind, a group and
+//! a body. One listener serves clients and peers, and a process keeps one connection to each
+//! replica, shared by all groups. Both ends prove possession of the cluster key and send their
+//! cluster id. A replica also sends its store's incarnation, so that neither another cluster nor a
+//! replica that lost its store is mistaken for a member. Traffic is encrypted if both ends agree.
 
 pub mod frame;
 mod hello;

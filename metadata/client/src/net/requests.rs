@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tenfour_types::{HostPort, Level};
 
-/// From this level on, replicas report how much of an interrupted snapshot they have.
+/// From this cluster feature level on, replicas report how much of an interrupted snapshot they
+/// have received.
 pub const RESUMABLE_SNAPSHOTS: Level = Level(3);
-/// From this level on, replicas combine the heartbeats of all groups in one message.
+/// From this cluster feature level on, replicas combine the heartbeats of all groups in one
+/// message.
 pub const GROUP_HEARTBEATS: Level = Level(3);
 
 /// Sent instead of the empty status request to get the replica's latency metrics. Older versions
@@ -36,8 +38,8 @@ pub enum MembersRequest {
     /// Like `List`, with the membership's log entry, so that the newer of two lists can be chosen.
     /// Requires level 3.
     ListVersioned,
-    /// Like `ChangeVoters`, but only if the membership is still that of log index `since`, so that
-    /// a delayed or duplicate request has no effect. Requires level 3.
+    /// Like `ChangeVoters`, but only if the membership has not changed since log index `since`, so
+    /// that a delayed or duplicate request has no effect. Requires level 3.
     ChangeVotersIfUnchanged {
         since: u64,
         added: Option<u64>,

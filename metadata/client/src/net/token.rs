@@ -1,8 +1,9 @@
 //! Join tokens, which authenticate a machine that does not have the cluster key yet.
 //!
-//! A token is derived from the cluster key and its id, so every replica can compute it and none has
-//! to store it. The machine sends the id in its hello, and both ends prove the token as members
-//! prove the cluster key. The replica then checks that the token is still valid.
+//! A token is derived from the cluster key and the token id, so every replica can compute it
+//! without storing it. The machine sends the id in its hello, and both ends prove possession of the
+//! token with the same handshake that members use for the cluster key. The replica then checks that
+//! the token is still valid.
 
 use std::fmt;
 use std::str::FromStr;
@@ -58,7 +59,7 @@ impl JoinToken {
         format!("{:016x}{:032x}", self.id, self.secret)
     }
 
-    /// Returns the key that both ends prove in the handshake.
+    /// Returns the key with which both ends authenticate in the handshake.
     pub fn key(&self) -> ClusterKey {
         ClusterKey::from_bytes(blake3::derive_key(KEY_CONTEXT, &self.secret.to_le_bytes()))
     }

@@ -34,9 +34,9 @@ pub(super) fn transfer_timeout(bytes: usize) -> Duration {
     (BASE_TIMEOUT + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)).scaled()
 }
 
-/// Bytes of entries per request to one peer. All groups share it, and the latency of a request
-/// includes its wait behind those of other groups, so the limit also shrinks when many groups lag
-/// at once.
+/// Maximum bytes of entries per request to one peer, shared by all groups. A request's latency
+/// includes its wait behind requests of other groups, so the limit also shrinks when many groups
+/// lag at once.
 pub(super) struct SizeLimit(AtomicUsize);
 
 impl Default for SizeLimit {
@@ -59,8 +59,8 @@ impl SizeLimit {
         bytes
     }
 
-    /// Moves the limit towards the size that would have taken `target`. The limit grows only after
-    /// it has truncated a request, and at most doubles.
+    /// Moves the limit towards the size that could be sent within `target`. The limit grows only
+    /// after it has truncated a request, and at most doubles.
     fn adapt(&self, bytes: usize, was_truncated: bool, elapsed: Duration, target: Duration) {
         let limit = self.0.load(Ordering::Relaxed);
         let target_bytes = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;

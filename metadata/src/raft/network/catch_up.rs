@@ -1,18 +1,19 @@
-//! Catches up a replica that needs entries which Raft's log no longer has.
+//! Catches up a replica that needs entries which the Raft log no longer has.
 //!
-//! To openraft this is sending a snapshot, after which it assumes that the replica's log matches up
-//! to the snapshot's last entry. There are three ways:
+//! openraft treats this as a snapshot transfer, after which it assumes that the replica's log
+//! matches up to the snapshot's last entry. There are three methods:
 //! - from the log archive, if that reaches back far enough. The replica gets the same messages as
 //!   any follower;
 //! - by resuming an interrupted copy of the tables, and then sending the later entries from the
 //!   archive;
 //! - by a new copy of the tables.
 //!
-//! Success never rests on the replica's own report: after the first two, it must pass Raft's check
-//! that its log has the snapshot's last entry. Two logs that share an entry are identical up to it.
+//! The replica's reported position is never trusted on its own: after either of the first two
+//! methods, it must pass Raft's consistency check for the snapshot's last entry. Two logs that
+//! share an entry are identical up to that entry.
 //!
-//! Each step is followed by a pause as long as the step took, so the transfer uses at most half of
-//! the link, the disks and the other replica.
+//! Each step is followed by a pause as long as the step took, so the transfer uses at most half the
+//! capacity of the link, the disks and the other replica.
 
 use super::append::transfer_timeout;
 use super::transfers::TableCopy;
@@ -401,8 +402,8 @@ impl LogSource {
         }
     }
 
-    /// Reads as many entries of `from..to` as fit in a message. Returns none if the first is
-    /// unavailable.
+    /// Reads as many entries of `from..to` as fit in a message. Returns an empty list if the first
+    /// entry is unavailable.
     async fn read(&mut self, from: u64, to: u64) -> Result<Vec<Entry>, TransferError> {
         if let Some(mut archive) = self.archive.take() {
             let read_task = tokio::task::spawn_blocking(move || {

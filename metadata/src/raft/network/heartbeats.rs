@@ -105,7 +105,8 @@ pub(crate) struct GroupLiveness {
 /// A leader's record of its followers' acknowledgements.
 struct Leadership {
     vote: Vote,
-    /// Shortly after the election. Used for peers that have not acknowledged yet.
+    /// A time shortly after the election, used as the acknowledgement time of peers that have not
+    /// responded yet.
     started_at: Instant,
     /// Send time of the last heartbeat that each peer acknowledged.
     acknowledged_at: BTreeMap<u64, Instant>,

@@ -2,15 +2,15 @@
 //! electing a leader that lacks committed entries.
 //!
 //! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters
-//! never forgetting. A replica cannot detect its own rollback, so every replica also requires
-//! candidates, including itself, to have:
-//! - once it has heard from a leader, that leader's commit position. No candidate that lacks it
-//!   could win a correct election;
-//! - until then, the most recent log among the voters that respond. That voter may be unable to
-//!   win, so this applies only for a while after startup.
+//! never losing entries. A replica cannot detect its own rollback, so every replica also requires
+//! the log of any candidate, including itself, to reach:
+//! - the leader's commit position, once the replica has heard from a leader. A candidate that lacks
+//!   this position could not win a correct election;
+//! - until then, the end of the most recent log among the voters that respond. That voter may be
+//!   unable to win, so this rule applies only for a while after startup.
 //!
-//! Neither helps if the only replicas that still have the entries are down when the rolled-back one
-//! starts.
+//! Neither rule helps if the only replicas that still have the entries are down when the
+//! rolled-back replica starts.
 
 use super::{GroupNetwork, encode, response};
 use crate::raft::timing::RaftTiming;
@@ -47,7 +47,7 @@ impl VoteGuard {
     }
 
     /// Rejects a candidate whose log is known to be too old, and any candidate during the first
-    /// survey. `None` leaves the decision to openraft. `vote` is this replica's.
+    /// survey. `None` leaves the decision to openraft. `vote` is this replica's current vote.
     pub(in crate::raft) fn rejection(
         &self,
         request: &VoteRequest<u64>,
@@ -103,8 +103,8 @@ pub(in crate::raft) async fn survey(
     std::future::pending::<()>().await;
 }
 
-/// Returns the end of a peer's log. A request for the lowest possible vote changes nothing, and
-/// replicas of every level reject it with the end of their log.
+/// Returns the last log id of a peer. A vote request with the lowest possible vote changes nothing,
+/// and replicas at every feature level reject it with their last log id.
 async fn fetch_last_log_id(
     network: &GroupNetwork,
     id: u64,

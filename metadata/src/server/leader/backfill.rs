@@ -17,7 +17,7 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Rows per command. Client commands wait while a replica applies it.
+/// Rows per command. Client commands wait while a replica applies a backfill command.
 const BATCH_ROWS: u32 = 512;
 
 /// One kind of backfill.

@@ -1,25 +1,26 @@
-//! The failure detector. The leader of group 0 marks silent nodes down and later out, marks
-//! responding nodes up, takes poisoned targets out of service, and ends the leases of silent
-//! gateways.
+//! The failure detector. The leader of the cluster configuration group (group 0) marks silent nodes
+//! down and later out, marks responding nodes up, takes poisoned (failed) disks out of service, and
+//! ends the leases of silent gateways.
 //!
 //! Heartbeats are kept in memory; only state changes are written to the log. A new leader has no
 //! heartbeats, so it restarts all timeouts from its election, and doubles the down timeout because
-//! nodes must first discover it. The states are placement hints: safety never depends on them.
+//! nodes must first discover the new leader. The states are placement hints: safety never depends
+//! on them.
 //!
 //! A node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps its
-//! shards), then *out* (its shards are rebuilt elsewhere). It is marked out only if every placement
-//! group keeps ten shards in service without it: with fewer, nothing can be rebuilt, and moving
-//! slots away from the shards would only hide them. Only an operator can bring back a node that is
-//! out.
+//! shards), then *out* (its shards are rebuilt elsewhere). A node is marked out only if every
+//! placement group keeps ten shards in service without it: with fewer, nothing can be rebuilt, and
+//! moving slots away from the shards would only hide them. Only an operator can bring back a node
+//! that is out.
 //!
-//! A node's heartbeat says when none of its disks is open yet, which can take long with large
-//! disks. Meanwhile the node is down but never out, because it monitors its own disks and reports
-//! an unresponsive one as poisoned. Nodes of earlier versions do not monitor them, and are marked
-//! out after six times the normal timeout.
+//! A node's heartbeat reports when none of its disks is open yet; opening large disks can take a
+//! long time. Meanwhile the node is down but never out, because it monitors its own disks and
+//! reports an unresponsive disk as poisoned. Nodes of earlier versions do not monitor their disks,
+//! and are marked out after six times the normal timeout.
 //!
-//! A gateway's lease delays garbage collection of everything deleted since its last heartbeat. A
-//! lease that expires while its gateway is suspended is fenced like any other: later commits under
-//! it are rejected, and the gateway acquires a new one.
+//! A gateway's lease delays garbage collection of everything deleted since the gateway's last
+//! heartbeat. A lease that expires while its gateway is suspended is fenced like any other: later
+//! commits under that lease are rejected, and the gateway acquires a new lease.
 
 use crate::server::Core;
 use crate::server::cluster::LastHeartbeat;
@@ -35,8 +36,8 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{LeaseId, Level, NodeId, Scaled, TargetId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Multiplies the out timeout for a node that is opening its targets and reports no per-disk
-/// status: one of its disks may hang.
+/// Multiplies the out timeout for a node that is opening its disks and reports no per-disk status:
+/// one of its disks may hang.
 const OPENING_FACTOR: u32 = 6;
 /// Multiplies the down timeout for a node that has not yet sent a heartbeat to this leader.
 const NO_HEARTBEAT_FACTOR: u32 = 2;
@@ -80,7 +81,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
                 core.silence_limits,
             )
         };
-        // At the first level, gateways send no heartbeats.
+        // At the first cluster feature level, gateways send no heartbeats.
         let lease_timeout = core
             .silence_limits
             .gateway_out
@@ -215,8 +216,8 @@ fn expire_leases(
 /// disks that are reported unhealthy.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_targets(map, heartbeats);
-    // Shards written since a slot moved are only on its new target; older ones may be on any of its
-    // sources.
+    // Shards written since a slot moved are only on its new disk; older shards may be on any of its
+    // source disks.
     let is_available = |slot: &&Slot| {
         iter::once(&slot.target)
             .chain(&slot.sources)
@@ -230,8 +231,8 @@ fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHear
         .all(|placement_group| available(placement_group) >= DATA_SHARDS)
 }
 
-/// Returns the reachable targets. Computed once, since there are a hundred times as many slots as
-/// targets. A node that has sent this leader no heartbeat by now is assumed to have failed with the
+/// Returns the reachable disks. Computed once, since there are a hundred times as many slots as
+/// disks. A node that has sent this leader no heartbeat by now is assumed to have failed with the
 /// previous leader, even if the map still shows it as up.
 fn serving_targets(
     map: &ClusterMap,
@@ -334,7 +335,7 @@ mod tests {
             self.heartbeats.insert(NodeId(node), heartbeat);
         }
 
-        /// Advances the clock while `node` is opening its targets and reports `offline_disks`.
+        /// Advances the clock while `node` is opening its disks and reports `offline_disks`.
         fn advance_opening(&mut self, seconds: u64, node: u32, offline_disks: &[OfflineDisk]) {
             for _ in 0..seconds {
                 self.advance(1, &[node]);

@@ -1,8 +1,9 @@
-//! The fence driver: commits group 0's fences to the index groups, in order, and reports their
-//! completion to group 0.
+//! The fence driver. A fence is a numbered notification of a change in the cluster configuration
+//! group (group 0), such as a new map epoch or configuration version. The driver commits fences to
+//! the index groups, in order, and reports their completion to group 0.
 //!
 //! Every replica runs one task per index group, but only the leader of group 0 acts. Fences are
-//! idempotent, so an old and a new leader may both send the same one.
+//! idempotent, so an old and a new leader may both send the same fence.
 
 use crate::server::Core;
 use crate::state::pending_fences;

@@ -1,14 +1,14 @@
-//! Starts groups that move to this replica, and removes those that move away.
+//! Starts groups that move to this replica, and removes groups that move away.
 //!
 //! **Lost state.** A replica that leaves a group keeps only its vote. If it returned as a voter
-//! with an empty log, it could help elect a leader that lacks entries it had acknowledged. So it
-//! records a log index at which it was not a member, and takes no part in elections until its log
-//! has a later entry that makes it one (`Group::may_vote`).
+//! with an empty log, it could help elect a leader that lacks entries it had acknowledged. So the
+//! replica records a log index at which it was not a member, and takes no part in elections until
+//! its log has a later entry that makes it a member again (`Group::may_vote`).
 //!
 //! **When a group may be removed.** Only when the group's leader confirms that this replica is not
-//! a member, in response to a query sent while the replica accepts nothing from peers. Anything it
-//! accepted as a member was sent before that query, so the leader would still list it. No data that
-//! a leader relies on is ever removed.
+//! a member, in response to a query sent while the replica accepts nothing from peers. Any entry
+//! that the replica accepted as a member was sent before that query, so the leader would still list
+//! the replica. No data that a leader relies on is ever removed.
 
 use crate::raft::Group;
 use crate::server::Core;
@@ -21,8 +21,8 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks for departed groups. A group that is left running longer starts an
-/// election, and its vote disrupts the group if it moves back.
+/// Interval between checks for groups that have moved away. If such a group keeps running here for
+/// longer, it starts an election, and the resulting vote disrupts the group if it moves back.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,8 +1,9 @@
 //! Placement of index groups on a subset of the replicas, and moves between replicas.
 //!
-//! A group's own log determines its voters. The leader of group 0 moves one group at a time and
-//! records the locations ([`mover`]). A replica starts a group when the group's leader treats it as
-//! a member, and removes a group of which it is no longer a member ([`host`]).
+//! A group's own log determines its voters. The leader of group 0 (the cluster configuration group)
+//! moves one group at a time and records the locations ([`mover`]). A replica starts a group when
+//! the group's leader treats it as a member, and removes a group of which it is no longer a member
+//! ([`host`]).
 
 mod host;
 mod mover;

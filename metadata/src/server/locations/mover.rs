@@ -1,9 +1,10 @@
-//! Moves groups between replicas and records their locations. Runs on the leader of group 0.
+//! Moves groups between replicas and records their locations. Runs on the leader of group 0 (the
+//! cluster configuration group).
 //!
 //! The mover has no essential state. Each step follows from the current membership as reported by
 //! the group's own leader, so a new leader of group 0 can resume after any failure. Late or
 //! duplicate requests have no effect. The mover only tracks stalled moves ([`StalledMoves`]), which
-//! it aborts as an operator would.
+//! it cancels as an operator would.
 
 use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
@@ -120,8 +121,8 @@ async fn take_step(
                 added = metadata.add_learner_to_group(group, to, address) => added?,
                 () = wait_until_move_ends(core, current) => return Ok(()),
             }
-            // The membership may have changed meanwhile, so make the change conditional on the one
-            // read here.
+            // The membership may have changed meanwhile, so read it again and make the voter change
+            // conditional on that version.
             let latest = metadata
                 .members_of(group)
                 .await?

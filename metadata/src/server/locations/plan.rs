@@ -33,8 +33,8 @@ pub(super) fn step(members: &Members, current: &GroupMove) -> MoveStep {
     }
 }
 
-/// Returns the next group to move, with its source and destination: from a replica with many groups
-/// to one with at least two fewer. Prefers the newest group.
+/// Returns the next group to move, with its source and destination replicas. The destination hosts
+/// at least two groups fewer than the source. Prefers the newest group.
 pub(super) fn next_move(
     groups: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,

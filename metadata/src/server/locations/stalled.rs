@@ -14,7 +14,8 @@ use tenfour_types::Scaled;
 /// A move is aborted once all its steps have been rejected for this long.
 const ABORT_AFTER: Duration = Duration::from_secs(600);
 /// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may
-/// reach it when the group's leader cannot, and would otherwise start the same move again.
+/// reach that replica when the moved group's leader cannot, and would otherwise start the same move
+/// again.
 const AVOID_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Stalled moves seen by the leader of group 0 since its election.

@@ -3,9 +3,10 @@
 //! A snapshot contains every write acknowledged before the request. The leader freezes its tables
 //! after a majority has confirmed its leadership; a follower does so once it has applied the index
 //! that the client obtained from the leader. An index group can also export only the changes since
-//! an earlier snapshot. The response includes the number of the last fence, so that the client can
-//! check that its snapshots of all groups are consistent. An export ends when its connection
-//! closes, when the client ends it, or after a day without requests.
+//! an earlier snapshot. The response includes the number of the last fence (a marker that the
+//! cluster configuration group commits to every index group), so that the client can check that its
+//! snapshots of all groups are consistent. An export ends when its connection closes, when the
+//! client ends it, or after a day without requests.
 
 use crate::raft::{RequestError, Tables};
 use crate::raft_types::SnapshotStream;
@@ -23,8 +24,8 @@ use tokio::sync::mpsc;
 
 /// Maximum number of concurrent exports per replica. Further requests fail as busy.
 const EXPORTS_MAX: usize = 256;
-/// Idle time after which an export expires. It is long because a backup reads its groups in
-/// sequence, and a large one takes hours.
+/// Idle time after which an export expires. The timeout is long because a backup reads its groups
+/// in sequence, and a large group takes hours.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for confirming leadership, or for catching up with the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -101,7 +102,8 @@ async fn begin_export(request: Request) {
     }
 }
 
-/// Like `begin_export`, but on any replica of an index group, once it has applied `options.min_applied`.
+/// Like `begin_export`, but on any replica of an index group, once it has applied
+/// `options.min_applied`.
 async fn begin_export_at(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group).filter(|_| group != 0) else {

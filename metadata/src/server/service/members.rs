@@ -23,8 +23,8 @@ use tokio::sync::{Mutex, MutexGuard};
 /// How long a change waits for the previous one to commit before it is rejected.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for a membership change. Clients retry after this long, so without it requests would
-/// pile up behind a replica that never catches up.
+/// Timeout for a membership change. Clients retry after this long, so without a timeout requests
+/// would pile up behind a replica that never catches up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for confirming leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -59,9 +59,9 @@ fn voters_of(group: &Group) -> Vec<BTreeSet<u64>> {
         .clone()
 }
 
-/// Returns the voters after a change. After an interrupted change, it starts from that change's new
-/// voters. The exception is removing the replica that was joining: this rolls the interrupted
-/// change back, and keeps the replica that was to be replaced.
+/// Returns the voters after a change. If an earlier change was interrupted, its new voter set is
+/// the starting point. The exception is removing the replica that was joining: this rolls the
+/// interrupted change back, and keeps the replica that was to be replaced.
 fn voters_after_change(
     voters: &[BTreeSet<u64>],
     added: Option<u64>,
@@ -235,8 +235,8 @@ async fn new_member(
     Ok(learner)
 }
 
-/// Retries while openraft rejects the change because an earlier one is uncommitted: another
-/// operator's, or one that a new leader found in its log.
+/// Retries while openraft rejects the change because an earlier change is uncommitted. That change
+/// may be another operator's, or one that a new leader found in its log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
     handle_change: impl Fn() -> F,
@@ -289,7 +289,7 @@ async fn change_voters(
     replace_voters(group, added, removed).await
 }
 
-/// The caller must hold the membership lock.
+/// Applies a voter change. The caller must hold the membership lock.
 async fn replace_voters(
     group: &Group,
     added: Option<u64>,
@@ -314,7 +314,8 @@ async fn lock_membership<'a>(core: &'a Core, group: &Group) -> Option<MutexGuard
     .await
 }
 
-/// Removes those of `removed` that are learners, which a voter change leaves in place.
+/// Removes the replicas in `removed` that are learners, since a voter change leaves learners in
+/// place.
 async fn remove_learners(group: &Group, mut removed: BTreeSet<u64>) -> Result<(), ChangeError> {
     removed.retain(|id| group.member(*id).is_some());
     if removed.is_empty() {
@@ -345,7 +346,7 @@ async fn apply_replacement(
     }
     let voters = voters_of(group);
     let is_voter = |lost: &u64| voters.iter().any(|voters| voters.contains(lost));
-    // If the lost replica was only a learner of group 0, its replacement stays one. After a
+    // If the lost replica was only a learner of group 0, its replacement stays a learner. After a
     // restore, all joining replicas become voters.
     if !replacement.lost.is_empty() && !replacement.lost.iter().any(is_voter) && has_locations(core)
     {
@@ -365,9 +366,10 @@ fn has_locations(core: &Core) -> bool {
 /// openraft would rewrite the membership and restart all of the group's replication, including any
 /// snapshot transfer to the learner.
 ///
-/// openraft only checks for a small lag, which even an empty learner of a young group satisfies. It
-/// would become a voter that does not run the group or cannot vote yet, and one more failure would
-/// cost the group its majority. So the learner must also have the entry that added it.
+/// openraft only checks for a small lag, which even an empty learner of a new group satisfies. Such
+/// a learner could become a voter that does not run the group or cannot vote yet, and one more
+/// failure would cost the group its majority. So the learner must also have the log entry that
+/// added it.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
     let max_lag = group.raft.config().replication_lag_threshold;
     loop {
@@ -443,12 +445,13 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the member that the replica with the new `id` replaces: the one at whose address it
-/// responds. Returns `None` if nothing is left to do.
+/// Finds the member that the replica with the new `id` replaces: the member at whose address the
+/// new replica responds. Returns `None` if nothing is left to do.
 ///
 /// If several replicas lost their stores together and chose the same id, every group accepts only
-/// the one that group 0 admitted. Index groups accept it even if its old id has already left them.
-/// They reject all others, since a removed replica keeps trying to rejoin for as long as it runs.
+/// the replica that group 0 admitted. Index groups accept that replica even if its old id has
+/// already left them. They reject all others, since a removed replica keeps trying to rejoin for as
+/// long as it runs.
 async fn find_replacement(
     core: &Core,
     group: &Group,
@@ -480,7 +483,8 @@ async fn find_replacement(
         } else if (is_index_group && has_locations(core))
             || voters_of(group).iter().any(|voters| voters.contains(&id))
         {
-            // Either it is already a voter, or the lost replica did not host this group.
+            // Either the new replica is already a voter, or the lost replica did not host this
+            // group.
             Ok(None)
         } else if let Some((_, replica, _)) = own_entry.filter(|_| is_index_group) {
             Ok(Some(Replacement {

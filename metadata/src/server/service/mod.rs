@@ -45,7 +45,7 @@ use tokio::task::JoinSet;
 /// Maximum number of authenticated connections. Every process of the cluster has one to each
 /// replica.
 const CONNECTIONS_MAX: usize = 4096;
-/// Maximum number of unauthenticated connections. A new one evicts the oldest.
+/// Maximum number of unauthenticated connections. A new connection evicts the oldest.
 const UNAUTHENTICATED_MAX: usize = 256;
 /// Time allowed for a new connection to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +53,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const TASKS_PER_CONNECTION_MAX: usize = 1024;
 /// A watch request returns after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a group 0 command waits for its fences to be committed.
+/// How long a command of group 0 (the cluster configuration group) waits for its fences to be
+/// committed in the index groups.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -149,8 +150,8 @@ async fn serve(
     result
 }
 
-/// Returns the connection's role. A replica that lost its store is not a peer, whatever its id; it
-/// is treated as a client, so that it can learn of the loss.
+/// Returns the connection's role. A replica that lost its store is not a peer, whatever its id. It
+/// is treated as a client, so that it can discover that its store was lost.
 fn role_of(core: &Core, peer_hello: &Hello) -> Role {
     match peer_hello.role {
         Role::Replica { id, incarnation }
@@ -411,8 +412,8 @@ async fn handle_cluster_command(request: &Request) {
         ) => Some(node),
         _ => None,
     };
-    // Reset before the commit, so that the failure detector cannot act in between, and again
-    // afterwards, since the commit may be slow.
+    // Reset the heartbeat timer before the commit, so that the failure detector cannot mark the
+    // node down in between, and again afterwards, since the commit may be slow.
     reset_heartbeat(&request.core, returning_node);
     match request
         .core
@@ -458,8 +459,8 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     }
 }
 
-/// Responds when the map or the config is newer than the client's. Only a hint, based on what this
-/// replica has applied.
+/// Responds when the map or the configuration is newer than the client's. The response is only a
+/// hint, since it reflects what this replica has applied.
 async fn handle_watch(request: &Request) {
     let Some((epoch, config)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");
@@ -488,8 +489,9 @@ async fn digest(request: &Request) {
     }
 }
 
-/// An empty request gets only the status, and `METRICS_REQUEST` gets the metrics. Any other body
-/// gets the status and how long each group's full memtables have waited for a flush.
+/// Responds to a status request. An empty request gets only the status, and `METRICS_REQUEST` gets
+/// the metrics. Any other body gets the status and how long each group's full memtables have waited
+/// for a flush.
 fn send_status(request: &Request) {
     let status = status(&request.core);
     if request.frame.body.is_empty() {

@@ -20,8 +20,8 @@ use tokio::sync::Mutex;
 const IDLE_TIMEOUT: Duration = RESUME_TIMEOUT;
 /// Free disk space that snapshots must leave. The replica exits if it cannot write its log.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// How long a group rejects snapshots after one did not fit, since every retry starts from the
-/// beginning.
+/// How long a group rejects snapshots after running out of disk space, since every retry starts
+/// from the beginning.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A snapshot being received.
@@ -43,8 +43,9 @@ struct SpaceReservation {
 }
 
 impl SpaceReservation {
-    /// Adds `bytes`. Fails unless `free_disk` can hold all incoming snapshots a second time: the
-    /// installed tables are about as large, and openraft stops the group if they cannot be written.
+    /// Reserves `bytes` more. Fails unless `free_disk` can hold all incoming snapshots a second
+    /// time: the installed tables are about as large, and openraft stops the group if they cannot
+    /// be written.
     fn add(&mut self, bytes: u64, free_disk: u64) -> io::Result<()> {
         self.bytes += bytes;
         let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -69,13 +70,14 @@ fn disk_full_error() -> io::Error {
     )
 }
 
-/// Shared with the writer thread, so that a write still counts if the connection breaks during it.
+/// A group's incoming snapshot. Shared with the writer thread, so that a write in progress is not
+/// lost if the connection breaks.
 type SnapshotSlot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The snapshots being received, for all groups.
 pub(in crate::server) struct IncomingSnapshots {
-    /// At most one snapshot per group. A new transfer replaces the old one, whose late requests are
-    /// then rejected.
+    /// At most one snapshot per group. A new transfer replaces the old transfer, whose late
+    /// requests are then rejected.
     slots: Vec<SnapshotSlot>,
     /// Disk space used by all incoming snapshots.
     total_bytes: Arc<AtomicU64>,
@@ -327,7 +329,7 @@ mod tests {
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 
-    /// A Raft core is blocked while its log is flushed.
+    /// Simulates log flushes, during which a Raft core is blocked.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn leadership_check_bypasses_blocked_cores_and_fails_after_new_vote() {
         let dir = tempfile::tempdir().unwrap();

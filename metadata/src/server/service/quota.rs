@@ -1,8 +1,9 @@
-//! Size limit for the configuration below level 4, where all buckets and users are sent in a single
-//! message. If they exceeded it, even requests to remove some would fail.
+//! Size limit for the configuration below cluster feature level 4, where all buckets and users are
+//! sent in a single message. If the configuration exceeded the message size, even requests to
+//! remove buckets or users would fail.
 //!
-//! The leader checks before it proposes a command, so the check need not be deterministic across
-//! replicas. The rest of the message is headroom for commands in flight.
+//! The leader checks the limit before it proposes a command, so the check need not be deterministic
+//! across replicas. The limit is below the message size, to leave headroom for commands in flight.
 
 use crate::server::Core;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
@@ -34,7 +35,8 @@ pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -
             .is_ok_and(|view| view.overview.level < CONFIG_ENTRIES && !fits(&view.config, command))
 }
 
-/// A command that adds nothing always fits: it may be a retry, or disable a user.
+/// Returns whether the configuration stays within the limit after `command`. A command that adds
+/// nothing always fits: it may be a retry, or disable a user.
 fn fits(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
     let (bucket, user) = match command {

@@ -159,7 +159,7 @@ impl GroupCopy {
                 Ok((split.unwrap_or(applied), split.is_some()))
             })?;
             // The copy was made after the split entry, before this replica learned of the split
-            // from group 0. The child's rows may already be deleted from it.
+            // from group 0. The child's rows may already be missing from the copy.
             if is_divided && self.applied_index > target_index {
                 return Err(CopyError::Gap);
             }

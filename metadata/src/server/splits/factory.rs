@@ -66,9 +66,10 @@ impl GroupFactory {
         Ok(Group::start(config).await?)
     }
 
-    /// Starts a group from complete tables. Its log continues after their last entry, in that
-    /// entry's term. Every replica that has the tables does the same. The group counts as started
-    /// once its vote is on disk; after an earlier crash, this step is repeated.
+    /// Starts a group from complete tables. The group's log continues after the tables' last
+    /// applied entry, in that entry's term. Every replica that has the tables does the same. The
+    /// group counts as started once its vote is on disk; if the replica crashes before then, this
+    /// step is repeated.
     pub(super) async fn start_from_tables(
         &self,
         group: MetaGroupId,
@@ -110,8 +111,8 @@ impl GroupFactory {
         ))
     }
 
-    /// Deletes a departed group's data, except for its vote. `left_at_index` is the log index at which this
-    /// replica was no longer a member. The removal is repeated if a crash interrupts it.
+    /// Deletes a departed group's data, except for its vote. `left_at_index` is the log index at
+    /// which this replica was no longer a member. The removal is repeated if a crash interrupts it.
     pub(in crate::server) async fn remove_group(
         &self,
         group: MetaGroupId,

@@ -1,5 +1,5 @@
-//! Every replica's part in a split, whether or not it leads: maintaining a copy of the parent
-//! group, and starting the child group.
+//! The split work that every replica performs, whether or not it leads: maintaining a copy of the
+//! parent group, and starting the child group.
 
 use super::copy::{CopyError, GroupCopy, ReplayProgress};
 use super::factory::{GroupFactory, GroupFactoryError, remove_dir};
@@ -321,8 +321,8 @@ impl SplitFollower {
         if self.is_cleaned_up || view.splits.current.is_some() {
             return Ok(());
         }
-        // Groups that moved to other replicas while this one was down. If they move back, they are
-        // fetched from those replicas.
+        // Remove copies of groups that moved to other replicas while this replica was down. If such
+        // a group moves back, it is fetched from those replicas.
         let is_stale = |group: &&MetaGroupId| !self.core.is_created_by_split(view, **group);
         let stale: Vec<MetaGroupId> = view
             .overview
@@ -334,8 +334,8 @@ impl SplitFollower {
         for group in stale {
             self.remove_copy_files(group).await?;
         }
-        // The copy of a split that was aborted during copying, or while this replica was down. The
-        // local view of group 0 may be stale, so query the leader.
+        // Remove the copy for a split that was aborted during copying, or while this replica was
+        // down. The local view of group 0 may be stale, so query the leader.
         let next_group = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
         if self.core.group(next_group.0).is_none()
             && tables_dir(&self.factory.dir, next_group.0).exists()

@@ -1,9 +1,10 @@
-//! The leaders' part in a split: counting the usage that moves, dividing the keys once every voter
-//! has its copy, and then trimming the other group's rows from both groups.
+//! The split work that leaders perform: counting the usage that moves to the child group, dividing
+//! the keys once every voter has its copy, and then deleting from each group the rows that belong
+//! to the other.
 //!
-//! The parent group's leader coordinates, because the leader of group 0 may not host that group. A
-//! new leader resumes from the state in the tables. Groups that exceed the object limit are split
-//! automatically.
+//! The parent group's leader coordinates, because the leader of group 0 (the cluster configuration
+//! group) may not host the parent. A new leader resumes from the state in the tables. Groups that
+//! exceed the object limit are split automatically.
 
 use crate::server::Core;
 use crate::server::cluster::ClusterView;
@@ -33,8 +34,9 @@ const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_ROWS: u32 = 2048;
 /// Number of commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
-/// How long the parent group and group 0 must have had their leaders before keys are divided. A
-/// power loss may destroy all reported copies, and replicas tell group 0 so within this time.
+/// How long the leaders of the parent group and of group 0 must have been stable before keys are
+/// divided. A power loss may destroy all reported copies, and replicas report such a loss to group
+/// 0 within this time.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
@@ -140,7 +142,8 @@ async fn advance_split(
                 let is_trimmed = check_table(core, group, move |table| is_trimmed(table, since))
                     .await
                     == Some(true);
-                // If the moving usage was not counted beforehand, both groups recount theirs.
+                // If the usage that moves was not counted beforehand, both groups recount their
+                // usage.
                 let is_counted = check_table(core, group, is_usage_counted).await == Some(true);
                 is_done &= is_trimmed && is_counted;
                 let command = match (is_trimmed, is_counted) {

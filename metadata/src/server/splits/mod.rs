@@ -1,10 +1,10 @@
 //! A replica's part in splitting an index group.
 //!
 //! Every replica copies the parent group, and replays the parent's commits into the copy
-//! ([`copy`]). At the fence that divides the keys, the copy becomes the child group ([`follow`]).
-//! It is identical on every replica and ends at the same entry, so each starts the child
-//! independently. A replica without a copy starts the child empty and fetches it from the others.
-//! Steps that must happen only once are taken by the leaders ([`lead`]).
+//! ([`copy`]). At the log entry (a fence) that divides the keys, the copy becomes the child group
+//! ([`follow`]). The copy is identical on every replica and ends at the same entry, so each replica
+//! starts the child independently. A replica without a copy starts the child empty and fetches its
+//! state from the others. Steps that must happen only once are taken by the leaders ([`lead`]).
 
 mod copy;
 mod factory;
@@ -61,8 +61,8 @@ impl SplitLogPin {
 }
 
 /// Returns the index after which a group's log must be retained for a split's copy, if any. The pin
-/// lasts until the child has started here. While others rely on the copy, it holds however full the
-/// disk is: the replica must first withdraw its report.
+/// lasts until the child has started here. While the split relies on this replica's copy, the pin
+/// holds however full the disk is: the replica must first withdraw its report of the copy.
 pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64) -> Option<u64> {
     if group.id.0 == 0 {
         return None;

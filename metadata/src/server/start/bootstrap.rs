@@ -1,9 +1,10 @@
 //! Cluster bootstrap.
 //!
 //! One replica, configured to do so, bootstraps a new cluster after *all* its peers have confirmed
-//! that they know of none: an unreachable peer might. This happens only once (`bootstrap_marker`).
-//! The first entry of every group includes the members' incarnations, so a replica that later loses
-//! its store is never mistaken for its former self. Initial leaders are spread across the replicas.
+//! that they know of no existing cluster, since an unreachable peer might know of one. This happens
+//! only once (`bootstrap_marker`). The first entry of every group includes the members'
+//! incarnations, so a replica that later loses its store is never mistaken for the original member.
+//! Initial leaders are spread across the replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
@@ -48,8 +49,8 @@ pub(in crate::server) async fn run(
     }
     if bootstrap_marker::has_marker(config) {
         let outcome = bootstrap_marker::resolve_empty_store(core, config, policy).await?;
-        // If this replica is configured to bootstrap but the cluster exists without it, that is
-        // rejected below.
+        // If this replica is configured to bootstrap but the cluster exists without it,
+        // `gather_peers` fails below.
         if outcome == EmptyStoreOutcome::Member || !config.bootstrap {
             return Ok(());
         }

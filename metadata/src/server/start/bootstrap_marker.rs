@@ -1,11 +1,12 @@
 //! Bootstrap markers: files that record that the cluster was bootstrapped. They are outside the
 //! replicas' stores, which may all be lost at once.
 //!
-//! Unmounted disks look like new ones, in which case no replica knows of the cluster. So each
-//! member writes markers to separate locations, and never bootstraps a cluster with that id while
-//! one exists. The process configures one next to the data directory and one next to its
-//! configuration file, since either may be read-only or on the missing disk. Thus `bootstrap` takes
-//! effect once, whichever replica has it, even if it is left in the configuration.
+//! An unmounted disk looks like a new disk, so all replicas may start without knowing of the
+//! cluster. Each member therefore writes markers to separate locations, and never bootstraps a
+//! cluster with that id while a marker exists. The process configures one marker next to the data
+//! directory and one next to its configuration file, since either location may be read-only or on
+//! the missing disk. Thus the `bootstrap` option takes effect only once, even if it is left in a
+//! replica's configuration.
 
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, PeerVerdict, query_peers};
@@ -81,7 +82,7 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !markers(config).is_empty()
 }
 
-/// The explanation for an empty store that was not lost, in an already bootstrapped cluster.
+/// Why a store that was not lost is empty, although the cluster is already bootstrapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreOutcome {
     /// The cluster has just been bootstrapped with this replica as a member.

@@ -1,7 +1,7 @@
 //! Replaces an index group's corrupt tables with a copy from the other replicas.
 //!
-//! A replica that detects corruption keeps running while the others have no majority without it,
-//! since most of its data is still readable. Once they have one, it stops so that others take over,
+//! A replica that detects corruption keeps running while it is needed for a quorum, since most of
+//! its data is still readable. Once the other replicas have a quorum without it, the replica stops,
 //! and fetches the group's tables from the leader at its next start. Its votes and log are intact,
 //! so it keeps its identity. The leader's copy contains only committed state, and is no older than
 //! this replica's last purged log entry.

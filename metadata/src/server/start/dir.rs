@@ -70,8 +70,8 @@ impl ReplicaDirectory {
         let numbers: Vec<u16> = (0..=identity.index_groups)
             .chain(split_groups.copied())
             .collect();
-        // A group that has moved back has tables or a log again. It may have acknowledged entries
-        // in that log, even if the tables are missing.
+        // A group that has moved back to this replica has tables or a log again. The replica may
+        // have acknowledged entries in that log, even if the tables are missing.
         let has_left = |group: &u16| {
             let Some(log_state) = log_states.get(group) else {
                 return false;

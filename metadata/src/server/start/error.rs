@@ -90,9 +90,9 @@ pub enum StartError {
          a newer version of tenfour. Nothing was changed"
     )]
     Level {
-        /// The cluster's level.
+        /// The cluster's feature level.
         cluster: Level,
-        /// The highest level that this process supports.
+        /// The highest feature level that this process supports.
         max_level: Level,
     },
     #[error("{0}")]

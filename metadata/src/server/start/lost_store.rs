@@ -13,7 +13,8 @@ use tokio::task::JoinSet;
 /// How to interpret an empty store in an existing cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EmptyStorePolicy {
-    /// Lost if the id is a member's; otherwise a new replica, which an operator must add.
+    /// The store is lost if the id belongs to a member; otherwise this is a new replica, which an
+    /// operator must add.
     LostIfMember,
     /// Always lost: the replica is assumed to have been a member.
     AlwaysLost,
@@ -77,8 +78,8 @@ pub(super) enum PeerVerdict {
     NoCluster,
 }
 
-/// Waits until a peer knows this id, or all have responded. Once one reports a cluster, waits at
-/// most `grace_period` for each further response.
+/// Waits until a peer knows this id, or all peers have responded. Once a peer reports a cluster,
+/// waits at most `grace_period` for each further response.
 pub(super) async fn query_peers(
     core: &Core,
     policy: EmptyStorePolicy,

@@ -1,14 +1,14 @@
-//! Rejoins the cluster after the replica's store was lost or damaged: under a new id, with an empty
-//! directory, and as a learner before it votes.
+//! Rejoins the cluster after the replica's store was lost or damaged. The replica returns under a
+//! new id, with an empty directory, and as a learner before it votes.
 //!
 //! The lost store's votes and acknowledgements are unknown, so the old id is never reused. The
-//! other replicas have all acknowledged writes as long as they form a majority of every group; they
-//! add the new replica and remove the old one. Nothing is moved aside until that majority has
+//! other replicas hold every acknowledged write as long as they form a majority of every group;
+//! they add the new replica and remove the old one. Nothing is moved aside until that majority has
 //! responded, since otherwise the damaged store may hold the last copy of some data.
 //!
 //! The most recent old store is kept in the directory's `lost/`. The directory also records its
-//! configured replica id: a copy of it on another machine would duplicate the original replica, and
-//! must not vote.
+//! configured replica id, because a copy of the directory on another machine would duplicate the
+//! original replica, and must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
@@ -38,8 +38,8 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before retrying a rejected request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Moves the lost store aside and switches `config` to a new replica id. `configured` is the id
-/// from the configuration file.
+/// Moves the lost store aside and switches `config` to a new replica id. The id from the
+/// configuration file is recorded in the directory.
 pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
     configured_id: u64,

@@ -1,9 +1,9 @@
 //! Numbering and retention of metadata backups. Numbers are never reused, so stripes of different
 //! backups cannot be confused.
 //!
-//! An incremental backup is kept as long as its full backup, and a full backup as long as an
-//! incremental one needs it: from level 3 on, the oldest backups expire together, up to the next
-//! full one. Invariant: once a restorable backup exists, there always is one.
+//! An incremental backup is kept as long as its full backup, and a full backup is kept while any
+//! incremental backup needs it. From feature level 3 on, the oldest backups therefore expire
+//! together, up to the next full backup. Invariant: the last restorable backup is never removed.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -90,8 +90,8 @@ pub(super) fn begin_full(
     Ok(reply)
 }
 
-/// Records a completed backup. Rejects one that a later backup has overtaken, since its chunks may
-/// already be being deleted.
+/// Records a completed backup. Rejects a backup that a later one has superseded, since deletion of
+/// its chunks may have started.
 pub(super) fn finish(
     cluster: &mut ClusterTxn<'_>,
     backup: &BackupInfo,

@@ -1,4 +1,5 @@
-//! The mark by which nodes recognise this state of the metadata service ([`StateMark`]).
+//! The mark by which nodes detect that the metadata service's state was reset or restored
+//! ([`StateMark`]).
 //!
 //! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins,
 //! and all of them receive the winning mark.

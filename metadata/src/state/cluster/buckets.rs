@@ -1,10 +1,11 @@
 //! Bucket creation and removal. Names are unique in the cluster, and a recreated bucket gets a new
 //! id.
 //!
-//! Removal has two steps. First the bucket is closed, which a fence propagates to every index
-//! group. The caller then asks every group whether the bucket is empty, and finishes the close with
-//! the result. Nothing is committed to a closed bucket, so the result holds for that round of
-//! closing, but only for that round: a late finish from another round is rejected.
+//! Removal has two steps. First the bucket is closed, and a fence (an ordered change that every
+//! index group commits) propagates the close. The caller then queries every group for whether the
+//! bucket is empty, and finishes the close with the result. Nothing is committed to a closed
+//! bucket, so the result is valid for that round of closing; a late finish from another round is
+//! rejected.
 
 use super::owners::{self, Usage};
 use super::{ClusterTxn, for_each_row, identities, settings, shares};

@@ -24,8 +24,8 @@ pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
     )?)))
 }
 
-/// Returns the current config, built incrementally from `known` if the change log still covers that
-/// version.
+/// Returns the current config, built incrementally from the given config if the change log still
+/// covers its version.
 pub fn cluster_config_after(
     table: &dyn Table,
     base: &Arc<Config>,
@@ -45,8 +45,8 @@ pub fn config_page(
     page(table, after, BATCH_BYTES)
 }
 
-/// Returns the entries that changed after version `known`, or `None` if the change log no longer
-/// covers it.
+/// Returns the entries that changed after the given version, or `None` if the change log no longer
+/// covers that version.
 pub fn config_updates(
     table: &dyn Table,
     base_version: ConfigVersion,

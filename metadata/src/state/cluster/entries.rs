@@ -1,5 +1,5 @@
-//! Writes the rows that make up the config. From [`CONFIG_ENTRIES`] on, they are counted, and each
-//! version's keys are appended to a change log.
+//! Writes the rows that make up the config. From feature level [`CONFIG_ENTRIES`] on, the rows are
+//! counted, and each version's keys are appended to a change log.
 
 use super::{ClusterTxn, parse_key_number};
 use crate::state::keys::{self, tag};

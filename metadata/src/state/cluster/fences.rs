@@ -1,4 +1,5 @@
-//! Pending fences, which are kept until every index group has committed them.
+//! Pending fences. A fence is a numbered change from the cluster configuration group (group 0) that
+//! every index group must commit in order. It is kept until all groups have committed it.
 
 use super::{ClusterTxn, Counters, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
@@ -39,9 +40,10 @@ pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u6
     Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
 }
 
-/// Sets each index group's fence position to the one in its own tables, when all tables come from
-/// one replica, whose groups may have applied different fences. Returns the first group that cannot
-/// resume, if any: it has a fence that group 0 lacks, or lacks fences that group 0 has discarded.
+/// Sets each index group's fence position from the group's own tables. Used when all tables come
+/// from one replica, whose groups may have applied different fences. Returns the first group that
+/// cannot resume, if any: a group that has a fence that group 0 lacks, or lacks fences that group 0
+/// has discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
     group_positions: &[(MetaGroupId, u64)],

@@ -1,10 +1,10 @@
 //! Cluster growth and shrinking: admits, drains, replaces and removes nodes, and moves slots a few
 //! at a time.
 //!
-//! Invariants: a target gets slots only after it has been admitted. A draining target keeps serving
-//! its shards. A node leaves the map only when no slot references its targets, as home or as
-//! source. The ids of a removed node and its targets are never reused, because an in-flight commit
-//! may still reference them.
+//! Invariants: a disk gets slots only after it has been admitted. A draining disk keeps serving its
+//! shards. A node leaves the map only when no slot references its disks, as home or as source. The
+//! ids of a removed node and its disks are never reused, because an in-flight commit may still
+//! reference them.
 
 use super::ClusterTxn;
 use super::map::{load, publish};
@@ -18,8 +18,7 @@ use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, NodeState, TargetState, replace_node};
 use tenfour_types::{Epoch, NodeId, TargetId};
 
-/// Admits the nodes in a single epoch, making their targets eligible for slots. Also cancels a
-/// drain.
+/// Admits the nodes in a single epoch, making their disks eligible for slots. Also cancels a drain.
 pub(super) fn admit(
     cluster: &mut ClusterTxn<'_>,
     nodes: &[NodeId],
@@ -45,7 +44,7 @@ pub(super) fn admit(
 }
 
 /// Accepts commits with shards on these nodes again, in case an unfinished removal closed their
-/// targets.
+/// disks.
 pub(super) fn reopen(
     cluster: &mut ClusterTxn<'_>,
     map: &ClusterMap,
@@ -162,8 +161,7 @@ pub(super) fn remove(
     publish(cluster, &old, map)
 }
 
-/// Returns the node's targets, provided that the node is out or drained and no slot references
-/// them.
+/// Returns the node's disks, provided that the node is out or drained and no slot references them.
 fn targets_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
     let node_info = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
     let node_targets = || map.targets.iter().filter(|(_, target)| target.node == node);
@@ -182,7 +180,7 @@ fn targets_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, Clu
     }
 }
 
-/// Whether the node or any of the targets has been removed. Removed ids are never reused.
+/// Whether the node or any of the disks has been removed. Removed ids are never reused.
 pub fn was_removed(
     table: &dyn Table,
     node: NodeId,
@@ -199,7 +197,7 @@ pub fn was_removed(
     Ok(removed)
 }
 
-/// Returns the ids of all removed nodes and targets, sorted.
+/// Returns the ids of all removed nodes and disks, sorted.
 pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<TargetId>), TableError> {
     let nodes = ids_with_tag(table, tag::REMOVED_NODE)?
         .into_iter()
@@ -284,7 +282,7 @@ fn transition_targets(map: &mut ClusterMap, node: NodeId, from: &[TargetState], 
     targets.for_each(|target| target.state = to);
 }
 
-/// Whether any target is eligible for slots.
+/// Whether any disk is eligible for slots.
 fn has_eligible_target(map: &ClusterMap) -> bool {
     let is_in = |node: &NodeId| {
         map.nodes

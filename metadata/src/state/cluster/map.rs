@@ -1,12 +1,11 @@
-//! The cluster map. Every change creates a new epoch and appends fences with that epoch and the
-//! slots it moves.
+//! The cluster map. Every change creates a new epoch, and appends fences (ordered changes that
+//! every index group commits) with that epoch and the moved slots.
 //!
-//! Slots move immediately when their target is lost (poisoned, or its node marked out). Moves
-//! caused by growth, drains, weights and racks happen in steps
-//! (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot
-//! counts as repaired only when repair reports so for the epoch of the move or a later one. At the
-//! first level, every change moves all slots at once, as replicas of that level do, because all
-//! replicas must compute the same map.
+//! Slots move immediately when their disk is lost (poisoned, or its node marked out). Moves caused
+//! by growth, drains, weights and racks happen in steps (`metadata/src/state/cluster/growth.rs`). A
+//! node that is only down keeps its slots. A moved slot counts as repaired only when repair reports
+//! completion for the epoch of the move or a later epoch. At the first feature level, every change
+//! moves all slots at once, as older replicas do, because all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};

@@ -1,9 +1,9 @@
-//! State machine of group 0: cluster identity, map, buckets, users and leases, and the fences that
-//! propagate changes to the index groups.
+//! State machine of the cluster configuration group (group 0): cluster identity, map, buckets,
+//! users and leases.
 //!
-//! A change that affects the index groups appends fences, numbered without gaps, which every group
-//! commits in order. The server holds back the reply until every group has committed the change's
-//! fences, so a caller that has the reply may rely on them.
+//! A change that affects the index groups appends fences: records, numbered without gaps, that
+//! every index group commits in order. The server withholds the reply until every group has
+//! committed the change's fences, so a caller that has the reply may rely on the change everywhere.
 
 mod backups;
 mod bootstrap_mark;
@@ -493,7 +493,7 @@ impl Counters {
     }
 }
 
-/// Calls `row` for every row with this tag.
+/// Calls `visit` for every row with this tag.
 fn for_each_row<T: serde::de::DeserializeOwned>(
     table: &dyn Table,
     tag: u8,

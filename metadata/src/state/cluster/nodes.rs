@@ -1,4 +1,4 @@
-//! Registration and state changes of nodes and their targets.
+//! Registration and state changes of nodes and their disks.
 
 use super::map::{load, plan_groups, publish, supports_gradual_moves};
 use super::{ClusterTxn, growth, replaced};
@@ -7,9 +7,9 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
 use tenfour_placement::{Node, NodeState, Target, TargetState, return_slots};
 use tenfour_types::{NodeId, TargetId};
 
-/// Registers a node and its targets. A node that is out stays out until an operator brings it back.
-/// A poisoned target stays poisoned permanently, but does not block the node's other targets. Once
-/// the cluster has placement groups, new targets wait for admission, unless they replace lost ones.
+/// Registers a node and its disks. A node that is out stays out until an operator brings it back. A
+/// poisoned disk stays poisoned permanently, but does not block the node's other disks. Once the
+/// cluster has placement groups, new disks wait for admission, unless they replace lost disks.
 pub(super) fn register(
     cluster: &mut ClusterTxn<'_>,
     id: NodeId,
@@ -58,7 +58,7 @@ pub(super) fn register(
     }
     needs_rebalance |= !new_targets.is_empty();
     for (lost, replacement) in replaced::find_replacements(cluster.table, &new_targets)? {
-        // The replacement inherits a draining or held state from the lost target; otherwise it is
+        // The replacement inherits a draining or held state from the lost disk; otherwise it is
         // admitted.
         let state = match map.targets.get(&lost).map(|target| target.state) {
             Some(state @ (TargetState::Draining | TargetState::Held)) => state,

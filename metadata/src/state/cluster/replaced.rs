@@ -1,8 +1,8 @@
-//! Allocates ids for targets that replace lost ones.
+//! Allocates ids for disks that replace lost disks.
 //!
-//! Invariant: an id is never allocated again once a target has registered with it. Until then,
-//! every request to replace the same target gets the same id, so a node that crashes in between
-//! wastes none.
+//! Invariant: an id is never allocated again once a disk has registered with it. Until then, every
+//! request to replace the same disk gets the same id, so a node that crashes in between wastes no
+//! ids.
 
 use super::{ClusterTxn, for_each_row, map};
 use crate::state::keys::{self, tag};
@@ -14,7 +14,7 @@ use tenfour_types::{NodeId, TargetId};
 /// Lower ids are reserved for operators to choose.
 pub(super) const FIRST_ASSIGNED_ID: TargetId = TargetId(1_000_000);
 
-/// Returns the id for the replacement of a lost target, allocating one if needed.
+/// Returns the id for the replacement of a lost disk, allocating one if needed.
 pub(super) fn replace(
     cluster: &mut ClusterTxn<'_>,
     node: NodeId,
@@ -45,7 +45,7 @@ pub(super) fn replace(
     Ok(Ok(ClusterDone::Target(next)))
 }
 
-/// Returns `(lost, replacement)` for each of `new_targets` that replaces a lost target.
+/// Returns `(lost, replacement)` for each of `new_targets` that replaces a lost disk.
 pub(super) fn find_replacements(
     table: &dyn Table,
     new_targets: &[TargetId],

@@ -1,10 +1,11 @@
-//! Prepares group 0 after a restore from a backup or from the last surviving replica, so that no id
-//! is allocated twice.
+//! Prepares the cluster configuration group (group 0) after a restore from a backup or from the
+//! last surviving replica, so that no id is allocated twice.
 //!
 //! The cluster kept running between the restored state and the loss. It created leases, epochs,
-//! versions and targets that this state does not know, whose numbers appear in records on disk and
-//! possibly in running processes. So all counters skip far past any value that may have been used,
-//! and all leases end. This uses ordinary fences, so the index groups need no special handling.
+//! versions and disks that are missing from this state, but whose numbers appear in records on disk
+//! and possibly in running processes. All counters therefore skip far past any value that may have
+//! been used, and all leases end. These changes propagate as ordinary fences, so the index groups
+//! need no special handling.
 
 use super::{
     ClusterTxn, backups, for_each_row, last_scrub, locations, map, parse_key_number, replaced,
@@ -92,9 +93,9 @@ pub fn prepare_restored_state(
     counters.save(cluster.table)
 }
 
-/// Records target replacements made since the backup. The map has the lost target but not its
-/// replacement; when the replacement registers, the lost target is poisoned and its slots move.
-/// Only unambiguous pairs are recorded, because a disk that is temporarily absent is not lost.
+/// Records disk replacements made since the backup. The map has the lost disk but not its
+/// replacement; when the replacement registers, the lost disk is poisoned and its slots move. Only
+/// unambiguous pairs are recorded, because a disk that is temporarily absent is not lost.
 fn record_replacements(
     cluster: &mut ClusterTxn<'_>,
     present_targets: &[(NodeId, TargetId)],

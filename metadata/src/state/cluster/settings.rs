@@ -13,8 +13,8 @@ use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// Below level 4, the maximum total size of all bucket, user and settings rows. The leader enforces
-/// a lower limit, but cannot see in-flight commands.
+/// Below feature level 4, the maximum total size of all bucket, user and settings rows. The leader
+/// enforces a lower limit, but cannot see in-flight commands.
 const CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {

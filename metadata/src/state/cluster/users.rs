@@ -22,8 +22,8 @@ impl ClusterTxn<'_> {
         Ok(Ok(ClusterDone::Done))
     }
 
-    /// Rejects an access key that no client could log in with, or an oversized user. Such a user
-    /// that already exists can still be changed, for example to disable it.
+    /// Rejects an access key that no client could log in with, or an oversized user. An existing
+    /// user that violates these limits can still be changed, for example to disable it.
     pub(super) fn check_user(
         &self,
         user: &User,

@@ -1,8 +1,8 @@
-//! Rebinds a plaintext version to an encrypted copy of its bytes.
+//! Switches a plaintext version to an encrypted copy of its data.
 //!
-//! Unlike repacking, this gives the manifest a new `version` and retires the old one as an
-//! overwrite does. Readers look up segments by that field, and one that opened the plaintext must
-//! never be directed to ciphertext. Clients do not see the field.
+//! Unlike repacking, this gives the manifest a new `version` and retires the old manifest, as an
+//! overwrite does. Readers look up segments by that field, and a reader that opened the plaintext
+//! must never be directed to ciphertext. Clients do not see the field.
 
 use super::query::part_row;
 use super::versions::{self, FoundVersion};

@@ -1,8 +1,8 @@
 //! Outbox of event notifications. An event is written atomically with the change that causes it, so
-//! none is lost and they are in commit order.
+//! events are never lost and are in commit order.
 //!
-//! Each target has its own bounded backlog. If it fills up, new events for that target are dropped
-//! and counted; other targets are unaffected.
+//! Each event target has its own bounded backlog. If the backlog fills up, new events for that
+//! target are dropped and counted; other targets are unaffected.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -112,8 +112,8 @@ pub(super) fn acknowledge(
         .count() as u64;
     backlog.waiting = backlog.waiting.saturating_sub(removed_keys.len() as u64);
     backlog.delivered_below = backlog.delivered_below.max(below);
-    // A late sender may report a failure for events that another has delivered, so an empty backlog
-    // keeps no error.
+    // A late sender may report a failure for events that another sender has delivered, so an empty
+    // backlog keeps no error.
     let is_empty = backlog.waiting == 0;
     backlog.error = error
         .chars()

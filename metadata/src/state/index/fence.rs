@@ -1,4 +1,5 @@
-//! Applies fences from group 0 and watermarks from gateways. Both are monotonic.
+//! Applies fences (ordered changes from the cluster configuration group, group 0) and watermarks
+//! (progress reports from gateways). Both are monotonic.
 
 use super::release::{advance, release};
 use super::{IndexTxn, lease_row, malformed, reject, slots, split, usage, versions};

@@ -10,7 +10,7 @@ pub(super) fn round(table: &dyn Table) -> Result<LifecycleRound, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LIFECYCLE))?.unwrap_or_default())
 }
 
-/// Records the progress if it is ahead of the stored one.
+/// Records the progress if it is ahead of the stored progress.
 pub(super) fn record_progress(
     table: &mut dyn TableMut,
     new: &LifecycleRound,

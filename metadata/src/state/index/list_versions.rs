@@ -19,8 +19,8 @@ use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 
 /// Size at which a page is truncated. Needed because tags can be long.
 const PAGE_BYTES: usize = 1 << 20;
-/// Initial readahead in rows when the next key may roll up into a common prefix. It grows with each
-/// batch that does not.
+/// Initial readahead in rows when the next key may roll up into a common prefix. The readahead
+/// grows with each batch that has no common prefix.
 const INITIAL_READAHEAD: usize = 4;
 
 pub(super) fn list(
@@ -193,7 +193,8 @@ struct Cursors<'a> {
     request: &'a VersionsRequest,
     current: Cursor,
     noncurrent: Cursor,
-    /// The key in which the previous page ended, if it still has versions, and its newest version.
+    /// The object key at which the previous page ended, if that key still has versions, and its
+    /// newest version.
     resume_at: Option<(String, VersionId)>,
     /// Filters out rows left over from a split.
     owned_slots: Option<SlotMap>,

@@ -1,22 +1,22 @@
 //! State machine of the index groups.
 //!
 //! Every client command passes the same admission check: its lease is live, it has not been decided
-//! before, and it was authorized against the latest buckets and users. It is then run, and its
-//! reply is recorded under its id atomically with its changes, so a retry gets the same reply and
-//! changes nothing.
+//! before, and it was authorized against the latest bucket and user configuration. The command is
+//! then run, and its reply is recorded under its id atomically with its changes, so a retry gets
+//! the same reply and changes nothing.
 //!
-//! **Which rejections are recorded.** Those that a later state could turn into a success: a failed
-//! precondition, a missing upload, a closed bucket (which may be reopened). Otherwise a duplicate
-//! could take effect after the sender was told that the command failed. Permanent rejections are
-//! not recorded, since the same envelope always gets them again: `StaleConfig` (versions only
-//! increase), `LeaseEnded` (a lease never comes back), `BelowWatermark` and `StaleEpoch`. The
-//! sender retries those under a new id. `Moved` is not recorded either: the same command is resent
-//! to the group that now owns the key.
+//! **Which rejections are recorded.** A rejection is recorded if a later state could turn it into a
+//! success: a failed precondition, a missing upload, or a closed bucket (which may be reopened).
+//! Otherwise a duplicate could take effect after the sender had received a failure. Permanent
+//! rejections are not recorded, since the same envelope is always rejected again: `StaleConfig`
+//! (versions only increase), `LeaseEnded` (an ended lease is never revived), `BelowWatermark` and
+//! `StaleEpoch`. The sender retries those under a new id. `Moved` is not recorded either: the same
+//! command is resent to the group that now owns the key.
 //!
-//! Internal commands need no recorded reply. Fences, watermarks and lifecycle progress are
-//! monotonic. Repair clears overrides by compare-and-swap. The backfills of the stripe index and of
-//! bucket usage resume from their stored position. Event acknowledgements remove the events below a
-//! number.
+//! Internal commands need no recorded reply. Fences (changes propagated from the cluster
+//! configuration group), watermarks and lifecycle progress are monotonic. Repair clears overrides
+//! by compare-and-swap. The backfills of the stripe index and of bucket usage resume from their
+//! stored position. Event acknowledgements remove the events below a number.
 
 mod conditions;
 pub(super) mod dates;
@@ -77,8 +77,8 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
     }
 }
 
-/// Applies one command of the entry at log index `at_index` (an entry may hold many commands: call
-/// it for each, in order, on one overlay).
+/// Applies one command of the log entry at index `at_index`. If an entry holds several commands,
+/// call this for each of them, in order, on the same overlay.
 pub fn apply_index(
     table: &mut dyn TableMut,
     at_index: u64,
@@ -420,7 +420,8 @@ fn check_bucket_and_key(
     }
     let owns_key = |slots: slots::SlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::SlotMap::load(group.table, group.head.group)?.is_none_or(owns_key) {
-        // Older releases do not know `Moved`, and no group is split while any of them is running.
+        // Older releases do not support `Moved`, but no group is split while an older release is
+        // running.
         let was_split = slots::grouping_version(group.table)? > ConfigVersion(0);
         let error = if was_split {
             IndexRejection::Moved

@@ -1,5 +1,5 @@
 //! Multipart uploads. Parts are committed as they arrive, and Complete atomically turns an ordered
-//! list of them into the object.
+//! list of parts into the object.
 //!
 //! Parts stay in their own table after Complete: the object's manifest references them by number
 //! and version. A completed upload is remembered until its object is released, so a repeated

@@ -2,9 +2,9 @@
 //!
 //! Invariant: [`StripeState::Garbage`] is final. It is reported only for a stripe that has no row
 //! and can never be committed: either its lease has ended, or its number is below the lease's
-//! watermark (`stripes::check`). A stripe that this group knows nothing about is never reported as
+//! watermark (`stripes::check`). A stripe that is unknown to this group is never reported as
 //! garbage. If the stripe's original group was split, the result covers only this group's keys: the
-//! stripe is garbage only when that group and all its descendants say so.
+//! stripe is garbage only when the original group and all its descendants report it as garbage.
 
 use super::slots;
 use crate::state::rows::{self, GroupHead, LeaseRow};

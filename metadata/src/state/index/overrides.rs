@@ -1,14 +1,14 @@
-//! Overrides: finds the stripes with shards away from home, and clears their overrides once repair
-//! has moved the shards home.
+//! Overrides, which record shards that are not on their home disk. Finds the stripes that have
+//! overrides, and clears the overrides once repair has moved the shards home.
 //!
-//! Invariant: a stripe has a mark exactly while its row has overrides, so these few stripes can be
-//! found without a full scan. (Rows written by an older release have no mark until they next
+//! Invariant: a stripe has a marker row if and only if it has overrides, so these few stripes can
+//! be found without a full scan. (Rows written by an older release have no marker until they next
 //! change.)
 //!
-//! An override is cleared by compare-and-swap: only if it is the one that repair saw, and only if
-//! the shard's home is still where repair stored it. The epoch establishes the latter. A slot that
-//! has moved since has a new home, whose repair started after this group committed the move, and
-//! will therefore find the row.
+//! An override is cleared by compare-and-swap: only if it is the override that repair saw, and only
+//! if the shard's home is still the disk where repair stored the shard. The map epoch establishes
+//! the second condition. A slot that has moved since that epoch has a new home, whose repair
+//! started after this group committed the move, and will therefore find the row.
 
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -19,7 +19,7 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Epoch, StripeId, StripeRow, TargetId};
 
-/// Clears overrides of shards that are at home now.
+/// Clears the overrides of shards that are now on their home disk.
 pub(super) fn clear(
     group: &mut IndexTxn<'_>,
     epoch: Epoch,
@@ -60,8 +60,8 @@ pub(super) fn clear(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Points overrides at new targets, for shards that moved but are still away from home. Skips
-/// closed targets, and overrides that have changed or been cleared since.
+/// Points overrides at new disks, for shards that moved but are still not on their home disk. Skips
+/// closed disks, and overrides that have changed or been cleared in the meantime.
 pub(super) fn relocate(
     group: &mut IndexTxn<'_>,
     shards: &[(DisplacedShard, TargetId)],

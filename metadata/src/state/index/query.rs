@@ -22,7 +22,7 @@ use tenfour_types::{
 const STORAGE_CLASS: &str = "x-amz-storage-class";
 /// The header with an upload's initiator and grants.
 const ACL: &str = "x-amz-access-control-policy";
-/// Listings omit a longer [`ACL`], so that a full page fits into a message.
+/// Listings omit an [`ACL`] header longer than this, so that a full page fits into a message.
 const LISTED_ACL_BYTES_MAX: usize = 1024;
 
 /// Executes a query on a view of the tables; `applied` is the view's log index.

@@ -1,7 +1,7 @@
 //! Deferred release. Data replaced at a log index stays readable until all gateways have finished
 //! the reads they started before that index. Then its parts and stripe bytes are freed.
 //!
-//! The work per command is bounded, and later commands do the rest. Each command that queues an
+//! The work per command is bounded, and later commands continue it. Each command that queues an
 //! item also frees slightly more than one item's worth of rows, so the queue cannot grow without
 //! bound between watermarks.
 
@@ -37,7 +37,8 @@ pub(super) fn release(
     drain(group, ROWS_PER_COMMAND)
 }
 
-/// Recomputes the release floor after a watermark or the end of a lease, and frees a batch of rows.
+/// Recomputes the release floor (the log index up to which replaced data may be freed) after a
+/// watermark or the end of a lease, and frees a batch of rows.
 pub(super) fn advance(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(group.table)?;
     let live = leases

@@ -1,5 +1,5 @@
-//! Repacking of small objects: finds those that would be better stored in a shared stripe, and
-//! rebinds them to new extents. Clients see no change.
+//! Repacking of small objects: finds objects that would be better stored in a shared stripe, and
+//! points them at new extents. Clients see no change.
 
 use super::release::release;
 use super::versions::{self, FoundVersion};

@@ -1,10 +1,11 @@
 //! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full
 //! scan.
 //!
-//! Invariant: once [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::IndexStripes)
-//! has covered the whole table, the index matches the rows exactly. From the first such command on,
-//! every row change also updates the index. Before that there is no index, because an older replica
-//! would not maintain it.
+//! Invariant: once
+//! [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::IndexStripes) has covered
+//! the whole table, the index matches the rows exactly. From the first such command on, every row
+//! change also updates the index. Before that there is no index, because an older replica would not
+//! maintain it.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};

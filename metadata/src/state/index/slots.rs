@@ -1,4 +1,5 @@
-//! Key ownership: a group owns the keys in the slots that group 0 has assigned to it.
+//! Key ownership: a group owns the keys in the slots that the cluster configuration group (group 0)
+//! has assigned to it.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -55,7 +56,7 @@ impl SlotMap {
     }
 }
 
-/// Returns a filter for the group's own rows, as long as rows left over from a split remain.
+/// Returns a filter for the group's own rows, or `None` if no rows are left over from a split.
 pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<SlotMap>, TableError> {
     if table.get(Space::State, &keys::state(tag::TRIM))?.is_none() {
         return Ok(None);
@@ -86,9 +87,9 @@ pub(super) fn ancestors(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableErro
 /// Keys that a pending split will move out of the group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeavingKeys {
-    /// The group that will own them.
+    /// The group that will own the keys.
     pub(super) child: MetaGroupId,
-    /// Their slots, sorted.
+    /// The keys' slots, sorted.
     pub(super) slots: Vec<u16>,
 }
 

@@ -1,10 +1,11 @@
-//! Group splits: half of a group's keys move to a new group, and both start with all rows that the
-//! parent had at that point.
+//! Group splits: half of a group's keys move to a new group, and both groups start with all rows
+//! that the parent had at that point.
 //!
 //! The split takes effect at the fence
-//! [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split). Every replica keeps a copy
-//! of the parent's tables that applies the same entries up to that fence, and [`split_off`] turns
-//! the copy into the child's tables. Afterwards each group removes the rows of the other's keys.
+//! [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split), an entry in the parent's
+//! log. Every replica keeps a copy of the parent's tables that applies the same entries up to that
+//! fence, and [`split_off`] turns the copy into the child's tables. Afterwards each group removes
+//! the rows of the other group's keys.
 //!
 //! **Stripes** may hold objects of both groups. Both then have a row for the stripe, under its
 //! original id, which names the parent. A shard is garbage only when neither group needs it, so
@@ -29,9 +30,9 @@ const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 /// Progress of removing the rows whose keys belong to another group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum TrimProgress {
-    /// Versions are done up to this row key; uploads are not started.
+    /// Versions are trimmed up to this row key; uploads are not started.
     Versions(Vec<u8>),
-    /// All versions are done, and uploads up to this row key.
+    /// All versions are trimmed, and uploads up to this row key.
     Uploads(Vec<u8>),
 }
 
@@ -164,7 +165,8 @@ pub fn is_leaving_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool,
     Ok(is_for_child && leaving::is_counted(table)?)
 }
 
-/// Whether the group has applied the split at config version `since` and removed all foreign rows.
+/// Whether the group has applied the split at config version `since` and removed all rows that it
+/// no longer owns.
 pub fn is_trimmed(table: &dyn Table, since: ConfigVersion) -> Result<bool, TableError> {
     Ok(slots::grouping_version(table)? >= since
         && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())

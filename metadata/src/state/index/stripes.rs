@@ -5,13 +5,13 @@
 //! objects, parts and replaced versions not yet released. No row has zero live bytes. (The sender's
 //! value of `live_bytes` is ignored.)
 //!
-//! **Late commits.** A commit's shards may have been written using a map older than this group's
-//! last fence. If a slot of the placement group has moved since, repair may already have marked it
-//! repaired, and the shard would be missing from its new home. Such a shard therefore gets an
-//! override to its target in the older map. Fences carry each epoch's moves, and the last
-//! `MOVE_EPOCHS_MAX` epochs with moves are kept; older commits are rejected. So are commits with a
-//! shard on a target that has since been emptied and closed, because it may leave the cluster at
-//! any moment.
+//! **Late commits.** A commit's shards may have been written using a map older than the last map
+//! change (fence) that this group has applied. If a slot of the placement group has moved since,
+//! repair may already have marked the slot repaired, and the shard would be missing from its new
+//! home. Such a shard therefore gets an override that points to its disk in the older map. Fences
+//! carry each epoch's moves, and the last `MOVE_EPOCHS_MAX` epochs with moves are kept; older
+//! commits are rejected. A commit is also rejected if it has a shard on a disk that has since been
+//! emptied and closed, because that disk may leave the cluster at any moment.
 
 use super::{IndexTxn, malformed, reject, secondary_index, slots};
 use crate::state::keys;
@@ -166,8 +166,8 @@ fn admit(
     Ok(Ok(ValidatedRow { row, exists: false }))
 }
 
-/// Returns the placement group's slots whose target has changed since `epoch`, each with its target
-/// at `epoch`.
+/// Returns the placement group's slots whose disk has changed since `epoch`, each with its disk at
+/// `epoch`.
 pub(super) fn moved_since(
     table: &dyn Table,
     head: &GroupHead,
@@ -210,8 +210,8 @@ pub(super) fn moved_since(
 
 /// Subtracts an extent from its stripe's live bytes, and removes the row when they reach zero.
 ///
-/// A missing row is not an error here: that would stop every replica at the same entry,
-/// permanently, over an accounting mismatch.
+/// A missing row is not an error here, because an error would permanently stop every replica at the
+/// same entry over an accounting mismatch.
 pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
     let key = extent.stripe.to_bytes();
     let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else {

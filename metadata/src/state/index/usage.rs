@@ -4,10 +4,10 @@
 //! Invariant: a bucket's usage is the sum over its counted rows: versions up to one key, and
 //! unfinished uploads up to another.
 //! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) backfills tables
-//! that predate usage counting. Changes behind its cursor update the sum immediately; rows ahead of
-//! it are counted when it reaches them. Nothing is counted before the first such command, because
-//! an older replica would not count. After a split, rows count only in the group that owns their
-//! key.
+//! that predate usage counting. Changes to rows behind the backfill cursor update the sum
+//! immediately; rows ahead of the cursor are counted when the backfill reaches them. Nothing is
+//! counted before the first such command, because an older replica would not maintain the sums.
+//! After a split, rows count only in the group that owns their key.
 
 pub(super) mod leaving;
 
@@ -334,7 +334,8 @@ fn count_versions(
     ))
 }
 
-/// Counts at least one upload, since all parts of an upload are counted in one step.
+/// Counts the next batch of uploads. Always counts at least one, since all parts of an upload are
+/// counted in one step.
 fn count_uploads(
     table: &dyn Table,
     start: &[u8],

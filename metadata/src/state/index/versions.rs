@@ -1,12 +1,12 @@
 //! Object versioning.
 //!
-//! The current version is stored in the same place as in an unversioned bucket, so that GET, PUT
-//! and LIST cost the same however many versions there are. Noncurrent versions and delete markers
-//! are stored in a separate key range, newest first within a key.
+//! The current version is stored in the same place as in an unversioned bucket, so that the cost of
+//! GET, PUT and LIST does not depend on the number of versions. Noncurrent versions and delete
+//! markers are stored in a separate key range, newest first within a key.
 //!
-//! Invariant: a key without a current object either has no noncurrent versions, or the newest is a
-//! delete marker. A key has at most one null version; if that is noncurrent, a separate row points
-//! to it.
+//! Invariant: a key without a current object either has no noncurrent versions, or its newest
+//! version is a delete marker. A key has at most one null version; if the null version is
+//! noncurrent, a separate row points to it.
 
 use super::conditions::check_precondition;
 use super::events;
@@ -115,8 +115,8 @@ impl PriorVersions {
     }
 }
 
-/// Looks up the versions that a new version affects. Rejects it if it would replace a locked
-/// version.
+/// Looks up the versions that a new version affects. Rejects the new version if it would replace a
+/// locked one.
 pub(super) fn prior_versions(
     group: &IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -516,7 +516,7 @@ fn remove(
     row.put(group.table, to)
 }
 
-/// Removes and retires a version without promoting another.
+/// Removes a version and queues its data for release, without making another version current.
 fn unlink(
     group: &mut IndexTxn<'_>,
     id: CommandId,

@@ -307,7 +307,8 @@ fn restore_never_reissues_ids() {
         group_zero.run(ClusterCommand::BeginBackup { after: 30 }),
         Ok(ClusterDone::Backup(31))
     );
-    // A second restore of the same backup must look newer to processes that saw the first.
+    // A second restore of the same backup must appear newer to processes that saw the first
+    // restore.
     let numbers = |now_s| {
         let mut table = backup.clone();
         prepare_restored_state(&mut table, &in_use, Some(info(12)), now_s).unwrap();

@@ -109,8 +109,8 @@ fn ended_lease_gets_recorded_replies_but_cannot_commit() {
         replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
     );
-    // After 64 more leases have ended, its replies and its row are pruned, but it is still
-    // rejected.
+    // After 64 more leases have ended, the lease's replies and row are pruned, but its commands are
+    // still rejected.
     for lease in 100..164 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));

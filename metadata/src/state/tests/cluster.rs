@@ -1,4 +1,5 @@
-//! Tests of group 0: buckets, users, leases, the map, and the delivery of fences to index groups.
+//! Tests of group 0, the cluster configuration group: buckets, users, leases, the map, and the
+//! delivery of fences (records of configuration changes) to index groups.
 
 use super::*;
 use crate::state::rows::GroupHead;
@@ -526,8 +527,8 @@ fn each_node_change_creates_epoch_with_its_moves() {
         initial_map.groups
     );
 
-    // A fifteenth node awaits admission, and a poisoned target loses all its slots. Fences carry
-    // the moves to the index groups.
+    // A fifteenth node awaits admission, and a poisoned disk loses all its slots. Fences carry the
+    // moves to the index groups.
     let mut replica = empty_replica(GROUP);
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
@@ -555,8 +556,8 @@ fn each_node_change_creates_epoch_with_its_moves() {
         })
         .sum();
     assert!(fenced_moves >= 64, "{fenced_moves}");
-    // A poisoned target is never used again. Its node may still list it, and comes back with its
-    // other targets.
+    // A poisoned disk is never used again. Its node may still list it, and rejoins with its other
+    // disks.
     group_0.run(state(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();

@@ -149,7 +149,7 @@ fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
     );
     assert_eq!(set_document(&mut group_0, other, "policy", 20 << 10), DONE);
 
-    // Removing a bucket or shrinking its rules frees exactly that much.
+    // Removing a bucket or shrinking its rules frees exactly the bytes that they used.
     remove_bucket(&mut group_0, buckets[0]);
     assert_eq!(
         set_document(&mut group_0, buckets[64], "lifecycle", large_bytes + 1),

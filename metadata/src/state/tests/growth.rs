@@ -307,7 +307,7 @@ fn unrepaired_slots_return_to_readmitted_node() {
 }
 
 /// A commit based on a map in which a drained node still had slots would reference that node, which
-/// may be gone by then.
+/// may have been removed by then.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = fourteen_nodes();

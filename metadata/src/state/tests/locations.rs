@@ -1,5 +1,5 @@
-//! Tests of group locations in group 0: one move at a time, no move during a split, and late
-//! reports are ignored.
+//! Tests of index group locations: one move at a time, no move during a split, and late reports are
+//! ignored.
 
 use super::cluster::GroupZero;
 use super::*;

@@ -36,7 +36,7 @@ fn replaced_version_is_readable_until_all_leases_advance() {
         (0, 0)
     );
 
-    // An ended lease holds nothing back, and neither does one granted after the replacement.
+    // Neither an ended lease nor a lease granted after the replacement delays the release.
     replica.run(id(1, 3), delete_command("k")).unwrap();
     replica.watermark(1, 0, replica.index).unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 2)), Some(7));
@@ -86,8 +86,8 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
         (0, 0)
     );
 
-    // Even if leases rarely publish watermarks, the release queue holds no more than what they hold
-    // back.
+    // Even if leases rarely publish watermarks, the release queue holds only the entries that the
+    // leases still pin.
     for sequence in 3..2003 {
         replica
             .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))

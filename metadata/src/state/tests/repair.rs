@@ -1,4 +1,4 @@
-//! Tests of the commands that repair sends: replacing targets, marking slots as repaired, and
+//! Tests of the commands that repair sends: replacing disks, marking slots as repaired, and
 //! clearing overrides.
 
 use super::cluster::{GroupZero, empty_replica};
@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::index::{DisplacedShard, IndexDone, IndexReject
 use tenfour_placement::{ClusterMap, NodeState, TargetState};
 use tenfour_types::{NodeId, Override, ShardIndex, TargetId};
 
-/// Creates a cluster of fourteen nodes with one target each, and its placement groups.
+/// Creates a cluster of fourteen nodes with one disk each, and its placement groups.
 fn fourteen_nodes() -> GroupZero {
     let mut group_0 = GroupZero::new();
     for node in 1..=14 {
@@ -37,7 +37,7 @@ fn replace_target(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
     }
 }
 
-/// Returns the target's slots that still await repair.
+/// Returns the disk's slots that still await repair.
 fn moving_slots(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)> {
     let slots = (0..)
         .map(GroupId)
@@ -368,7 +368,7 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
         }
     };
     // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
-    // closed target.
+    // closed disk.
     let no_op = spread(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),

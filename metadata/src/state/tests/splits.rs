@@ -30,7 +30,7 @@ fn moves_to_child(name: &str) -> bool {
     key_slot(BUCKET, name) % 2 == 1
 }
 
-/// Returns `count_usage` keys that either move to the child or stay in the parent.
+/// Returns `count` keys that either move to the child or stay in the parent.
 fn names(count: usize, is_leaving: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
@@ -79,8 +79,8 @@ fn assert_consistent(replica: &Replica) {
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
-/// Starts a split, counts the leaving usage while `meanwhile` writes, and divides the group.
-/// Returns the child.
+/// Starts a split, counts the usage that will move to the child while the given closure writes, and
+/// divides the group. Returns the child.
 fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> Replica {
     parent.fence(Fence::SplitStarted {
         parent: GROUP,

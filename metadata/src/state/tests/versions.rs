@@ -1402,8 +1402,8 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
         }
         put
     };
-    // Queue a large object for release ahead of the one in the shared stripe, so that the
-    // watermarks do not get to the latter, and the later PUTs release it instead.
+    // Queue a large object for release ahead of the object in the shared stripe, so that the
+    // watermarks do not reach the latter, and the later PUTs release it instead.
     let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run(id(1, 1), large_put).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();

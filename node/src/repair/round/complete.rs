@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// long.
 const STUCK_AFTER: Duration = Duration::from_secs(3600);
 
-/// Slots of this node, with their targets.
+/// Slots of this node, with their disks.
 type Slots = BTreeMap<(GroupId, ShardIndex), TargetId>;
 /// For each slot, the number of stripes whose tolerance its completion would reduce.
 type WeakenedStripes = BTreeMap<(GroupId, ShardIndex), usize>;
@@ -64,7 +64,7 @@ impl DeferredSlots {
 }
 
 impl Round<'_> {
-    /// Reports the finished slots as complete. `full` holds the targets with no free space.
+    /// Reports the finished slots as complete. `full` holds the disks with no free space.
     pub(super) async fn complete_slots(
         &self,
         assignment: &Assignment<'_>,

@@ -1,4 +1,4 @@
-//! One target's scrubber: schedules and paces cycles, and verifies each copy.
+//! One disk's scrubber: schedules and paces cycles, and verifies each copy.
 
 mod table;
 
@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 const PAGE_COPIES: usize = 256;
 /// A cycle is paced to finish in this fraction of its period, leaving slack for delays.
 const CYCLE_FRACTION: (u64, u64) = (4, 5);
-/// Minimum pace; a nearly empty target finishes early.
+/// Minimum scrub rate; a nearly empty disk finishes early.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// While the target serves requests, scrub idles for this multiple of each copy's read time.
+/// While the disk serves requests, scrub idles for this multiple of each copy's read time.
 const IDLE_FACTOR: u32 = 3;
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Interval between checks whether a cycle is due. Requests are noticed immediately.
@@ -61,10 +61,10 @@ pub(super) struct Scrubber {
     table: Option<TableScan>,
     /// Remaining time that this cycle may wait for repair without progress.
     repair_wait_budget: Duration,
-    /// When the scrubber started, and the target's earlier uptime in seconds.
+    /// When the scrubber started, and the disk's earlier uptime in seconds.
     uptime_base: (Instant, u64),
     last_saved: Instant,
-    /// Bytes of the target's copies.
+    /// Total size of the disk's copies, in bytes.
     used_bytes: u64,
 }
 
@@ -93,7 +93,7 @@ impl Scrubber {
         }
     }
 
-    /// Runs cycles until the target is poisoned.
+    /// Runs cycles until the disk is poisoned.
     pub(super) async fn run(mut self) {
         let saved = self
             .target

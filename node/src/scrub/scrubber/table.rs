@@ -1,9 +1,9 @@
-//! Compares the stripe table with the index, to find shards that are missing from the target.
+//! Compares the stripe table with the index, to find shards that are missing from the disk.
 //!
 //! Invariant: a shard is reported missing only if its row, read again after the index miss, still
 //! places it here under the newest map, and the index still lacks it. A shard is durable before any
-//! row references it, so one in flight is never mistaken for lost. Slots that are still moving are
-//! left to repair.
+//! row references it, so a shard in flight is never mistaken for lost. Slots that are still moving
+//! are left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
@@ -14,7 +14,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep};
 
-/// A scan of the rows that may have shards on the target.
+/// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
     rows: RowScan,
     /// Shards of the last page that the index lacks, pending confirmation.
@@ -101,7 +101,7 @@ impl Scrubber {
     }
 }
 
-/// Returns selectors for the rows that may have shards on the target.
+/// Returns selectors for the rows that may have shards on the disk.
 fn selectors(map: &ClusterMap, target: TargetId) -> Vec<StripeSelector> {
     let groups = (0..).map(GroupId).zip(&map.groups);
     let groups = groups.filter(|(_, row)| row.slots.iter().any(|slot| slot.target == target));
@@ -111,7 +111,7 @@ fn selectors(map: &ClusterMap, target: TargetId) -> Vec<StripeSelector> {
         .collect()
 }
 
-/// Returns the shards of a stripe that must be on the target.
+/// Returns the shards of a stripe that must be on the disk.
 fn expected_shards(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<ShardKey> {
     let is_local = |index: &ShardIndex| match row.override_for(*index) {
         Some(override_disk) => override_disk == target,

@@ -1,9 +1,9 @@
 //! Applies backfill batches (records scanned from unindexed segments) between group commits, since
 //! only the appender changes the index.
 //!
-//! Invariant: the gap shrinks only through records scanned for that same gap. An index that was
-//! damaged meanwhile starts over with a gap that may have the same bounds, so the index's
-//! generation is compared too.
+//! Invariant: the gap (the unindexed range of the log) shrinks only when a batch scanned for that
+//! exact range is applied. An index that was damaged meanwhile starts over with a gap that may have
+//! the same bounds, so the index's generation is compared too.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -29,9 +29,9 @@ pub(in crate::store) struct BackfillBatch {
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    /// Adds the batch to the index. Returns tombstones for copies of shards that were stored again
-    /// while these copies were unindexed. Without them, a later rebuild would resurrect the old
-    /// copies once the new ones are deleted.
+    /// Adds the batch to the index. Returns tombstones for scanned records that a newer write
+    /// superseded while they were unindexed. Without these tombstones, a later rebuild would
+    /// resurrect the old copies once the new ones are deleted.
     pub(super) fn apply_backfill(
         &self,
         batch: BackfillBatch,

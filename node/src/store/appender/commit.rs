@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::shard_service::ShardError;
 
-/// Proof of durability: `fdatasync` returned after the write, and the target's directory still
+/// Proof of durability: `fdatasync` returned after the write, and the disk's directory still
 /// existed afterwards.
 #[derive(Debug)]
 pub struct Durable(());
@@ -156,7 +156,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
 pub(in crate::store) struct Written<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> Written<F, M> {
-    /// Performs the batch's single `fdatasync`. A failure poisons the target, and is never retried.
+    /// Performs the batch's single `fdatasync`. A failure poisons the disk, and is never retried.
     pub(in crate::store) fn flush<D: Disk<File = F>>(
         self,
         engine: &mut D::Engine,

@@ -1,4 +1,4 @@
-//! Relocates records within a target, so that their old segment can be reused.
+//! Relocates records within a disk, so that their old segment can be reused.
 //!
 //! Depending on the step, a crash leaves duplicate records, of which the higher sequence wins, or
 //! old copies without a tombstone. Invariant: an old copy is tombstoned only after the new one is

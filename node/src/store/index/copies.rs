@@ -1,4 +1,4 @@
-//! Paginated listing of a target's copies in stripe order, for scrub and garbage collection.
+//! Paginated listing of a disk's shard copies in stripe order, for scrub and garbage collection.
 //!
 //! A page is only a hint: a copy that is stored, deleted or moved concurrently may or may not
 //! appear. Look a copy up again before acting on it.
@@ -8,18 +8,18 @@ use crate::store::record::ShardKey;
 use std::collections::BTreeMap;
 use tenfour_types::record::record_bytes;
 
-/// A shard copy stored on a target.
+/// A shard copy stored on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredCopy {
     pub key: ShardKey,
     pub payload_bytes: u32,
     /// Size of the record on disk.
     pub record_bytes: u64,
-    /// The target's write sequence number. Copies stored or moved later have a higher one.
+    /// The disk's write sequence number. Copies stored or moved later have a higher one.
     pub sequence: u64,
 }
 
-/// One page of a target's copies.
+/// One page of a disk's shard copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
     /// Sorted by key. May be empty even if more pages follow.

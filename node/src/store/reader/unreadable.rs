@@ -7,7 +7,7 @@
 use crate::store::index::IndexRow;
 use std::time::{Duration, Instant};
 
-/// Maximum number of distinct unreadable copies within [`WINDOW`]. One more takes the target out of
+/// Maximum number of distinct unreadable copies within [`WINDOW`]. One more takes the disk out of
 /// service.
 const COPIES_MAX: usize = 8;
 const WINDOW: Duration = Duration::from_secs(24 * 3600);

@@ -1,4 +1,4 @@
-//! Space accounting for a target: its segments, their live data, the next write position, and the
+//! Space accounting for a disk: its segments, their live data, the next write position, and the
 //! space zeroed ahead.
 //!
 //! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
@@ -38,7 +38,7 @@ pub(super) struct Space<F> {
 }
 
 /// The purpose of an allocation. Tombstones and compaction may use a reserve that shards may not;
-/// otherwise a full target could never be emptied.
+/// otherwise a full disk could never be emptied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
     Shard,
@@ -156,7 +156,7 @@ impl<F> Space<F> {
         self.lock().files.get(&number).cloned()
     }
 
-    /// Returns the target's live shards and bytes.
+    /// Returns the disk's live shard count and bytes.
     pub(super) fn totals(&self) -> (u64, u64) {
         self.lock().totals
     }

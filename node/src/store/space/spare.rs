@@ -5,15 +5,15 @@
 
 use super::{Purpose, Space, State};
 
-/// A target with this many segments reserves one spare; with twice as many, two.
+/// A disk with this many segments reserves one spare; with twice as many, two.
 const SPARE_THRESHOLD_SEGMENTS: u64 = 8;
 /// One more spare is reserved per this many segments. That holds the tombstones for a tenth of the
 /// shards, even of the smallest size.
 const SEGMENTS_PER_SPARE: u64 = 512;
 
 impl<F> Space<F> {
-    /// Returns the number of segments reserved for tombstones and compaction. Small targets cannot
-    /// afford any.
+    /// Returns the number of segments reserved for tombstones and compaction. Small disks reserve
+    /// none.
     pub(in crate::store) fn spare_segments(&self) -> u64 {
         let segments = self.segments_max();
         (segments / SPARE_THRESHOLD_SEGMENTS).min(2 + segments / SEGMENTS_PER_SPARE)

@@ -1,4 +1,4 @@
-//! Lock-protected bookkeeping of a target's segments.
+//! Lock-protected bookkeeping of a disk's segments.
 
 use super::Purpose;
 use crate::disk::BLOCK_BYTES;
@@ -12,8 +12,8 @@ use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
 /// Maximum bytes moved per flush, unless a single record is longer.
 pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
-/// Bounds on the bytes zeroed ahead of the last record. Within them, the amount grows with the data
-/// that the target holds.
+/// Bounds on the bytes zeroed ahead of the last record. Within these bounds, the amount grows with
+/// the data on the disk.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
 // Only half of the zero-ahead range is zeroed urgently, so a larger batch would wait forever.

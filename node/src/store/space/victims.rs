@@ -45,7 +45,7 @@ impl<F> State<F> {
     }
 
     /// Returns the segments to compact, among those that `is_eligible` accepts by generation and
-    /// live record count. At least half of a segment must be dead, or a sixteenth if the target is
+    /// live record count. At least half of a segment must be dead, or a sixteenth if the disk is
     /// nearly full.
     pub(in crate::store) fn victims(
         &self,

@@ -142,7 +142,7 @@ fn progress_of(collectors: &[Collector]) -> Vec<GcProgress> {
     collectors.iter().map(Collector::progress).collect()
 }
 
-/// Waits until every node has completed `more` further rounds.
+/// Waits until every node has completed `extra_rounds` further rounds.
 async fn wait_for_rounds(collectors: &[Collector], extra_rounds: u64) {
     let before = progress_of(collectors);
     let started = Instant::now();

@@ -1,4 +1,4 @@
-//! Repair restores every shard to its home target.
+//! Repair restores every shard to its home disk.
 
 use super::*;
 use std::path::Path;
@@ -236,8 +236,8 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
                 .map(|running| running.node.repair(cluster.metadata.clone()))
                 .collect::<Vec<_>>()
         };
-        // Two nodes are down during the writes, so their shards go to targets that already hold
-        // one.
+        // Two nodes are down during the writes, so their shards go to disks that already hold a
+        // shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;
@@ -341,7 +341,7 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
         let [last_data, parity] = [9, 10].map(|index| ShardIndex::new(index).unwrap());
         let first = map.row(tenfour_types::GroupId(0)).unwrap();
         let down_node = map.node_of(first.slot(last_data).target).unwrap().0;
-        // While its node is down, the data shard goes to the parity shard's target.
+        // While its node is down, the data shard goes to the parity shard's disk.
         cluster.set_heartbeats([down_node, down_node], false).await;
         cluster
             .put_modified(0, 4032, |shards| shards[parity.get()][7] ^= 1)
@@ -373,7 +373,7 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
     });
 }
 
-/// Flips a bit in each occurrence of `bytes` in a target's segments, and returns the number of
+/// Flips a bit in each occurrence of `bytes` in a disk's segments, and returns the number of
 /// occurrences.
 fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
     let mut occurrences = 0;

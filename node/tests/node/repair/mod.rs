@@ -162,7 +162,7 @@ impl Cluster {
         self.dir.path().join(format!("target-{number}"))
     }
 
-    /// Starts a node with one target, and registers it.
+    /// Starts a node with one disk, and registers the node.
     async fn start_node(&mut self, number: u32, target: u32) {
         let map = self.metadata.refresh_map().await.unwrap();
         let mut config = NodeConfig::new(CLUSTER, key(), NodeId(number));
@@ -260,8 +260,7 @@ impl Cluster {
         }
     }
 
-    /// Writes a single-stripe object. A shard whose home is unusable goes to the next shard's
-    /// target.
+    /// Writes a single-stripe object. A shard whose home is unusable goes to the next shard's disk.
     async fn put(&mut self, number: u64, shard_bytes: usize) {
         self.put_modified(number, shard_bytes, |_| {}).await;
     }
@@ -421,8 +420,8 @@ impl Cluster {
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
             let rows = self.rows().await;
-            // Check the slots too: redundancy also counts shards that are still at a slot's
-            // previous target.
+            // Check the slots too: redundancy also counts shards that are still on a slot's
+            // previous disk.
             let is_repaired = map
                 .groups
                 .iter()

@@ -26,7 +26,7 @@ impl Record {
     }
 }
 
-/// Returns the shard records in a target's segment files, sorted by offset.
+/// Returns the shard records in a disk's segment files, sorted by offset.
 fn records(dir: &Path) -> Vec<Record> {
     let names = std::fs::read_dir(dir)
         .unwrap()

@@ -39,7 +39,7 @@ impl Cluster {
 fn shards_with_full_homes_spread_to_unused_nodes() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        // The shards of the down nodes go to targets that already hold one.
+        // The shards of the down nodes go to disks that already hold a shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in object_sizes() {
             cluster.put(number, bytes).await;

@@ -11,7 +11,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{header_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, ShardIndex, StripeId};
 
-/// Stores all 14 shards of a stripe on the single target.
+/// Stores all 14 shards of a stripe on the node's only disk.
 async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>) {
     let shard_bytes = tenfour_types::shard_bytes(bytes.len());
     bytes.resize(shard_bytes * DATA_SHARDS, 0);

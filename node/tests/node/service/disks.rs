@@ -239,8 +239,8 @@ fn failed_target_does_not_block_others() {
                 ..good.clone()
             }
         };
-        // Create two more targets. Then wipe one, and configure the other's directory for the wrong
-        // target.
+        // Create two more disks. Then wipe one, and configure the other's directory with the wrong
+        // disk id.
         config.targets = vec![
             good.clone(),
             other(20, "wiped", true),

@@ -1,4 +1,4 @@
-//! A target keeps serving while its index is rebuilt: it accepts stores, returns the shards found
+//! A disk keeps serving while its index is rebuilt: it accepts stores, returns the shards indexed
 //! so far, and never reports an unindexed shard as missing.
 
 use super::{SEGMENT, SMALL};

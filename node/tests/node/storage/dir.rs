@@ -1,4 +1,5 @@
-//! Tests that a target checks its directory's identity, and notices if it is removed or replaced.
+//! Tests that a disk checks its directory's identity, and detects when the directory is removed or
+//! replaced.
 
 use super::{SEGMENT, SMALL};
 use crate::support::{CLUSTER, Fixture, NODE, TARGET, create, open, remove_dir, settings, store};

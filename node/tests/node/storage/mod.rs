@@ -1,4 +1,4 @@
-//! Tests of a target under disk faults.
+//! Tests of one disk's shard store (`Target`) under I/O faults.
 
 mod backfill;
 mod damage;

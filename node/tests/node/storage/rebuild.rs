@@ -1,5 +1,5 @@
 //! Damage anywhere in the index files causes a rebuild, whether it is found at startup or by a
-//! later read. Neither the target nor any shard is lost.
+//! later read. Neither the disk nor any shard is lost.
 
 use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};

@@ -1,4 +1,4 @@
-//! Tests of full targets, and of reclaiming the space of deleted shards.
+//! Tests of full disks, and of reclaiming the space of deleted shards.
 
 use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::support::{
@@ -275,7 +275,7 @@ fn compaction_of_large_records_terminates_and_frees_full_target() {
         "expected one pair per segment, except the spare: {pairs}"
     );
     delete_all(&target, 1000..1000 + pairs, small);
-    // A segment fits two and a half of them, so compaction moves some and then stops.
+    // A segment fits two and a half large records, so compaction moves some and then stops.
     wait_for_compaction(&target);
     assert!((0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));

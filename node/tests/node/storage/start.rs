@@ -1,5 +1,5 @@
 //! Tests which segment headers are read at startup: all of them, or only those newer than the last
-//! checkpoint, but never too few.
+//! checkpoint. No needed header may be skipped.
 
 use super::SMALL;
 use crate::damaged::files;
@@ -18,7 +18,7 @@ use tenfour_types::Level;
 use tenfour_types::record::{Stamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
-/// The level of release d270f17, which reads all headers at every start.
+/// The feature level of release d270f17, which reads all headers at every start.
 const RELEASED_LEVEL: Level = Level(2);
 const SEGMENT: u32 = 64 << 10;
 /// Two shards of this size fill a segment.
@@ -116,7 +116,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
             fail_writes_after: Some(writes),
             ..Faults::default()
         });
-        // These go into recycled segments.
+        // These shards are written to recycled segments.
         let stored = (100..140)
             .take_while(|number| store(&target, *number, SHARD_BYTES) == Ok(()))
             .count() as u64;

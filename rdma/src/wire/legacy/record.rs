@@ -68,7 +68,7 @@ impl Sealer {
         consumed
     }
 
-    /// Finishes the record at `out[begin..]`: fills in its header, encrypts it in place and appends
+    /// Finishes the record at `out[start..]`: fills in its header, encrypts it in place and appends
     /// the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
     fn close(&mut self, out: &mut Vec<u8>, start: usize, bytes: usize) {

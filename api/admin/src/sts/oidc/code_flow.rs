@@ -1,7 +1,7 @@
 //! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
 //!
-//! Every value sent to the provider is a hash of one per-attempt secret, so an observer learns
-//! neither the secret nor the other values.
+//! The state, nonce and code verifier are separate hashes of one per-attempt secret, so observing
+//! one value reveals neither the secret nor the other values.
 
 use super::fetch::{self, FormPost, Resource};
 use super::jwt::UnverifiedToken;
@@ -202,8 +202,8 @@ impl OAuthClient {
                 "its response has no token; check that it supports the `openid` scope",
             )
         })?;
-        // STS verifies the rest of the token, but only this code can check that it belongs to this
-        // attempt.
+        // STS verifies the rest of the token. The nonce is checked here, because STS does not know
+        // the sign-in attempt.
         let token = UnverifiedToken::parse(&response.id_token)
             .ok_or_else(|| SignInError::rejected("it returned no token that can be parsed"))?;
         if token.claim("nonce") != Some(attempt.derive("nonce").as_str()) {

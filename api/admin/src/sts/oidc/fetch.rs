@@ -1,10 +1,10 @@
 //! HTTP client for identity providers.
 //!
 //! The destination is controlled by any principal that may create providers, by the providers, and
-//! by their DNS. To prevent request forgery, HTTPS is required, and loopback and link-local
-//! addresses are allowed only for local providers. The check applies to the resolved addresses, not
-//! to host names. Redirects are not followed, and nothing from a response is passed to the caller
-//! except public keys and the signing-in user's token.
+//! by their DNS. To prevent server-side request forgery, HTTPS is required, and loopback and
+//! link-local addresses are allowed only for local providers. The check applies to the resolved
+//! addresses, not to host names. Redirects are not followed, and nothing from a response is passed
+//! to the caller except public keys and the signing-in user's token.
 
 use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
@@ -26,7 +26,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of a host's addresses to try.
 const ADDRESSES_MAX: usize = 4;
-/// Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
+/// Timeout for connecting. Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a DNS lookup whose result is optional, because the proxy can resolve the name.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,11 +65,11 @@ pub enum Resource<'a> {
     Discovery,
     /// The signing keys.
     Keys,
-    /// The response to a form.
+    /// The response to a POST of this form.
     Form(&'a FormPost),
 }
 
-/// Requests a resource at a URL that the issuer names.
+/// Fetches one of the issuer's resources from `url`.
 pub async fn request(
     url: &str,
     issuer: Issuer<'_>,
@@ -189,7 +189,7 @@ async fn send_request(
         request = request.header(header::AUTHORIZATION, token);
     }
     let response = client.send(request.body(Full::new(body))?).await?;
-    // This includes redirects, which are not followed.
+    // Redirects are not followed, so they are errors too.
     if response.status() != StatusCode::OK {
         return Err(HttpError::Status(response.status()));
     }
@@ -319,7 +319,8 @@ mod tests {
             error.to_string().contains("local_identity_providers"),
             "{error}"
         );
-        // With `allows_local`, the server receives a TLS handshake, which is its first connection.
+        // With `allows_local`, the first connection that the server accepts starts with a TLS
+        // handshake. The rejected fetch above therefore never connected.
         let read_first_byte = async {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()

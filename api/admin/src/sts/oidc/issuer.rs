@@ -1,5 +1,5 @@
-//! How this gateway reaches identity providers: which addresses are allowed, which CA it trusts,
-//! and which token it presents.
+//! Settings for connections to identity providers: the allowed addresses, the trusted CA, and the
+//! bearer token to send.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -87,7 +87,8 @@ pub struct Issuers {
 }
 
 impl Issuers {
-    /// `allows_local`: host names may resolve to loopback and link-local addresses.
+    /// If `allows_local` is set, providers' host names may resolve to loopback and link-local
+    /// addresses.
     pub fn new(allows_local: bool, configs: &[IdentityProviderConfig]) -> Self {
         Self {
             allows_local,
@@ -95,7 +96,7 @@ impl Issuers {
         }
     }
 
-    /// The issuer with this URL.
+    /// Returns the issuer with this URL, with its connection settings if it has any.
     pub fn get<'a>(&'a self, url: &'a str) -> Issuer<'a> {
         let config = self
             .configs
@@ -118,7 +119,8 @@ pub struct Issuer<'a> {
 }
 
 impl Issuer<'_> {
-    /// Builds an HTTP client. Reads the CA file on every call, so that it can be rotated.
+    /// Builds an HTTP client. Reads the CA file on every call, so that the CA can be rotated
+    /// without a restart.
     pub(super) async fn build_client(
         self,
         uri: &Uri,
@@ -141,8 +143,8 @@ impl Issuer<'_> {
     /// Returns the `Authorization` header for a GET of `uri`.
     ///
     /// A discovery document can name any host, so the token is sent only to the issuer's own
-    /// origin, or to a host with a certificate from the configured CA: Kubernetes advertises its
-    /// keys at the API server's IP address.
+    /// origin, or to a host with a certificate from the configured CA. The second case is needed
+    /// because Kubernetes advertises its keys at the API server's IP address.
     pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig {
             token_file: Some(file),

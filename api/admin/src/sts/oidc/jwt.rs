@@ -1,5 +1,5 @@
-//! Parses and verifies identity providers' signed JSON Web Tokens (RFC 7515, 7519) and their keys
-//! (RFC 7517).
+//! Parses and verifies identity providers' signed JSON Web Tokens (RFC 7515, 7519), and parses
+//! their keys (RFC 7517).
 //!
 //! The key determines which algorithms are accepted, never the token alone. A public RSA key is
 //! therefore never used as an HMAC secret, and unsigned tokens are rejected.
@@ -26,7 +26,8 @@ pub struct UnverifiedToken<'a> {
     claims: Claims,
 }
 
-/// Unlike `jsonwebtoken::Header`, accepts any algorithm name, such as `Ed25519` (RFC 9864).
+/// A token's header. Unlike `jsonwebtoken::Header`, accepts any algorithm name, such as `Ed25519`
+/// (RFC 9864).
 #[derive(Deserialize)]
 struct Header {
     alg: String,
@@ -103,9 +104,9 @@ pub struct InvalidSignature;
 /// A public key of a provider.
 pub struct Key {
     id: Option<String>,
-    /// The only algorithm that the key may be used with, if it specifies one.
+    /// The only algorithm that the key may be used with, if its JWK specifies one.
     algorithm: Option<String>,
-    /// The algorithms that its type and curve support.
+    /// The algorithms that the key's type and curve support.
     supported_algorithms: &'static [Algorithm],
     material: DecodingKey,
 }
@@ -230,7 +231,7 @@ mod tests {
         format!("{signing_input}.{signature}")
     }
 
-    /// Returns `None` if no key matches.
+    /// Returns whether the signature is valid, or `None` if no key matches.
     fn is_signed(token: &str, keys: &[Key]) -> Option<bool> {
         UnverifiedToken::parse(token)
             .expect("a well-formed token")

@@ -45,9 +45,9 @@ pub enum TokenError {
         "Token expired: current date/time {now} must be before the expiration date/time {expires}"
     )]
     Expired {
-        /// Seconds since the Unix epoch.
+        /// Current time, in seconds since the Unix epoch.
         now: u64,
-        /// Seconds since the Unix epoch.
+        /// The token's expiration time, in seconds since the Unix epoch.
         expires: u64,
     },
     /// The provider's keys could not be fetched. The cause is only logged, because the caller is
@@ -87,8 +87,8 @@ pub fn issuer(token: &str) -> Option<String> {
     UnverifiedToken::parse(token)?.issuer().map(str::to_owned)
 }
 
-/// Returns a token's claims, if `provider` issued it for one of its client ids and it is currently
-/// valid.
+/// Verifies that `provider` issued the token for one of its client ids and that the token is
+/// currently valid. Returns the token's claims.
 pub async fn claims(
     token: &str,
     provider: &OidcProvider,
@@ -209,8 +209,8 @@ impl KeyCache {
             return cache.clone();
         }
         if caches.len() >= PROVIDERS_MAX {
-            // The cache can fill up only with entries of deleted providers. Clear it; keys are
-            // fetched again on demand.
+            // IAM limits the number of providers, so a full cache must contain deleted ones. Clear
+            // the cache; keys are fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
@@ -265,7 +265,8 @@ struct Discovery {
     token_endpoint_auth_methods_supported: Vec<String>,
 }
 
-/// Reads a provider's keys from the configured URL, or else from the one in its discovery document.
+/// Fetches a provider's keys from the configured `jwks_url`, or else from the URL in its discovery
+/// document.
 async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
         // The operator chose this URL, so it is trusted like the issuer's own.

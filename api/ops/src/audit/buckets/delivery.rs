@@ -26,8 +26,8 @@ const DATE_PATH_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]/
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
-/// Flushes the logs after each `interval`, whenever enough is buffered for an object, and once more
-/// at shutdown.
+/// Flushes the logs after each `interval`, whenever a stream has buffered enough for a log object,
+/// and once more at shutdown.
 pub async fn run_delivery_loop(
     backend: &dyn Backend,
     logs: &BucketLogs,
@@ -49,8 +49,8 @@ pub async fn run_delivery_loop(
 }
 
 impl BucketLogs {
-    /// Stores all buffered lines. After a failure other than an access error, they are kept for the
-    /// next flush.
+    /// Stores all buffered lines. Lines that cannot be stored are kept for the next flush, unless
+    /// the failure is an access error.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
             streams, dropped, ..
@@ -160,8 +160,8 @@ impl LogStream {
     }
 }
 
-/// Allows delivery if the target bucket has the same owner as the source bucket, and its policy
-/// does not deny it.
+/// Allows delivery if the target bucket has the same owner as the source bucket, and the target's
+/// policy does not deny the write.
 struct LogDeliveryAuthorizer<'a> {
     stream: &'a LogStream,
     target: BucketName,

@@ -56,7 +56,7 @@ pub struct AccessLogEntry<'a> {
     pub client_ip: Option<IpAddr>,
     pub requester: Option<&'a str>,
     pub request_id: &'a str,
-    /// As returned by [`operation`].
+    /// The operation name, as returned by [`operation`].
     pub operation: &'a str,
     /// The key as it appears in the request path.
     pub key: Option<&'a str>,
@@ -65,7 +65,7 @@ pub struct AccessLogEntry<'a> {
     pub status: Option<u16>,
     /// The S3 error code.
     pub error_code: Option<&'a str>,
-    /// Bytes of the response body.
+    /// Number of response body bytes sent.
     pub bytes_sent: u64,
     /// Size of the whole object.
     pub object_size: Option<u64>,

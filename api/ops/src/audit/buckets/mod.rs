@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 /// Name of the bucket document that holds the logging configuration.
 pub const DOCUMENT: &str = "logging";
-/// Total size of the buffer.
+/// Maximum total size of the buffered lines.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Limit per log stream, so that one busy bucket leaves space for the others.
 const STREAM_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
@@ -49,7 +49,7 @@ pub enum LogKeyFormat {
     Simple,
     /// Partitioned by account, region, bucket, and the day of the requests.
     ByEventTime,
-    /// Partitioned likewise, but by the day of delivery.
+    /// Partitioned by account, region, bucket, and the day of delivery.
     ByDeliveryTime,
 }
 
@@ -65,7 +65,7 @@ impl LogTarget {
     }
 }
 
-/// Identifies the lines that are delivered in the same object.
+/// Groups log lines: lines of the same stream are delivered in the same object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct LogStream {
     source: BucketName,
@@ -136,8 +136,8 @@ impl BucketLogs {
         count
     }
 
-    /// Buffers lines, or drops them if there is no space. Returns whether they made the stream
-    /// reach `FLUSH_THRESHOLD_BYTES`.
+    /// Buffers lines, or drops them if the buffer is full. Returns `true` if this call made the
+    /// stream reach `FLUSH_THRESHOLD_BYTES`.
     fn append(&self, stream: LogStream, lines: &str) -> bool {
         let mut pending = self.0.pending.lock();
         let stream_bytes = pending.streams.get(&stream).map_or(0, String::len);

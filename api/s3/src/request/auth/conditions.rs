@@ -47,8 +47,8 @@ enum SignatureType {
 }
 
 impl HttpConditions {
-    /// Captures a request. `is_rdma_control` marks RDMA control requests, whose headers do not describe
-    /// their object.
+    /// Captures a request. `is_rdma_control` marks RDMA control requests, whose headers do not
+    /// describe their object.
     pub fn new(
         parts: &Parts,
         signature: &SignatureKind,
@@ -88,8 +88,8 @@ impl HttpConditions {
         })
     }
 
-    /// Whether a header may become a condition key: it either describes the client, or the
-    /// operation honours it.
+    /// Whether a header may become a condition key. The header must either describe the client or
+    /// be honoured by the operation.
     fn header_applies(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,

@@ -6,7 +6,7 @@ use hyper::header::{HeaderName, HeaderValue};
 
 const COPY_SOURCE: HeaderName = HeaderName::from_static("x-amz-copy-source");
 
-/// Returns the replacement header, if it needs rewriting.
+/// Returns the replacement header, if the copy source needs rewriting.
 pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
     let original = headers.get(COPY_SOURCE)?;
     let encode = |byte: &u8| match byte {

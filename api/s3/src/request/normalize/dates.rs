@@ -9,8 +9,8 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// The date headers, and whether an invalid date is ignored in each (RFC 9110, section 13.1.3). A
-/// copy must not proceed on a condition that could not be parsed.
+/// The date headers, each with a flag that is true if an invalid date is ignored (RFC 9110, section
+/// 13.1.3). A copy must not proceed on a condition that could not be parsed.
 const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),

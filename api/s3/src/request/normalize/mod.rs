@@ -71,13 +71,13 @@ fn remove_if_empty(value: &str) -> Option<String> {
 }
 
 /// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty,
-/// and dropping the others would make a PUT store an empty object.
+/// and dropping an empty copy source or RDMA header would make a PUT store an empty object.
 pub fn keeps_empty_value(name: &str) -> bool {
     name.starts_with(USER_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
-/// Returns the headers in the form that operations and policies read, or `None` if they already
-/// have it.
+/// Returns the headers in the canonical form that operations and policies read, or `None` if the
+/// headers are already canonical.
 pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     // `Some(None)` removes the header.
     let rewrite_header = |name: &HeaderName, value: &HeaderValue| {
@@ -113,7 +113,8 @@ struct PendingRewrites {
     has_document: bool,
 }
 
-/// The [`canonicalize_headers`] headers. These are stored with an object, rather than the ones that s3s sees.
+/// The [`canonicalize_headers`] headers, before further rewriting for s3s. Headers stored with an
+/// object are taken from here.
 #[derive(Clone)]
 struct OriginalHeaders(HeaderMap);
 
@@ -145,7 +146,7 @@ pub fn mark(parts: &mut request::Parts, has_document: bool) {
     }
 }
 
-/// Returns the stored headers that s3s would reject. They can be hidden from s3s, because the
+/// Returns the stored headers that s3s would reject. These can be hidden from s3s, because the
 /// stored values come from `OriginalHeaders`.
 fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {

@@ -1,4 +1,5 @@
-//! Removes a drained node from the cluster, and from the plan of `tenfour up`.
+//! Removes a drained node from the cluster and, under `tenfour up`, from the list of processes to
+//! run.
 
 use super::{POLL_INTERVAL, wait_until_empty};
 use anyhow::Result;
@@ -9,8 +10,8 @@ use tenfour_report::node_actions::{self, NodeActionError, is_leaving, targets_of
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::sleep;
 
-/// Removes a node that nothing depends on. With `wait`, first waits for a drain in progress to
-/// finish.
+/// Removes a node that no longer holds any needed shards. With `wait`, first waits for a drain in
+/// progress to finish.
 pub(super) async fn remove(
     metadata: &Metadata,
     cluster: &ClusterArguments,
@@ -42,8 +43,8 @@ pub(super) async fn remove(
     Ok(())
 }
 
-/// Fails if any of the node's targets holds a shard whose home is elsewhere. With `wait`, waits
-/// until none does.
+/// Fails if any of the node's disks holds a misplaced shard, meaning a shard that belongs on
+/// another disk. With `wait`, waits until no such shard is left.
 async fn wait_for_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,

@@ -284,8 +284,8 @@ async fn replace(
     Ok(())
 }
 
-/// Waits until no slot references a target of the node. Fails if the node is not draining, or its
-/// drain is cancelled.
+/// Waits until no placement group slot references a disk of the node. Fails if the node is not
+/// draining, or its drain is cancelled.
 async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
     wait_for_slots(metadata, |map| {
         let slots = map.slots_referencing(&targets_of(map, node));

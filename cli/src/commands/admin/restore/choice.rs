@@ -76,11 +76,11 @@ pub(super) fn print_backups(found: &[FoundBackup]) {
 }
 
 /// Returns the chain of the newest restorable backup that matches the filter, and prints why any
-/// newer ones cannot be used.
+/// newer backups cannot be used.
 ///
-/// A cluster that was bootstrapped again over disks with old backups numbers its own from 1. If
-/// numbers and times disagree on which backup is the newest, this fails, and the operator must
-/// choose.
+/// A cluster that was bootstrapped again over disks with old backups restarts backup numbers at 1.
+/// If numbers and timestamps disagree on which backup is the newest, this fails, and the operator
+/// must choose.
 pub(super) fn choose_backup(backups: &[FoundBackup], filter: BackupFilter) -> Result<Chain> {
     let matches_filter = |backup: &Backup| {
         filter
@@ -200,7 +200,8 @@ mod tests {
     use tenfour_node::offline_recovery::IncompleteBackup;
     use tenfour_types::{ClusterId, MetaGroupId};
 
-    /// Runs `choose_backup` on `(number, taken_ms)` pairs; `None` means that the backup is incomplete.
+    /// Runs `choose_backup` on `(number, taken_ms)` pairs; `None` means that the backup is
+    /// incomplete.
     fn choose_from(backups: &[(u64, Option<u64>)], requested: Option<u64>) -> Result<u64> {
         let found = |&(number, taken_ms): &(u64, Option<u64>)| {
             let catalogue = |taken_ms| Catalogue {
@@ -248,7 +249,8 @@ mod tests {
         assert_eq!(choose_from(&bootstrapped_twice, Some(502)).unwrap(), 502);
     }
 
-    /// A backup of one index group at log index `applied`; incremental if `parent` is given.
+    /// Builds a backup of one index group at log index `applied`. The backup is incremental if
+    /// `parent` is given.
     fn backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
         let part = GroupSnapshot {
             group: MetaGroupId(1),

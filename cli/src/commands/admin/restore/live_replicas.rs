@@ -1,5 +1,5 @@
-//! Checks for running replicas before a restore replaces them: if they form a majority, nothing is
-//! lost and no restore is needed.
+//! Checks for running replicas before a restore replaces them. If they form a majority, no metadata
+//! is lost and no restore is needed.
 
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +16,9 @@ pub(super) enum RestoreSource {
     Replica,
 }
 
-/// Returns the replicas that respond. Fails if the one at `own_address` is running, or if the
-/// others make this restore unnecessary. `section` supplies the last known addresses, since
-/// replicas may have moved since the configuration file was written.
+/// Returns the replicas that respond. Fails if the replica at `own_address` is running, or if the
+/// other replicas make this restore unnecessary. `cluster_config` supplies the last known
+/// addresses, since replicas may have moved since the configuration file was written.
 pub(super) async fn responding_replicas(
     cluster_config: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,

@@ -2,9 +2,9 @@
 //! from the last surviving replica.
 //!
 //! Connects the disk reader (`tenfour_node::offline_recovery`) to the replica builder
-//! (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be stopped:
-//! its directory and all targets are locked. In a multi-host cluster, the nodes run but the
-//! replicas do not.
+//! (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be stopped,
+//! because the restore locks its directory and all disks. In a multi-host cluster, the nodes keep
+//! running but the replicas must be stopped.
 
 mod choice;
 mod live_replicas;
@@ -99,16 +99,16 @@ pub struct RestoreArguments {
 enum DiskSource {
     Directories(Vec<PathBuf>),
     Nodes(Vec<NodeAddress>),
-    /// `--skip-disks`.
+    /// The disks are not read (`--skip-disks`).
     Skipped,
 }
 
-/// What to restore, and where.
+/// The inputs and destinations of a restore.
 struct RestoreJob {
     section: ClusterSection,
     /// Replicas that this command builds.
     replicas: BTreeMap<u64, ReplicaLocation>,
-    /// Replicas that will join them later.
+    /// Replicas that will join the restored replicas later.
     joining_replicas: BTreeMap<u64, HostPort>,
     disk_source: DiskSource,
     /// File that lists the stripes on which the restored state and the disks disagree.
@@ -130,7 +130,7 @@ pub async fn run(arguments: RestoreArguments) -> Result<()> {
 }
 
 impl RestoreJob {
-    /// Blocking; do not call from an async task.
+    /// Performs the restore. Blocks, so it must not be called from an async task.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
         // With `--from-replica`, do not resume an interrupted restore from a backup: its state is
         // older than the replica's.
@@ -203,8 +203,8 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Returns whether a backup was taken after an interrupted restore built these replicas. If so,
-    /// the cluster has since run without them, and they are stale.
+    /// Returns whether a backup was taken after an interrupted restore built its replicas. If so,
+    /// the cluster has run since then, and those replicas are stale.
     fn is_superseded(&self, interrupted: &Restored) -> Result<bool> {
         let completed_ms = interrupted.completed_ms()?;
         // If the disks cannot be read, finish the interrupted restore.
@@ -360,7 +360,8 @@ impl RestoreJob {
         Ok(Some(Arc::new(disks)))
     }
 
-    /// Checked up front, since a restore can take hours.
+    /// Fails if a destination already holds metadata. Checked up front, since a restore can take
+    /// hours.
     fn check_destinations_empty(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas.values() {
             if !is_vacant(dir)? {
@@ -370,7 +371,8 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Accepts the empty store that a replica leaves when it is started on a host without metadata.
+    /// Fails unless `dir` holds only the uninitialized store that a replica creates when it starts
+    /// on a host without metadata.
     fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
         if self.lock.is_none() && is_uninitialised(dir)? {
             Ok(())
@@ -379,8 +381,8 @@ impl RestoreJob {
         }
     }
 
-    /// Moves the completed replicas into place. Existing data is moved aside only now that they are
-    /// complete; real metadata only if `replace` is set.
+    /// Moves the completed replicas into place. Existing data is moved aside only at this point,
+    /// and only if it is an uninitialized store or `replace` is set.
     fn publish(&self, restored: Restored, replace: bool) -> Result<()> {
         for dir in restored.occupied_dirs()? {
             if !replace {

@@ -216,8 +216,8 @@ async fn find_disks(
     ))
 }
 
-/// Returns one replica per address. While a replica replaces its lost store, both its old id and
-/// its new, higher id are members.
+/// Returns one replica per address. A replica that is rebuilding a lost store is a member under
+/// both its old id and a new, higher id; the new id is returned.
 fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
     let by_address: BTreeMap<HostPort, u64> = topology
         .replicas
@@ -248,8 +248,8 @@ fn check_file_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner, user) = (file_metadata.uid(), geteuid().as_raw());
-    // If the directory does not exist yet, any user with permission may create it. Root is
-    // rejected, since it has permission everywhere.
+    // If the directory does not exist yet, any user with permission may create it. Root is still
+    // rejected, because its permission does not show that it is the service's user.
     if owner != user && (existing_ancestor == path || user == 0) {
         bail!(
             "{} is owned by user {owner}, who could not start the metadata service if user {user} \

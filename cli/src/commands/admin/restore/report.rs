@@ -39,7 +39,7 @@ impl MismatchLog {
             .with_context(|| format!("failed to write {}", path.display()))
     }
 
-    /// A write error does not stop the restore; `finish` reports it.
+    /// Appends a line for `mismatch`. A write error does not stop the restore; `finish` reports it.
     pub(super) fn record(&mut self, mismatch: &Mismatch) {
         let _ = match mismatch {
             Mismatch::Unreadable(stripe) => writeln!(self.out, "unreadable {stripe}"),
@@ -56,7 +56,8 @@ impl MismatchLog {
     }
 }
 
-/// Prints how the disks differ from the restored state. `state` names it, such as `the backup`.
+/// Prints how the disks differ from the restored state. `state_name` describes that state, such as
+/// `the backup`.
 pub(super) fn print_comparison(comparison: &Comparison, state_name: &str, mismatch_log: &Path) {
     let Comparison {
         stripes,

@@ -387,7 +387,7 @@ mod ethernet {
             "200",
             5000,
         );
-        // With a DC key other than the gateway's, the target does not respond.
+        // The client's DC target does not respond if its DC key differs from the gateway's.
         let wrong_key = Client::start(b"hello", "0x1234");
         assert_eq!(
             outcome(
@@ -604,8 +604,8 @@ mod cuobject {
             line.trim().to_owned()
         }
 
-        /// Makes the library PUT or GET all of its memory, sending one request for each chunk that
-        /// it asks for. Returns its final result.
+        /// Makes the library PUT or GET all of its memory, sending one HTTP request per chunk.
+        /// Returns the library's final result.
         async fn call(&mut self, server: &ModelServer, instruction: &str) -> String {
             let mut line = self.command(instruction);
             while !line.starts_with('=') {

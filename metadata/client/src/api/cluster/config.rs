@@ -124,10 +124,10 @@ impl Config {
         }
     }
 
-    /// A value that depends on many entries, computed once per version and incrementally.
+    /// Returns a value that depends on many entries, computed incrementally and once per version.
     ///
-    /// `update` gets the value for another version (older or newer) and that version, and returns
-    /// the value for `self`. `T::default()` must be the value for an empty config.
+    /// `update` receives the value for another version (older or newer) and that version's config,
+    /// and returns the value for `self`. `T::default()` must be the value for an empty config.
     pub fn derive<T: Default + Send + Sync + 'static>(
         &self,
         update: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,

@@ -29,7 +29,7 @@ pub struct Locations {
     pub groups: BTreeMap<MetaGroupId, Location>,
     /// The move in progress; at most one at a time.
     pub current: Option<GroupMove>,
-    /// Whether groups move automatically to replicas that host fewer.
+    /// Whether groups move automatically to replicas that host fewer groups.
     pub is_spread: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Errors with which group 0 rejects commands.
+//! Errors with which group 0, the cluster configuration group, rejects commands.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::{
@@ -35,7 +35,7 @@ pub enum ClusterRejection {
     NoSuchNode,
     #[error("no such lease")]
     NoSuchLease,
-    /// The target is unknown, or belongs to another node.
+    /// The disk is unknown, or belongs to another node.
     #[error("disk {0} is unknown, or belongs to another node")]
     TargetRejected(TargetId),
     #[error("placement groups already exist")]

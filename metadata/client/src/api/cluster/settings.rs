@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::{RetentionMode, Versioning};
 
-/// Limit on the total size of a bucket's documents, below level 4.
+/// Limit on the total size of a bucket's documents, below cluster feature level 4.
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
-/// The documents that count against the limits of a bucket and its owner. Gateways limit each of
-/// the others, such as the policy, to a few KiB. No shared limit applies to those, so an
-/// administrator can always restrict a bucket.
+/// The documents that count against the size limits of a bucket and its owner. Gateways limit each
+/// other document, such as the policy, to a few KiB. No shared limit applies to those other
+/// documents, so an administrator can always restrict a bucket.
 const SIZE_LIMITED_DOCUMENTS: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

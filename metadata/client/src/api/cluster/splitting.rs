@@ -20,7 +20,8 @@ pub struct Grouping {
 }
 
 impl Grouping {
-    /// Returns `group` and all its descendants, which may hold rows of stripes whose ids name it.
+    /// Returns `group` and all its descendants: the groups that may hold rows of stripes whose ids
+    /// name `group`.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         let mut groups = vec![group];
         // One pass suffices, because a child has a higher number than its parent.

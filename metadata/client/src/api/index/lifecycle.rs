@@ -12,7 +12,7 @@ pub struct LifecycleRound {
     pub is_done: bool,
     /// The bucket in which an unfinished scan resumes.
     pub bucket: BucketId,
-    /// The key after which it resumes; `None` at the start of the bucket.
+    /// The key after which the scan resumes; `None` at the start of the bucket.
     pub after: Option<ObjectKey>,
     /// Versions and uploads scanned.
     pub rows: u64,

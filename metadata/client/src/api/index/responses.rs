@@ -22,8 +22,9 @@ pub struct IndexResponseAt {
     pub applied: u64,
     pub response: IndexResponse,
     /// The config version of the last split that this group knows of
-    /// ([`Grouping::replaced_at_index`](crate::api::cluster::Grouping)). If the caller's differs, it has either
-    /// missed a group, or queried one that does not have its keys yet.
+    /// ([`Grouping::replaced_at_index`](crate::api::cluster::Grouping)). If the caller's version
+    /// differs, the caller has either missed a group, or queried a group that does not have its
+    /// keys yet.
     pub grouping_version: ConfigVersion,
 }
 
@@ -72,10 +73,11 @@ pub struct StripePage<T> {
 /// The oldest replaced data that has not been released yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRelease {
-    /// The log index at which it was replaced: it waits for every lease whose `reads_below` is
-    /// lower.
+    /// The log index at which the data was replaced. The release waits for every lease whose
+    /// `reads_below` is lower.
     pub replaced_at_index: u64,
-    /// Whether no lease blocks it any more, so that each further watermark releases a batch.
+    /// Whether no lease blocks the release any more, so that each further watermark releases a
+    /// batch.
     pub is_releasable: bool,
 }
 
@@ -86,8 +88,7 @@ pub enum StripeState {
     Undecided,
     /// The stripe has no row and never will, so all its shards are garbage.
     Garbage,
-    /// The stripe has a row. Its shards are on its placement group's targets, except for
-    /// `overrides`.
+    /// The stripe has a row. Its shards are on its placement group's disks, except for `overrides`.
     Referenced {
         group: GroupId,
         overrides: Vec<Override>,
@@ -133,9 +134,10 @@ pub struct Segment {
 pub struct ListRequest {
     pub bucket: BucketId,
     pub prefix: String,
-    /// Keys that contain it after the prefix are rolled up into common prefixes.
+    /// Keys that contain the delimiter after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
-    /// Start after this key. A common prefix of it is skipped too, unless it sorts after the key.
+    /// Start after this key. A common prefix that covers this key is skipped too, unless the prefix
+    /// sorts after the key.
     pub after: Option<String>,
     /// Maximum number of keys and common prefixes together; capped at `LIST_KEYS_MAX`.
     pub limit: u32,

@@ -44,7 +44,7 @@ pub enum AttributeChange {
     /// Sets or removes the retention.
     Retention {
         retention: Option<Retention>,
-        /// Allows shortening it in governance mode.
+        /// Allows shortening a governance-mode retention.
         bypass_governance: bool,
     },
     LegalHold(bool),
@@ -141,7 +141,7 @@ pub struct Backlog {
 pub struct VersionsRequest {
     pub bucket: BucketId,
     pub prefix: String,
-    /// Keys that contain it after the prefix are rolled up into common prefixes.
+    /// Keys that contain the delimiter after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
     /// Start after this key, or after this version of it.
     pub after: Option<(String, Option<VersionRef>)>,

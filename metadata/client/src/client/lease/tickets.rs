@@ -119,7 +119,7 @@ impl ReadTicket {
 
 impl Clone for ReadTicket {
     /// The clone keeps the original's read number, because a group created by a later split may
-    /// hold the data, and keeps it only for earlier reads.
+    /// hold the data, and retains it only for reads that started before the split.
     fn clone(&self) -> Self {
         let Self {
             number,

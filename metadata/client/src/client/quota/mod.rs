@@ -14,7 +14,7 @@ use plan::{GroupQuota, Step};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
-/// Maximum number of steps, each of which may lose to a concurrent reallocation.
+/// Maximum number of allocation steps. Each step may lose a race with a concurrent reallocation.
 const STEPS_MAX: usize = 32;
 /// Initial delay between polls while the groups learn of a new allocation; it grows.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);

@@ -28,7 +28,8 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }
 
-/// Returns the next step towards giving the group at index `at` space for `need` more.
+/// Returns the next step towards giving the group at `group_index` capacity for `need` more objects
+/// or bytes.
 pub(super) fn next_step(
     quota: Option<u64>,
     parts: &[GroupQuota],

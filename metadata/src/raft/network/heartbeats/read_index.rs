@@ -62,7 +62,8 @@ impl GroupLiveness {
         let is_confirmed = timeout(self.heartbeat_interval, majority_confirms)
             .await
             .unwrap_or(false);
-        // This replica counts towards the majority, and may have voted for another since.
+        // This replica counts towards the majority, so check that it has not voted for another
+        // candidate meanwhile.
         if !is_confirmed || *self.network.vote.lock() != Some(vote) {
             return false;
         }
