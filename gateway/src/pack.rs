@@ -226,7 +226,7 @@ impl Packer {
         let mut state = self.state.lock();
         // Drop objects whose requests were cancelled.
         state.pending.values_mut().for_each(|group_objects| {
-            group_objects.retain(|waiting| !waiting.result_sender.is_closed())
+            group_objects.retain(|waiting| !waiting.result_sender.is_closed());
         });
         let has_pending = objects(&state.pending) > 0;
         if has_pending && let Some(deadline) = state.wait_until() {

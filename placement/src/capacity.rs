@@ -223,7 +223,7 @@ mod tests {
                 return stripes;
             }
             (0..TOTAL_SHARDS).for_each(|shard| {
-                remaining[shard % nodes] = remaining[shard % nodes].saturating_sub(1)
+                remaining[shard % nodes] = remaining[shard % nodes].saturating_sub(1);
             });
             stripes += 1;
         }

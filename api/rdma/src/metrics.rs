@@ -76,7 +76,7 @@ impl RequestMetricsRecorder {
             bytes_sent: outcome.bytes_sent,
             bucket: self.bucket.as_deref(),
         };
-        requests.latencies(&record, || SlowRequest {
+        requests.record(&record, || SlowRequest {
             time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
             id: id(),
             path: percent_encode(&self.path),

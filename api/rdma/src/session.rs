@@ -167,7 +167,7 @@ impl Session {
                 );
             }
             end_reason => {
-                tracing::debug!(connection = id, end = %end_reason, "client session ended")
+                tracing::debug!(connection = id, end = %end_reason, "client session ended");
             }
         }
     }

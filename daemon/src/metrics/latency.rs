@@ -261,7 +261,7 @@ mod tests {
             bytes_sent: 300,
             bucket: bucket.as_deref(),
         };
-        requests.latencies(&completed, SlowRequest::default);
+        requests.record(&completed, SlowRequest::default);
         let mut page = MetricsPage::default();
         page.add_requests(&[("g\"1".to_owned(), requests.metrics())]);
         let page = page.into_text();

@@ -387,7 +387,7 @@ impl MetricsPage {
             let help = "See `Counters` in api/ops/src/counters.rs";
             match name.strip_suffix("_nanos") {
                 Some(stage) => {
-                    self.add_counters(&format!("gateway_{stage}_seconds"), help, values(1e-9))
+                    self.add_counters(&format!("gateway_{stage}_seconds"), help, values(1e-9));
                 }
                 // These values can decrease, so they are gauges.
                 None if name == "cache_bytes" || name.starts_with("master_key_") => {

@@ -114,7 +114,7 @@ impl SharedRead {
             let has_failed: bool = std::mem::replace(&mut self.has_failed, true);
             match spec.find_in_flight().filter(|_| !has_failed) {
                 Some(read_future) => {
-                    (self.read_future, self.retry_spec) = (read_future, Some(spec))
+                    (self.read_future, self.retry_spec) = (read_future, Some(spec));
                 }
                 None => *self = spec.start(None),
             }

@@ -115,7 +115,7 @@ impl Device for Cuda {
                     destination.as_mut_ptr(),
                     *device + start as u64,
                     destination.len(),
-                )?
+                )?;
             };
         }
         stream.record_event()

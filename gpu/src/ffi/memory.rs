@@ -209,7 +209,7 @@ impl DeviceMemory {
         // SAFETY: both ranges are valid for `bytes`; if `finish` fails, the destination is leaked.
         unsafe {
             self.stream
-                .copy_out(destination.as_mut_ptr(), self.start, bytes)?
+                .copy_out(destination.as_mut_ptr(), self.start, bytes)?;
         };
         match self.finish() {
             Ok(()) => Ok(destination.to_vec()),

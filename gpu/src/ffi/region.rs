@@ -346,7 +346,7 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
     while mapped_end < end {
         match query_pointer(mapped_end) {
             Ok(next) if next.ordinal == first.ordinal && next.end > mapped_end => {
-                mapped_end = next.end
+                mapped_end = next.end;
             }
             _ => {
                 return Err(PointerError::TooLong {

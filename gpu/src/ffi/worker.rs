@@ -163,7 +163,7 @@ impl Worker {
                 // SAFETY: as above.
                 unsafe {
                     lane.stream
-                        .copy_in(to, lane.staging.as_ptr(), chunk.len())?
+                        .copy_in(to, lane.staging.as_ptr(), chunk.len())?;
                 };
                 lane.finish()?;
             }

@@ -160,7 +160,7 @@ impl<'a> Round<'a> {
                 damaged_copies
                     .entry(key.stripe)
                     .or_default()
-                    .push((target, key))
+                    .push((target, key));
             });
         }
         if damaged_copies.is_empty() {

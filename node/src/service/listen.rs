@@ -265,7 +265,7 @@ mod tests {
                 listener.accept().await.unwrap(),
                 stopped,
             )
-            .await
+            .await;
         };
         let connecting = async {
             let hello = Hello {

@@ -405,7 +405,7 @@ fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
             unsafe {
                 (&raw mut storage)
                     .cast::<libc::sockaddr_in>()
-                    .write(sockaddr)
+                    .write(sockaddr);
             };
         }
         SocketAddr::V6(v6) => {
@@ -422,7 +422,7 @@ fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
             unsafe {
                 (&raw mut storage)
                     .cast::<libc::sockaddr_in6>()
-                    .write(sockaddr)
+                    .write(sockaddr);
             };
         }
     }

@@ -184,7 +184,7 @@ impl AuditLog {
     /// Logs one line.
     pub fn write(&self, record: &Record<'_>) {
         if let Some(log) = &self.log {
-            log.queue.push(&record.to_json_line(), record.is_shed);
+            log.queue.push(&record.json_line(), record.is_shed);
         }
         if let Some(recent) = &self.recent_requests {
             recent.push(record);

@@ -71,7 +71,7 @@ impl RecentRequests {
             .iter()
             .rev()
             .take(limit)
-            .map(|owned| owned.as_record().to_json_line())
+            .map(|owned| owned.as_record().json_line())
             .collect()
     }
 }
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
         assert_eq!(
             lines[0],
-            record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).to_json_line()
+            record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).json_line()
         );
         assert!(
             lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""),

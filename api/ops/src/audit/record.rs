@@ -97,7 +97,7 @@ struct Line<'a> {
 
 impl Record<'_> {
     /// Returns the record as a newline-terminated JSON line.
-    pub(super) fn to_json_line(&self) -> String {
+    pub(super) fn json_line(&self) -> String {
         let verdict = self.verdict;
         let line = Line {
             time: iso_date(self.time_ms),
@@ -177,7 +177,7 @@ mod tests {
             user_agent: Some("a\"b"),
             is_shed: false,
         };
-        let line = record.to_json_line();
+        let line = record.json_line();
         assert!(
             line.ends_with("}\n") && line.matches('\n').count() == 1,
             "{line}"
@@ -205,7 +205,7 @@ mod tests {
             access_key: None,
             ..record
         };
-        let parsed: serde_json::Value = serde_json::from_str(&minimal.to_json_line()).unwrap();
+        let parsed: serde_json::Value = serde_json::from_str(&minimal.json_line()).unwrap();
         assert!(parsed["status"].is_null() && parsed.get("principal").is_none());
         assert_eq!(parsed["path"], "/photos/a%0A%22b%22");
     }
@@ -244,9 +244,9 @@ mod tests {
             is_shed: false,
         };
         assert!(
-            record.to_json_line().len() < DATAGRAM_MAX - 1000,
+            record.json_line().len() < DATAGRAM_MAX - 1000,
             "{}",
-            record.to_json_line().len()
+            record.json_line().len()
         );
     }
 }

@@ -126,11 +126,7 @@ impl RequestCounters {
 
     /// Records a request. `describe` supplies further details, and is called only for slow
     /// requests.
-    pub fn latencies(
-        &self,
-        completed: &CompletedRequest<'_>,
-        describe: impl FnOnce() -> SlowRequest,
-    ) {
+    pub fn record(&self, completed: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
         let (operation, transport) = (completed.operation as usize, completed.transport as usize);
         let status_class = completed.status.map_or(0, |status| {
             usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
@@ -363,7 +359,7 @@ mod tests {
     fn requests_are_counted_by_operation_status_and_transport() {
         let requests = RequestCounters::default();
         let record =
-            |completed: CompletedRequest<'_>| requests.latencies(&completed, SlowRequest::default);
+            |completed: CompletedRequest<'_>| requests.record(&completed, SlowRequest::default);
         record(GET);
         record(GET);
         record(CompletedRequest {
@@ -441,7 +437,7 @@ mod tests {
         );
         requests.set_bucket_limit(1);
         let bucket = requests.bucket_counters("a\"b", |_| true).unwrap();
-        requests.latencies(
+        requests.record(
             &CompletedRequest {
                 bucket: Some(&bucket),
                 status: Some(500),

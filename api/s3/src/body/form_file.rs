@@ -51,7 +51,7 @@ impl FileScanner {
             Some(end) => bytes.truncate(end),
             None => {
                 self.pending =
-                    bytes.split_off(bytes.len().saturating_sub(delimiter_len + SUFFIX_BYTES))
+                    bytes.split_off(bytes.len().saturating_sub(delimiter_len + SUFFIX_BYTES));
             }
         }
         self.emitted_bytes += bytes.len() as u64;

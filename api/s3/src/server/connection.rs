@@ -142,7 +142,7 @@ impl Server {
         let (stopped_tx, stopped_rx) = oneshot::channel::<()>();
         let handler = self.handler.clone();
         let log_delivery = handler.store_logs(self.config.bucket_log_interval, async {
-            drop(stopped_rx.await)
+            drop(stopped_rx.await);
         });
         tokio::join!(log_delivery, self.serve(shutdown, stopped_tx));
     }

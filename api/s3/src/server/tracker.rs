@@ -204,14 +204,12 @@ impl Drop for RequestTracker {
             bytes_sent: self.sent,
             bucket: self.bucket.as_deref(),
         };
-        self.telemetry
-            .requests
-            .latencies(&completed, || SlowRequest {
-                time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
-                id: self.id.to_string(),
-                path: self.path.clone(),
-                ..SlowRequest::default()
-            });
+        self.telemetry.requests.record(&completed, || SlowRequest {
+            time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
+            id: self.id.to_string(),
+            path: self.path.clone(),
+            ..SlowRequest::default()
+        });
         if let Some(trace) = &self.trace {
             let finished = FinishedRequest {
                 operation: self.operation.name(),

@@ -80,7 +80,7 @@ impl FileContent {
                     self.save_page(page);
                     match &mut self.pages[page] {
                         Some(data) if page == first_page && page_offset > 0 => {
-                            data[page_offset..].fill(0)
+                            data[page_offset..].fill(0);
                         }
                         slot => *slot = None,
                     }

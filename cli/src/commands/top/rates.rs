@@ -340,10 +340,10 @@ mod tests {
                 ..sample(seconds, start, &[])
             }
         };
-        requests.latencies(&get, SlowRequest::default);
+        requests.record(&get, SlowRequest::default);
         let before = sample_at(0);
-        (0..10).for_each(|_| requests.latencies(&get, SlowRequest::default));
-        requests.latencies(
+        (0..10).for_each(|_| requests.record(&get, SlowRequest::default));
+        requests.record(
             &CompletedRequest {
                 status: Some(500),
                 ..get

@@ -856,7 +856,7 @@ impl Backend for Model {
             ClusterCommand::FinishCloseBucket { bucket, empty, .. } => {
                 if empty {
                     state.update_config(|config| {
-                        config.buckets.retain(|_, candidate| candidate.id != bucket)
+                        config.buckets.retain(|_, candidate| candidate.id != bucket);
                     });
                 }
                 Ok(ClusterDone::Done)

@@ -248,7 +248,7 @@ impl Connection {
             }
             Kind::Cluster if group == 0 => {
                 self.spawn(frame, |request| async move {
-                    handle_cluster_command(&request).await
+                    handle_cluster_command(&request).await;
                 });
             }
             Kind::Heartbeat if group == 0 => match frame.decode_extensible::<Heartbeat>() {
@@ -262,11 +262,11 @@ impl Connection {
             Kind::Digest => self.spawn(frame, |request| async move { digest(&request).await }),
             Kind::Export => self.spawn(frame, export::serve),
             Kind::Members => self.spawn(frame, |request| async move {
-                members::handle_change(&request).await
+                members::handle_change(&request).await;
             }),
             Kind::Confirm => {
                 self.spawn(frame, |request| async move {
-                    members::handle_confirm(&request).await
+                    members::handle_confirm(&request).await;
                 });
             }
             _ => self.reject(id, group, "unsupported request kind"),

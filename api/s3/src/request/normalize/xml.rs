@@ -55,7 +55,7 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
             }
             Event::Text(text) => document.append_text(&text.xml10_content().map_err(malformed)?)?,
             Event::CData(text) => {
-                document.append_text(&text.xml10_content().map_err(malformed)?)?
+                document.append_text(&text.xml10_content().map_err(malformed)?)?;
             }
             Event::GeneralRef(entity) => {
                 document.append_text(&resolve_entity(&entity.decode().map_err(malformed)?)?)?;
