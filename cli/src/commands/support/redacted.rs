@@ -65,6 +65,10 @@ fn redact_url(text: &str) -> String {
     let (authority, path) = rest
         .find(['/', '?', '#'])
         .map_or((rest, ""), |index| rest.split_at(index));
+    // An unescaped `/`, `?` or `#` in a password would make its first part look like the host.
+    if path.contains('@') {
+        return format!("{scheme}://{REDACTED_PLACEHOLDER}");
+    }
     let host = authority
         .rsplit_once('@')
         .map_or(authority, |(_, host)| host);
@@ -101,6 +105,7 @@ mod tests {
                 "nats://HIDDEN@a:4222,nats://b:4222",
             ),
             ("https://hooks.lan/a,b", "https://hooks.lan/HIDDEN"),
+            ("nats://user:pa/ss@a:4222", "nats://HIDDEN"),
             ("http://u:p@h/", "http://HIDDEN@h/"),
             ("http://h?token=1", "http://h/HIDDEN"),
             ("/etc/tenfour/cluster.key", "/etc/tenfour/cluster.key"),
