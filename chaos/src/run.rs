@@ -141,8 +141,8 @@ pub fn resolve_binary(explicit: Option<&Path>) -> Result<PathBuf> {
 }
 
 /// Builds `program` with the same cargo profile as the running harness.
-fn build(cargo: &OsStr, resolve_binary: &Path) -> Result<()> {
-    let profile = match resolve_binary
+fn build(cargo: &OsStr, binary_path: &Path) -> Result<()> {
+    let profile = match binary_path
         .parent()
         .and_then(Path::file_name)
         .and_then(OsStr::to_str)
@@ -157,7 +157,7 @@ fn build(cargo: &OsStr, resolve_binary: &Path) -> Result<()> {
     ensure!(
         status.success(),
         "failed to build {}: {status}",
-        resolve_binary.display()
+        binary_path.display()
     );
     Ok(())
 }

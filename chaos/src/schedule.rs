@@ -287,7 +287,7 @@ fn recovered_at(fault: &PlannedFault) -> Duration {
     }
 }
 
-/// Whether the cluster can tolerate `fault` in addition to the faults in `before`.
+/// Whether the cluster can tolerate `fault` in addition to the faults in `earlier_faults`.
 fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
     let role = |name: &str| name.split('-').next().map(str::to_owned);
     let same_role = earlier_faults

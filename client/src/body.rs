@@ -62,7 +62,7 @@ impl Pattern {
         out.into()
     }
 
-    /// Copies as much of the pattern as fits into `into`.
+    /// Copies as much of the pattern as fits into `destination`.
     pub fn copy_to(&self, mut destination: &mut [u8]) {
         let mut position = 0;
         while !destination.is_empty() {

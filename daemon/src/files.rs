@@ -82,7 +82,7 @@ pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
         .with_context(context)
 }
 
-/// When run as root, gives `path` the same owner as `other`.
+/// When run as root, gives `path` the same owner as `reference`.
 pub fn chown_like(path: &Path, reference: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());

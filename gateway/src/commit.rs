@@ -92,8 +92,8 @@ pub(crate) struct Authorized {
 }
 
 impl Gateway {
-    /// Commits one command to the index group of `key`. `command` is called again, with a new id,
-    /// if the authorization turns out to be stale.
+    /// Commits one command to the index group of `key`. `make_command` is called again, with a new
+    /// id, if the authorization turns out to be stale.
     pub async fn commit<F>(
         &self,
         authorizer: &dyn Authorize,

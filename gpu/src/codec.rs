@@ -83,8 +83,8 @@ impl<D: Device> DeviceCodec<D> {
     }
 
     /// Waits for the device, verifies its output against the `expected` folded lines, and copies it
-    /// to `outputs`. Also fills `sums`, if given. Returns `false` if the device was disabled, in
-    /// which case the caller must recompute the outputs.
+    /// to `outputs`. Also fills `checksums`, if given. Returns `false` if the device was disabled,
+    /// in which case the caller must recompute the outputs.
     fn finish<'a>(
         &self,
         pending: &PendingJob<D::Slot>,

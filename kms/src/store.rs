@@ -34,8 +34,8 @@ pub trait KeyringStore: Send + Sync {
     async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError>;
 }
 
-/// Applies the changes that `decide` computes from the latest keyring, retrying on conflicts. An
-/// empty change is not submitted.
+/// Applies the changes that `compute_changes` computes from the latest keyring, retrying on
+/// conflicts. An empty change is not submitted.
 pub async fn change(
     store: &dyn KeyringStore,
     compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,

@@ -187,7 +187,7 @@ impl Node {
     }
 
     /// Watches the disks that were lost at startup or poisoned since. A missing disk counts as lost
-    /// only after [`NodeConfig::missing_for`].
+    /// only after [`NodeConfig::missing_disk_timeout`].
     pub fn poisoned(&self) -> watch::Receiver<Vec<TargetId>> {
         self.poisoned.clone()
     }

@@ -48,7 +48,7 @@ impl TopologyRecorder {
     }
 }
 
-/// Returns the topology from the metadata client's caches, or `known` if it is unchanged.
+/// Returns the topology from the metadata client's caches, or `previous` if it is unchanged.
 fn current(metadata: &Metadata, previous: Option<Arc<Topology>>) -> Arc<Topology> {
     let previous = previous.unwrap_or_default();
     let nodes: BTreeMap<_, _> = metadata

@@ -94,7 +94,7 @@ fn shards_per_node(nodes: usize) -> (u64, u64) {
 }
 
 /// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes
-/// used. `left` holds each node's free bytes, sorted in descending order before and after.
+/// used. `remaining` holds each node's free bytes, sorted in descending order before and after.
 fn fill(remaining: &mut [u64]) -> u64 {
     let (base_shards, nodes_with_extra) = shards_per_node(remaining.len());
     let (max, min) = (

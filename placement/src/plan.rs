@@ -464,8 +464,8 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Returns the gain in width when a shard's crowding changes from `now` to `then`, for nodes, racks
-/// and targets.
+/// Returns the gain in width when a shard's crowding changes from `current` to `candidate`, for
+/// nodes, racks and targets.
 fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (

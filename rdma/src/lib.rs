@@ -10,8 +10,8 @@
 //! all other operations are flushed. An operation owns its memory until it completes: dropping a
 //! future stops waiting, but never cancels a transfer.
 //!
-//! Three providers share one engine and one conformance suite (`tests/conformance.rs`): `shm` for
-//! processes on one host, `verbs` for RDMA devices (cargo feature `verbs`), and `tcp` for
+//! Three providers share one engine and one conformance suite (`tests/rdma/conformance.rs`): `shm`
+//! for processes on one host, `verbs` for RDMA devices (cargo feature `verbs`), and `tcp` for
 //! everything else. Each provider's module documents its wire format, and what it can and cannot
 //! enforce.
 //!

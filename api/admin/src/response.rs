@@ -39,7 +39,7 @@ impl Xml {
         }
     }
 
-    /// Appends the elements of `more`.
+    /// Appends the elements of `other`.
     pub fn append(mut self, other: Self) -> Self {
         self.0.push_str(&other.0);
         self

@@ -123,8 +123,8 @@ pub fn encode_token(after: &str) -> String {
 }
 
 /// Decodes a continuation token, or returns `None` if it is invalid.
-pub fn parse_token(encode_token: &str) -> Option<String> {
-    let bytes = URL_SAFE_NO_PAD.decode(encode_token).ok()?;
+pub fn parse_token(token: &str) -> Option<String> {
+    let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     match bytes.split_first() {
         Some((&TOKEN_VERSION, after)) => String::from_utf8(after.to_vec()).ok(),
         _ => None,

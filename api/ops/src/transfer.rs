@@ -280,7 +280,7 @@ pub enum Destination {
     /// A whole object.
     Object {
         key: ObjectKey,
-        /// The object's headers, which include its attributes ([`crate::ops::attributes`]).
+        /// The object's headers, which include its attributes ([`crate::attributes`]).
         headers: Headers,
         /// Condition on the existing object.
         precondition: Precondition,

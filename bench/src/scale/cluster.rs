@@ -84,7 +84,7 @@ fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
     .with_floor(NOISE_FLOOR_MS)
 }
 
-/// Runs `work` `times` times and returns the median duration.
+/// Runs `work` `repeats` times and returns the median duration.
 fn median_time(repeats: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
     let mut elapsed = (0..repeats).map(|_| work()).collect::<Result<Vec<_>>>()?;
     Ok(Duration::from_secs_f64(median(&mut elapsed)))

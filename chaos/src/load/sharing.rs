@@ -30,7 +30,7 @@ const FIRST_CLIENT_ID: u16 = 3100;
 /// Access key and secret key of the visitor.
 const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 
-/// Runs the workload until `end`, with one visitor client per gateway.
+/// Runs the workload until `deadline`, with one visitor client per gateway.
 pub async fn run(
     metadata: Metadata,
     gateways: Vec<String>,

@@ -62,7 +62,7 @@ impl Value {
         BASE64_STANDARD.encode(Md5::digest(self.pattern().to_bytes()))
     }
 
-    /// Returns the ETag of a multipart upload whose parts end at the offsets `ends`.
+    /// Returns the ETag of a multipart upload whose parts end at the offsets `part_ends`.
     pub fn multipart_etag(self, part_ends: &[usize]) -> String {
         let content = self.pattern().to_bytes();
         let starts = std::iter::once(0).chain(part_ends.iter().copied());

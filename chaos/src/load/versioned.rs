@@ -341,8 +341,8 @@ impl VersionedBucket {
         Ok((key, self.versions.find(key, etag, size)?))
     }
 
-    /// Fetches all pages of a listing. `next` maps the elements of a response to the query
-    /// parameters that request the next page.
+    /// Fetches all pages of a listing. `pagination_params` maps the elements of a response to the
+    /// query parameters that request the next page.
     async fn fetch_all_pages(
         &self,
         query: &[(&str, &str)],

@@ -112,7 +112,7 @@ impl Worker {
         self
     }
 
-    /// Runs random operations until `end`.
+    /// Runs random operations until `deadline`.
     pub async fn run(mut self, deadline: Instant) {
         while Instant::now() < deadline {
             let (key, action) = self.next_request();

@@ -162,7 +162,7 @@ async fn sample_requests(cluster: &Cluster, objects: &SyntheticObjects) -> Resul
     Ok(violations)
 }
 
-/// Returns up to `parts` evenly spaced object numbers.
+/// Returns up to `sample_count` evenly spaced object numbers.
 fn evenly_spaced(objects: &SyntheticObjects, sample_count: u64) -> impl Iterator<Item = u64> {
     let end = objects.end;
     (0..sample_count.min(end)).map(move |index| index * end / sample_count.min(end))

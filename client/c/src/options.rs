@@ -235,30 +235,22 @@ pub struct ObjectName {
 
 impl ObjectName {
     /// Copies the C strings.
-    pub fn new(
-        bucket: CStrPtr,
-        credential_or_env: CStrPtr,
-        version: CStrPtr,
-    ) -> Result<Self, CallError> {
+    pub fn new(bucket: CStrPtr, object_key: CStrPtr, version: CStrPtr) -> Result<Self, CallError> {
         let (bucket, version) = (bucket.required("bucket")?, version.optional("version_id")?);
         let versions = version
             .as_deref()
             .map_or(VersionSelector::None, VersionSelector::Id);
         Ok(Self {
             bucket: versions.append_to(&bucket),
-            key: credential_or_env.required("key")?,
+            key: object_key.required("key")?,
         })
     }
 }
 
 impl CGetOptions {
     /// Returns the requested object and version.
-    pub fn named(
-        self,
-        bucket: CStrPtr,
-        credential_or_env: CStrPtr,
-    ) -> Result<ObjectName, CallError> {
-        ObjectName::new(bucket, credential_or_env, self.version_id)
+    pub fn named(self, bucket: CStrPtr, object_key: CStrPtr) -> Result<ObjectName, CallError> {
+        ObjectName::new(bucket, object_key, self.version_id)
     }
 
     /// Converts to the SDK's options.
@@ -318,7 +310,7 @@ impl CListOptions {
         );
         let from = match (token, after) {
             (Some(token), _) => From::Token(token),
-            (None, Some(credential_or_env)) => From::After(credential_or_env),
+            (None, Some(object_key)) => From::After(object_key),
             (None, None) => From::Start,
         };
         let prefix = self.prefix.optional("prefix")?.unwrap_or_default();

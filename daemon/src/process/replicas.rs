@@ -64,8 +64,8 @@ async fn save_addresses(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
     }
 }
 
-/// Makes this process's replica, at `address`, a voter in place of `old`. Does nothing if `old` has
-/// already left.
+/// Makes this process's replica, at `address`, a voter in place of `old_replica`. Does nothing if
+/// `old_replica` has already left.
 pub(super) async fn replace_with_retries(
     cluster: ClusterSection,
     address: HostPort,
@@ -94,7 +94,7 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old_replica: u64)
     {
         bail!("metadata group {} has no leader", group.group);
     }
-    // If groups can move, `old` may be a learner that only hosts moved groups.
+    // If groups can move, `old_replica` may be a learner that only hosts moved groups.
     let has_locations = metadata.locations().await?.is_some();
     let has_old = |group: &GroupStatus| {
         group.voters.contains(&old_replica)

@@ -248,8 +248,8 @@ fn deliver(allocations: Vec<Allocation>) {
 }
 
 impl Table {
-    /// Serves waiters after credits were returned, or a waiter left, at the `changed` nodes. A
-    /// waiter that can never be satisfied fails, so that it does not block others.
+    /// Serves waiters after credits were returned, or a waiter left, at the `changed_nodes` nodes.
+    /// A waiter that can never be satisfied fails, so that it does not block others.
     fn serve(&mut self, owner: &Arc<Credits>, mut changed_nodes: Vec<NodeId>) -> Vec<Allocation> {
         let mut allocations = Vec::new();
         while let Some(node) = changed_nodes.pop() {

@@ -73,7 +73,7 @@ impl StripePlanner {
         })
     }
 
-    /// Returns how many bytes of the object fit in `stored` bytes of a stripe.
+    /// Returns how many bytes of the object fit in `stripe_bytes` bytes of a stripe.
     pub(super) fn object_bytes(&self, stripe_bytes: usize) -> usize {
         if self.is_encrypted {
             plain_bytes(stripe_bytes)

@@ -344,10 +344,10 @@ async fn upload_listing_terminates_for_any_key() {
             .text()
     };
     let full_listing = list("").await;
-    let counts = |output_text: &str| {
+    let counts = |printed: &str| {
         (
-            output_text.matches("<Prefix>").count(),
-            output_text.matches("<Upload>").count(),
+            printed.matches("<Prefix>").count(),
+            printed.matches("<Upload>").count(),
         )
     };
     assert_eq!(counts(&full_listing), (2, 1), "{full_listing}");

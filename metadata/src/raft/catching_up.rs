@@ -56,9 +56,9 @@ impl CatchUpTracker {
     }
 
     /// Returns the lowest matched index among the replicas that are catching up, or `None` if there
-    /// are none. `matching` is the leader's replication progress (empty on followers), and `last`
-    /// is the last index of the local log. Replicas that need entries below `retained_from` are no
-    /// longer tracked, and need another snapshot.
+    /// are none. `matching` is the leader's replication progress (empty on followers), and
+    /// `last_index` is the last index of the local log. Replicas that need entries below
+    /// `retained_from` are no longer tracked, and need another snapshot.
     pub(super) fn min_matched(
         &self,
         matching: &BTreeMap<u64, Option<LogId>>,

@@ -367,7 +367,7 @@ impl Group {
     }
 
     /// Checkpoints the table if enough has been appended, and purges the log below the checkpoint.
-    /// Entries after `needed` are kept.
+    /// Entries after `needed_index` are kept.
     pub(crate) async fn checkpoint_if_due(&self, needed_index: Option<u64>) {
         let mut checkpoint = self.last_checkpoint.lock().await;
         let (applied, last_checkpoint) = {

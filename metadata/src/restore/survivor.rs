@@ -290,7 +290,7 @@ impl Survivor {
     }
 }
 
-/// Replaces the contents of `to` with those of `from`. Blocks.
+/// Replaces the contents of `destination` with those of `source`. Blocks.
 pub(super) fn copy_tables(source: &Tables, destination: &Tables) -> Result<(), TableError> {
     let mut snapshot = SnapshotStream::outgoing(source.freeze()?).into_reader()?;
     destination.install(&mut *snapshot).map(drop)

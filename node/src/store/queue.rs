@@ -91,7 +91,7 @@ impl<T> Queue<T> {
     }
 
     /// Waits for jobs, then moves up to `limit` foreground jobs and a few background jobs to
-    /// `into`. Returns false if the queue is closed and empty.
+    /// `batch`. Returns false if the queue is closed and empty.
     pub(super) fn take(&self, batch: &mut Vec<T>, limit: usize) -> bool {
         let mut state = self.state.lock();
         while state.jobs.is_empty() && state.background.is_empty() {

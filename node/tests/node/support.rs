@@ -249,8 +249,8 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
     wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
-/// Waits until the disk has been idle for `quiet`. Use a longer period where a descheduled thread
-/// must not be mistaken for a finished one.
+/// Waits until the disk has been idle for `idle_period`. Use a longer period where a descheduled
+/// thread must not be mistaken for a finished one.
 pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
     let mut counts = disk.counts();
     loop {

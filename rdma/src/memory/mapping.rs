@@ -32,7 +32,7 @@ pub(crate) struct Mapping {
 }
 
 // SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each
-// byte is controlled by the owner of that part (`Buffer`, `shm::Control`).
+// byte is controlled by the owner of that part (`Buffer`, `OwnControl`, `PeerControl`).
 unsafe impl Send for Mapping {}
 // SAFETY: as above; `Mapping` itself hands out only the base address.
 unsafe impl Sync for Mapping {}

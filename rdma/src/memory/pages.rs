@@ -127,7 +127,7 @@ impl PagePool {
     }
 
     /// Leases `count` pages if they are free and no other lease is waiting. Prefers the NUMA node
-    /// `near`, or else the caller's.
+    /// `numa_node`, or else the caller's.
     pub(super) fn try_lease(
         self: &Arc<Self>,
         count: u32,

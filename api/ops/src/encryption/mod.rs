@@ -122,8 +122,8 @@ impl WriteEncryption {
         })
     }
 
-    /// Prepares the encryption of a part. `upload` holds the headers that the upload was created
-    /// with.
+    /// Prepares the encryption of a part. `upload_headers` holds the headers that the upload was
+    /// created with.
     pub async fn for_part(
         backend: &dyn Backend,
         access: &AccessRequest,

@@ -247,7 +247,7 @@ mod tests {
     use proptest::prelude::*;
     use tenfour_types::sigv4::sha256_hex;
 
-    /// Decodes `body`, split into frames at `cuts`, and returns the data and trailers.
+    /// Decodes `body`, split into frames at `split_points`, and returns the data and trailers.
     #[allow(
         clippy::type_complexity,
         reason = "the body and its trailers, named nowhere else"

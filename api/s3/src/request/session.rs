@@ -1,7 +1,7 @@
 //! Verifies the session token of temporary credentials.
 //!
 //! The decoded session is stored in the request's extensions. The signature is verified later, and
-//! [`Requester::with_session`](crate::ops::requester::Requester::with_session) accepts the session
+//! [`Requester::with_session`](tenfour_ops::requester::Requester::with_session) accepts the session
 //! only if it belongs to the signer.
 
 use super::signature::claimed_access_key;

@@ -585,13 +585,10 @@ mod tests {
 
     #[test]
     fn sigv2_is_accepted_only_where_enabled() {
-        let check_presigned_v4 = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
+        let presigned = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
+        assert_eq!(rejection_code(&presigned, SigV2::Off), "InvalidRequest");
         assert_eq!(
-            rejection_code(&check_presigned_v4, SigV2::Off),
-            "InvalidRequest"
-        );
-        assert_eq!(
-            admit(&mut check_presigned_v4.clone(), &rules(SigV2::Presigned))
+            admit(&mut presigned.clone(), &rules(SigV2::Presigned))
                 .unwrap()
                 .signature,
             SignatureKind::PresignedV2
@@ -733,15 +730,12 @@ mod tests {
             header::HeaderValue::from_bytes(content_type).unwrap(),
         );
         assert_eq!(rejection_code(&accented, SigV2::On), "InvalidArgument");
-        let check_presigned_v4 = post(
+        let presigned = post(
             "multipart/form-data",
             "/b?Signature=s&AWSAccessKeyId=k&Expires=1",
             &[],
         );
-        assert_eq!(
-            rejection_code(&check_presigned_v4, SigV2::On),
-            "InvalidArgument"
-        );
+        assert_eq!(rejection_code(&presigned, SigV2::On), "InvalidArgument");
     }
 
     #[test]

@@ -167,7 +167,7 @@ impl Server {
         }
     }
 
-    /// Accepts and serves connections until `until` resolves.
+    /// Accepts and serves connections until `stop_signal` resolves.
     async fn accept(
         &self,
         limiter: &Arc<ConnectionLimiter>,

@@ -392,7 +392,7 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
     } else {
         ExpirationStatus::DISABLED
     };
-    let to_i32 = |to_i32: u32| i32::try_from(to_i32).unwrap_or(i32::MAX);
+    let to_i32 = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
     let bytes = |bytes: Option<u64>| bytes.and_then(|bytes| i64::try_from(bytes).ok());
     let Filter {
         form,

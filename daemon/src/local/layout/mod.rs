@@ -424,7 +424,7 @@ impl Layout {
     }
 }
 
-/// Returns a gateway's audit log path. The first gateway uses `file`; the others prefix it with
+/// Returns a gateway's audit log path. The first gateway uses `log_path`; the others prefix it with
 /// their names.
 fn audit_log(log_path: &Path, gateway: &str) -> PathBuf {
     let name = log_path.file_name().unwrap_or_default().to_string_lossy();

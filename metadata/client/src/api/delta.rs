@@ -45,8 +45,8 @@ impl Delta {
             .map(|(number, window)| (window, number * WINDOW_BYTES))
             .collect();
         let (mut parts, mut literal) = (Vec::new(), Vec::new());
-        // `expected` is the offset in `old` at which the next bytes should be, if they have not
-        // moved.
+        // `expected_offset` is the offset in `old` at which the next bytes should be, if they have
+        // not moved.
         let (mut rest, mut expected_offset) = (new, 0);
         while let Some((first, tail)) = rest.split_first() {
             let offset: Option<usize> =

@@ -81,7 +81,7 @@ impl<'a> Chains<'a> {
         let mut links: Vec<Option<ChainLink>> = Vec::with_capacity(backups.len());
         for backup in &backups {
             let bytes = backup.catalogue.bytes();
-            let mut chain_numbers = backup.is_full().then_some((bytes, None));
+            let mut chain_link = backup.is_full().then_some((bytes, None));
             for (index, (base_link, base)) in links
                 .iter()
                 .zip(&backups)
@@ -89,14 +89,14 @@ impl<'a> Chains<'a> {
                 .filter(|_| !backup.is_full())
             {
                 if let Some((base_link, _)) = base_link
-                    && chain_numbers
+                    && chain_link
                         .is_none_or(|(shortest, _)| base_link.saturating_add(bytes) < shortest)
                     && can_apply_on(backup, base)
                 {
-                    chain_numbers = Some((base_link.saturating_add(bytes), Some(index)));
+                    chain_link = Some((base_link.saturating_add(bytes), Some(index)));
                 }
             }
-            links.push(chain_numbers);
+            links.push(chain_link);
         }
         Self { backups, links }
     }

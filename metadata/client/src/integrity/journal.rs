@@ -88,8 +88,8 @@ pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
     Ok(intact)
 }
 
-/// Reads one batch, or returns `None` if it is not intact. Sets `number` to its sequence number, if
-/// that could be read.
+/// Reads one batch, or returns `None` if it is not intact. Sets `sequence` to its sequence number,
+/// if that could be read.
 fn read_batch(
     reader: &mut CountingReader<impl Read>,
     sequence: &mut Option<u64>,

@@ -175,7 +175,7 @@ impl GroupLiveness {
         })
     }
 
-    /// Whether a majority has acknowledged this leader within `within`. Returns `None` if
+    /// Whether a majority has acknowledged this leader within `max_age`. Returns `None` if
     /// openraft's own heartbeats are in use.
     pub(crate) fn has_quorum(&self, max_age: Duration) -> Option<bool> {
         let metrics = self.raft.server_metrics().borrow().clone();

@@ -239,11 +239,11 @@ async fn new_member(
 /// may be another operator's, or one that a new leader found in its log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
-    handle_change: impl Fn() -> F,
+    change: impl Fn() -> F,
 ) -> Result<(), ChangeError> {
     let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT.scaled();
     loop {
-        match handle_change().await {
+        match change().await {
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
             ))) if is_leader(group) && Instant::now() < deadline => {
@@ -256,11 +256,11 @@ async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>
 
 async fn change_members(
     group: &Group,
-    handle_change: impl Into<ChangeMembers<u64, Replica>>,
+    change: impl Into<ChangeMembers<u64, Replica>>,
 ) -> Result<(), ChangeError> {
-    let handle_change = handle_change.into();
+    let change = change.into();
     retry_while_change_pending(group, || {
-        group.raft.change_membership(handle_change.clone(), false)
+        group.raft.change_membership(change.clone(), false)
     })
     .await
 }

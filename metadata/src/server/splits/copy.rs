@@ -144,8 +144,8 @@ impl GroupCopy {
         })
     }
 
-    /// Applies the parent's newer entries. `purged` returns the last index purged from the parent's
-    /// log.
+    /// Applies the parent's newer entries. `purged_index` returns the last index purged from the
+    /// parent's log.
     pub(super) fn replay(
         &mut self,
         machine: &StateMachine,

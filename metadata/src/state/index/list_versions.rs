@@ -175,7 +175,7 @@ impl Cursor {
         Ok(self.buffered.front())
     }
 
-    /// Advances the cursor to `to`. Never moves backwards.
+    /// Advances the cursor to `target_key`. Never moves backwards.
     fn seek(&mut self, target_key: Vec<u8>) {
         while self
             .buffered

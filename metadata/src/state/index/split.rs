@@ -198,8 +198,8 @@ pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, T
 
 type Row = (Vec<u8>, Vec<u8>);
 
-/// Scans up to `limit` rows after `upto`. Returns those that the group no longer owns, and the last
-/// key scanned if more rows remain.
+/// Scans up to `limit` rows after `up_to`. Returns those that the group no longer owns, and the
+/// last key scanned if more rows remain.
 fn foreign_rows(
     table: &dyn Table,
     space: Space,

@@ -232,7 +232,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     };
     let bucket = bucket.id;
     let allocate_quota = |quota, bucket, revision, bytes| {
-        let set_share = QuotaShare {
+        let quota_share = QuotaShare {
             objects: None,
             bytes: Some(bytes),
         };
@@ -240,7 +240,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
             bucket,
             quota,
             revision,
-            shares: vec![(GROUP, set_share)],
+            shares: vec![(GROUP, quota_share)],
         }
     };
     let old = Quota {

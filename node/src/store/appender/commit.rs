@@ -237,8 +237,8 @@ impl<M> FailedBatch<M> {
     }
 }
 
-/// Writes and flushes records that the target itself produced. `what` names the operation in error
-/// messages.
+/// Writes and flushes records that the target itself produced. `operation` names the operation in
+/// error messages.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::Engine,
     shared: &Shared<D>,

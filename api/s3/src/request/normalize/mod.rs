@@ -95,13 +95,13 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     headers
         .iter()
         .find_map(|(name, value)| rewrite_header(name, value))?;
-    let apply_changes = |(name, value): (&HeaderName, &HeaderValue)| {
+    let canonicalize = |(name, value): (&HeaderName, &HeaderValue)| {
         Some((
             name.clone(),
             rewrite_header(name, value).unwrap_or_else(|| Some(value.clone()))?,
         ))
     };
-    Some(headers.iter().filter_map(apply_changes).collect())
+    Some(headers.iter().filter_map(canonicalize).collect())
 }
 
 /// Request extension that marks a request for normalisation.

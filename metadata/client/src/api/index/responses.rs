@@ -12,7 +12,8 @@ use tenfour_types::{
     Override, StripeId, StripeRow, UploadId,
 };
 
-/// The response to an [`IndexQuery`], with the versions of the state that produced it.
+/// The response to an [`IndexQuery`](super::IndexQuery), with the versions of the state that
+/// produced it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IndexResponseAt {
     /// The config version that the group is fenced to. If it is newer than the caller's, the caller
@@ -22,13 +23,13 @@ pub struct IndexResponseAt {
     pub applied: u64,
     pub response: IndexResponse,
     /// The config version of the last split that this group knows of
-    /// ([`Grouping::replaced_at_index`](crate::api::cluster::Grouping)). If the caller's version
+    /// ([`Grouping::since`](crate::api::cluster::Grouping)). If the caller's version
     /// differs, the caller has either missed a group, or queried a group that does not have its
     /// keys yet.
     pub grouping_version: ConfigVersion,
 }
 
-/// The response to an [`IndexQuery`].
+/// The response to an [`IndexQuery`](super::IndexQuery).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexResponse {
     /// For `Object` and `Version`; `None` if it does not exist.
