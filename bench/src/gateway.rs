@@ -81,7 +81,7 @@ pub(super) struct TargetGateway {
     /// The cluster's directory, if it is a local cluster.
     dir: Option<PathBuf>,
     ca_bundle: Option<PathBuf>,
-    ensure_bucket_client: String,
+    bucket: String,
 }
 
 impl TargetGateway {
@@ -138,7 +138,7 @@ impl TargetGateway {
             processes: Processes::from_cluster(dir)?,
             dir: Some(dir.to_owned()),
             ca_bundle: certificate.or_else(|| arguments.ca_bundle.clone()),
-            ensure_bucket_client: arguments.bucket.clone(),
+            bucket: arguments.bucket.clone(),
         })
     }
 
@@ -164,7 +164,7 @@ impl TargetGateway {
             processes: Processes::from_pids(&arguments.pids)?,
             dir: None,
             ca_bundle: arguments.ca_bundle.clone(),
-            ensure_bucket_client: arguments.bucket.clone(),
+            bucket: arguments.bucket.clone(),
         })
     }
 
@@ -199,7 +199,7 @@ impl TargetGateway {
         let client = S3::with_ca_bundle(
             http,
             region,
-            &self.ensure_bucket_client,
+            &self.bucket,
             &keys.access_key,
             &keys.secret_key,
             ca_bundle,
@@ -207,7 +207,7 @@ impl TargetGateway {
         client.create_bucket().await.with_context(|| {
             format!(
                 "failed to create bucket {} at {}",
-                self.ensure_bucket_client, self.http_endpoint
+                self.bucket, self.http_endpoint
             )
         })?;
         Ok(client)
@@ -215,13 +215,13 @@ impl TargetGateway {
 
     pub(super) fn with_bucket(&self, bucket: String) -> Self {
         Self {
-            ensure_bucket_client: bucket,
+            bucket,
             ..self.clone()
         }
     }
 
     pub(super) fn bucket_name(&self) -> &str {
-        &self.ensure_bucket_client
+        &self.bucket
     }
 
     /// Returns the summed counters of a local cluster's gateways; empty for any other target.

@@ -186,7 +186,7 @@ pub struct ListedPart {
 #[derive(Debug, Clone, Default)]
 pub struct Completion {
     /// The parts, in ascending order.
-    pub list_parts: Vec<ListedPart>,
+    pub parts: Vec<ListedPart>,
     /// Condition on the existing object.
     pub precondition: Precondition,
     /// Expected checksum of the whole object.
@@ -217,7 +217,7 @@ pub async fn complete(
     upload: UploadId,
     completion: &Completion,
 ) -> Result<Completed, OpError> {
-    check_order(&completion.list_parts)?;
+    check_order(&completion.parts)?;
     let access =
         reading::with_conditional_access(backend, access, key, &completion.precondition).await?;
     let access = &access.with_event_kind(EventKind::Complete);
@@ -287,13 +287,13 @@ pub async fn complete(
     })
 }
 
-fn check_order(list_parts: &[ListedPart]) -> Result<(), OpError> {
-    if list_parts.is_empty() || list_parts.len() > PARTS_MAX as usize {
+fn check_order(parts: &[ListedPart]) -> Result<(), OpError> {
+    if parts.is_empty() || parts.len() > PARTS_MAX as usize {
         return Err(OpError::Invalid(
             "You must specify at least one part, and at most 10,000.".into(),
         ));
     }
-    let ascending = list_parts
+    let ascending = parts
         .windows(2)
         .all(|pair| matches!(pair, [a, b] if a.number < b.number));
     if ascending {
@@ -329,14 +329,14 @@ fn build_manifest(
     stored: &BTreeMap<u32, Part>,
     completion: &Completion,
 ) -> Result<Manifest, OpError> {
-    let mut list_parts = Vec::with_capacity(completion.list_parts.len());
-    for listed_part in &completion.list_parts {
+    let mut parts = Vec::with_capacity(completion.parts.len());
+    for listed_part in &completion.parts {
         let part = stored
             .get(&listed_part.number)
             .filter(|part| part_matches(listed_part, part));
-        list_parts.push(part.ok_or(OpError::InvalidPart(listed_part.number))?);
+        parts.push(part.ok_or(OpError::InvalidPart(listed_part.number))?);
     }
-    if let Some(undersized_part) = list_parts
+    if let Some(undersized_part) = parts
         .iter()
         .rev()
         .skip(1)
@@ -344,7 +344,7 @@ fn build_manifest(
     {
         return Err(OpError::PartTooSmall(undersized_part.number));
     }
-    let size = list_parts
+    let size = parts
         .iter()
         .fold(0_u64, |sum, part| sum.saturating_add(part.size));
     if size > OBJECT_BYTES_MAX {
@@ -355,7 +355,7 @@ fn build_manifest(
             "The provided 'x-amz-mp-object-size' header does not match the parts.".into(),
         ));
     }
-    let checksum = checksum(view, &list_parts, completion)?;
+    let checksum = checksum(view, &parts, completion)?;
     let to_part_ref = |part: &&Part| PartRef {
         number: part.number,
         version: part.version,
@@ -364,13 +364,13 @@ fn build_manifest(
     Ok(Manifest {
         version: NO_COMMAND,
         size,
-        etag: multipart_etag(list_parts.iter().map(|part| part.etag)),
+        etag: multipart_etag(parts.iter().map(|part| part.etag)),
         modified_ms: now_ms(),
         checksums: checksum.into_iter().collect(),
         headers: view.headers.clone(),
         body: Body::Parts {
             upload: view.upload,
-            parts: list_parts.iter().map(to_part_ref).collect(),
+            parts: parts.iter().map(to_part_ref).collect(),
         },
     })
 }
@@ -395,7 +395,7 @@ fn part_matches(listed: &ListedPart, part: &Part) -> bool {
 /// Derives the object's checksum from its parts, and verifies it against the client's.
 fn checksum(
     view: &UploadView,
-    list_parts: &[&Part],
+    parts: &[&Part],
     completion: &Completion,
 ) -> Result<Option<Checksum>, OpError> {
     let (kind, full_object) = view.checksum.unwrap_or(DEFAULT_CHECKSUM);
@@ -413,7 +413,7 @@ fn checksum(
             .find(|checksum| checksum.kind == kind)
             .cloned()
     };
-    let part_checksums: Vec<(u64, Option<Checksum>)> = list_parts
+    let part_checksums: Vec<(u64, Option<Checksum>)> = parts
         .iter()
         .map(|part| (part.size, find_checksum(part)))
         .collect();
@@ -436,17 +436,17 @@ fn checksum(
 /// A manifest for an upload that does not exist, or no longer does. The state machine never stores
 /// it.
 fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
-    let list_parts = completion.list_parts.iter();
+    let parts = completion.parts.iter();
     Manifest {
         version: NO_COMMAND,
         size: 0,
-        etag: multipart_etag(list_parts.clone().filter_map(|part| part.etag)),
+        etag: multipart_etag(parts.clone().filter_map(|part| part.etag)),
         modified_ms: now_ms(),
         checksums: Vec::new(),
         headers: Headers::default(),
         body: Body::Parts {
             upload,
-            parts: list_parts
+            parts: parts
                 .map(|part| PartRef {
                     number: part.number,
                     version: NO_COMMAND,
@@ -514,27 +514,27 @@ mod tests {
     }
 
     fn validate_and_build(
-        list_parts: &[Part],
+        parts: &[Part],
         completion: &Completion,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<Manifest, String> {
-        let stored = list_parts
+        let stored = parts
             .iter()
             .map(|part| (part.number, part.clone()))
             .collect();
-        check_order(&completion.list_parts)
+        check_order(&completion.parts)
             .and_then(|()| build_manifest(&view(checksum), &stored, completion))
             .map_err(|error| error.to_string())
     }
 
     #[test]
     fn parts_become_one_manifest() {
-        let list_parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
+        let parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
         let completion = Completion {
-            list_parts: list_parts.iter().map(listed_part).collect(),
+            parts: parts.iter().map(listed_part).collect(),
             ..Completion::default()
         };
-        let manifest = validate_and_build(&list_parts, &completion, None).unwrap();
+        let manifest = validate_and_build(&parts, &completion, None).unwrap();
         assert_eq!(
             (manifest.size, manifest.etag.parts),
             (PART_BYTES_MIN + 5, Some(2))
@@ -542,29 +542,26 @@ mod tests {
         assert_eq!(manifest.checksums.len(), 1);
         assert_eq!(manifest.checksums[0].parts, None);
         let composite =
-            validate_and_build(&list_parts, &completion, Some((ChecksumKind::Sha1, false)))
-                .unwrap();
+            validate_and_build(&parts, &completion, Some((ChecksumKind::Sha1, false))).unwrap();
         assert_eq!(composite.checksums[0].parts, Some(2));
     }
 
     #[test]
     fn invalid_part_lists_are_rejected() {
-        let list_parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
-        let all: Vec<ListedPart> = list_parts.iter().map(listed_part).collect();
-        let completion_with = |list_parts: Vec<ListedPart>| Completion {
-            list_parts,
+        let parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
+        let all: Vec<ListedPart> = parts.iter().map(listed_part).collect();
+        let completion_with = |parts: Vec<ListedPart>| Completion {
+            parts,
             ..Completion::default()
         };
         assert_eq!(
-            validate_and_build(&list_parts, &completion_with(all.clone()), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(all.clone()), None).unwrap_err(),
             "part 1 is too small"
         );
-        assert!(
-            validate_and_build(&list_parts, &completion_with(vec![all[0].clone()]), None).is_ok()
-        );
+        assert!(validate_and_build(&parts, &completion_with(vec![all[0].clone()]), None).is_ok());
         assert_eq!(
             validate_and_build(
-                &list_parts,
+                &parts,
                 &completion_with(vec![all[1].clone(), all[0].clone()]),
                 None
             )
@@ -573,7 +570,7 @@ mod tests {
         );
         assert_eq!(
             validate_and_build(
-                &list_parts,
+                &parts,
                 &completion_with(vec![all[0].clone(), all[0].clone()]),
                 None
             )
@@ -581,11 +578,11 @@ mod tests {
             OpError::InvalidPartOrder.to_string()
         );
         let other = ListedPart {
-            etag: Some(list_parts[0].etag),
+            etag: Some(parts[0].etag),
             ..all[1].clone()
         };
         assert_eq!(
-            validate_and_build(&list_parts, &completion_with(vec![other]), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(vec![other]), None).unwrap_err(),
             OpError::InvalidPart(2).to_string()
         );
         let absent = ListedPart {
@@ -593,28 +590,28 @@ mod tests {
             ..all[0].clone()
         };
         assert_eq!(
-            validate_and_build(&list_parts, &completion_with(vec![absent]), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(vec![absent]), None).unwrap_err(),
             OpError::InvalidPart(9).to_string()
         );
         let wrong = ListedPart {
-            checksums: list_parts[1].checksums.clone(),
+            checksums: parts[1].checksums.clone(),
             ..all[0].clone()
         };
         assert_eq!(
-            validate_and_build(&list_parts, &completion_with(vec![wrong]), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(vec![wrong]), None).unwrap_err(),
             OpError::InvalidPart(1).to_string()
         );
-        assert!(validate_and_build(&list_parts, &completion_with(Vec::new()), None).is_err());
+        assert!(validate_and_build(&parts, &completion_with(Vec::new()), None).is_err());
     }
 
     #[test]
     fn declared_size_and_checksum_are_verified() {
-        let list_parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
+        let parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
         let base = Completion {
-            list_parts: list_parts.iter().map(listed_part).collect(),
+            parts: parts.iter().map(listed_part).collect(),
             ..Completion::default()
         };
-        let whole = validate_and_build(&list_parts, &base, None)
+        let whole = validate_and_build(&parts, &base, None)
             .unwrap()
             .checksums
             .remove(0);
@@ -623,14 +620,14 @@ mod tests {
             size: Some(PART_BYTES_MIN + 5),
             ..base.clone()
         };
-        assert!(validate_and_build(&list_parts, &right, None).is_ok());
+        assert!(validate_and_build(&parts, &right, None).is_ok());
         let wrong = Checksum {
             value: vec![0; 8],
             ..whole
         };
         assert!(
             validate_and_build(
-                &list_parts,
+                &parts,
                 &Completion {
                     checksum: Some(wrong),
                     ..base.clone()
@@ -641,7 +638,7 @@ mod tests {
         );
         assert!(
             validate_and_build(
-                &list_parts,
+                &parts,
                 &Completion {
                     size: Some(1),
                     ..base.clone()
@@ -652,7 +649,7 @@ mod tests {
         );
         assert!(
             validate_and_build(
-                &list_parts,
+                &parts,
                 &Completion {
                     full_object: Some(false),
                     ..base

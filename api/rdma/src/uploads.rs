@@ -171,7 +171,7 @@ impl SessionContext {
             .receive_part_list(params.part_count as usize, parts, state)
             .await?;
         let completion = Completion {
-            list_parts: parts.into_iter().map(to_listed_part).collect(),
+            parts: parts.into_iter().map(to_listed_part).collect(),
             precondition,
             checksum: params.checksum,
             full_object: params.full_object,

@@ -24,11 +24,11 @@ fn a_power_cut_with_the_bug_of_this_process() {
     drop(target);
     plant(None);
     let target = open(disk, settings).unwrap();
-    let count_lost = stored
+    let lost = stored
         .into_iter()
         .filter(|number| fetch(&target, *number, BYTES).is_err())
         .count();
-    println!("\n{LOST}{count_lost}");
+    println!("\n{LOST}{lost}");
 }
 
 fn count_lost(bug: Option<Bug>) -> usize {

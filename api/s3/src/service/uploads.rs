@@ -337,7 +337,7 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
         .map(|checksum_type| checksum_type.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
     let size = input.mpu_object_size.map(u64::try_from).transpose();
     Ok(Completion {
-        list_parts: parts,
+        parts,
         precondition: translate::precondition(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),

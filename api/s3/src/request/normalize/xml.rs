@@ -112,7 +112,7 @@ fn resolve_entity(entity_name: &str) -> Result<Cow<'static, str>, Rejection> {
 struct DocumentWriter {
     output: Option<Writer<Vec<u8>>>,
     depth: usize,
-    append_text: String,
+    pending_text: String,
     /// Whether the innermost open element has no child elements.
     is_leaf: bool,
 }
@@ -133,9 +133,9 @@ impl DocumentWriter {
 
     fn close(&mut self, tag: &[u8]) -> Result<(), Rejection> {
         let name = element_name(tag, self.depth == 1)?;
-        unsupported::check_element(&name, &self.append_text)?;
+        unsupported::check_element(&name, &self.pending_text)?;
         if self.is_leaf {
-            self.append_text = normalize_value(&name, std::mem::take(&mut self.append_text))?;
+            self.pending_text = normalize_value(&name, std::mem::take(&mut self.pending_text))?;
         }
         self.write_text()?;
         self.write(Event::End(BytesEnd::new(name)))?;
@@ -145,7 +145,7 @@ impl DocumentWriter {
 
     fn append_text(&mut self, text: &str) -> Result<(), Rejection> {
         if self.depth > 0 {
-            self.append_text.push_str(text);
+            self.pending_text.push_str(text);
         } else if !text
             .trim_matches(['\u{feff}', ' ', '\t', '\r', '\n'])
             .is_empty()
@@ -156,10 +156,10 @@ impl DocumentWriter {
     }
 
     fn write_text(&mut self) -> Result<(), Rejection> {
-        if self.append_text.is_empty() {
+        if self.pending_text.is_empty() {
             return Ok(());
         }
-        let text = std::mem::take(&mut self.append_text);
+        let text = std::mem::take(&mut self.pending_text);
         self.write(Event::Text(BytesText::from_escaped(minimal_escape(text))))
     }
 
