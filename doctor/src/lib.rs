@@ -4,7 +4,7 @@
 //! Start at [`run`], which runs the checks and prints their findings. Host checks have a module for
 //! each subject, such as `devices`, `disks` and `limits`; `pair` checks the path between two hosts.
 //!
-//! Each check reads files under a [`HostRoot`] and returns [`Finding`]s; none changes anything.
+//! Each check reads files under a `HostRoot` and returns `Finding`s; none changes anything.
 //! Checks that cannot be run are reported too.
 
 mod block_device;

@@ -5,7 +5,7 @@
 //! disconnects. Tickets track the commands and stripes that are in flight under the gateway's
 //! lease. Invariant: a ticket is marked as decided only after the reply has been seen. A command
 //! with an unknown outcome stays open, and holds back the lease's watermark, until
-//! [`PendingCommand::resolve_outcome`] has determined the result.
+//! `PendingCommand::resolve_outcome` has determined the result.
 
 use crate::failpoints;
 use crate::gateway::Gateway;

@@ -1,8 +1,8 @@
 //! `tenfour-chaos split`: splits a large metadata group in two under client load.
 //!
-//! Synthetic objects ([`objects`]) are stored while the replicas are stopped ([`tables`]). The
+//! Synthetic objects (`objects`) are stored while the replicas are stopped (`tables`). The
 //! cluster is then restarted under a load whose clients retry failed requests. The split is
-//! requested with `tenfour admin split-group`; [`progress`] monitors it, and [`verify`] checks that
+//! requested with `tenfour admin split-group`; `progress` monitors it, and `verify` checks that
 //! every object is in one of the two groups.
 
 mod objects;

@@ -104,11 +104,11 @@ pub struct UpArguments {
     /// (headers too, as git-annex and libs3 send it).
     #[arg(long, value_name = "WHERE", default_value_t = defaults::sigv2(), value_parser = ["off", "presigned", "on"])]
     pub sigv2: String,
-    /// File with [[events]] sections that define targets for bucket notifications; see
+    /// File with `[[events]]` sections that define targets for bucket notifications; see
     /// docs/operations/events.md.
     #[arg(long, value_name = "FILE")]
     pub events: Option<PathBuf>,
-    /// File with [[kms]] sections that define key services for SSE-KMS; see
+    /// File with `[[kms]]` sections that define key services for SSE-KMS; see
     /// docs/operations/encryption.md.
     #[arg(long, value_name = "FILE")]
     pub kms: Option<PathBuf>,

@@ -17,7 +17,7 @@
 //! transport code defeats relaying over another provider. As with any SigV4 signature, a recorded
 //! login allows offline guessing of the secret, so secrets must be long and random.
 //!
-//! A sender that supports encryption ends its nonce with [`ENCRYPTION_MARKER`], much as TLS 1.3
+//! A sender that supports encryption ends its nonce with `ENCRYPTION_MARKER`, much as TLS 1.3
 //! marks its random values. Each side can thus detect a downgrade to plaintext. A man in the middle
 //! of an encrypted connection is detected because the two sides get different channel bindings.
 //!
