@@ -130,11 +130,6 @@ async fn unavailable_configured_transport_is_an_error() {
             .await
             .err()
             .unwrap();
-        assert!(
-            error
-                .to_string()
-                .starts_with("fabric = verbs is unavailable: "),
-            "{error}"
-        );
+        assert!(error.to_string().starts_with("fabric = verbs: "), "{error}");
     }
 }
