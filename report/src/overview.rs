@@ -41,7 +41,7 @@ pub struct Overview {
     pub remaining_moves: RemainingMoves,
     /// The metadata group split in progress, if any.
     pub splits: Splits,
-    /// Which replicas host each metadata group. `None` means that every replica hosts all.
+    /// The replicas that host each metadata group. `None` means that every replica hosts all.
     pub locations: Option<Locations>,
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Condition {
     pub(super) operator: Operator,
 }
 
-/// Which of the request's values must satisfy the condition.
+/// Selects the request values that must satisfy the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Quantifier {
     /// The key must have a single value.

@@ -37,7 +37,7 @@ pub struct ClientConfig {
     /// resets the timer. Calls that transfer data before the response get one more second per 256
     /// KiB. 120 s by default.
     pub answer_deadline: Duration,
-    /// Which calls are retried, and for how long.
+    /// Selects the calls that are retried, and limits the time spent retrying.
     pub retry: RetryPolicy,
     /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the
     /// gateway is on another host and supports encryption. Other connections are encrypted only if

@@ -13,7 +13,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{MetaGroupId, ShardIndex, StripeId, TargetId};
 
-/// Which cluster map to use.
+/// Selects the cluster map to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MapSource {
     /// The node's cached map; sufficient for the first pass.

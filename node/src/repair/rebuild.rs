@@ -48,7 +48,7 @@ enum LocalCopy {
     Unknown,
 }
 
-/// Which holders to copy a shard from. Poisoned disks may hang, so they are tried only if
+/// Selects the holders to copy a shard from. Poisoned disks may hang, so they are tried only if
 /// reconstruction fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SourceDisks {

@@ -381,7 +381,7 @@ pub enum ClusterQuery {
     LeaseAlive {
         lease: LeaseId,
     },
-    /// Which backups predate the restore of this state.
+    /// Queries the backups that predate the restore of this state.
     BackupsBefore,
     /// Whether a node was removed from the cluster.
     WasRemoved {
@@ -403,7 +403,7 @@ pub enum ClusterQuery {
     },
     /// The backups of the metadata, and how they build on each other.
     BackupSeries,
-    /// Which replicas host which index group.
+    /// Queries the replicas that host each index group.
     Locations,
     /// Asks the leader to commit the cluster time now, ahead of its regular interval. The time
     /// still comes from the nodes' clocks.
