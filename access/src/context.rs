@@ -19,7 +19,8 @@ impl Context {
         self.0.retain(|(known, _)| !known.eq_ignore_ascii_case(key));
     }
 
-    /// Keeps only the keys for which `keep` returns true. Names are passed to it in lower case.
+    /// Keeps only the keys for which `predicate` returns true. Names are passed to it in lower
+    /// case.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         self.0.retain(|(key, _)| keep(key));
     }

@@ -68,11 +68,14 @@ impl fmt::Display for Decision {
 /// Authorizes a request.
 ///
 /// An explicit deny in any policy wins. Otherwise the resource policy may allow the request
-/// directly. Failing that, the request needs an allow, and must also be allowed by the permissions
-/// boundary and a session policy, if present. Root has full access, so that it cannot be locked
-/// out, but root's sessions are limited by their session policies. A federated user is limited to
-/// its issuer's permissions, unless the resource policy names the federated user directly. An
-/// explicit deny for the issuer always applies to the federated user too.
+/// directly. Failing that, the request needs an allow from an identity policy, bucket ownership or
+/// an ACL, and must also be allowed by the permissions boundary and a session policy, if present.
+/// Root has full access, so that it cannot be locked out, but root's sessions are limited by their
+/// session policies.
+///
+/// A federated user is limited to the permissions of its issuer (the user who requested its token),
+/// unless the resource policy names the federated user directly. An explicit deny for the issuer
+/// always applies to the federated user too.
 pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && policies.session.is_empty() {
@@ -87,8 +90,8 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     let Some(issuer) = issuer.filter(|_| decision.is_allowed) else {
         return decision;
     };
-    // The issuer chooses the session's name, which changes `aws:username`, `aws:userid` and
-    // `aws:PrincipalArn`.
+    // The issuer chooses the session's name, and with it `aws:username`, `aws:userid` and
+    // `aws:PrincipalArn`. The request is therefore also evaluated for the issuer.
     let is_named_directly = request.context.get(UNAUTHORIZED_NAME).is_none()
         && with_prepared_request(request, |query| {
             matches!(
@@ -154,7 +157,7 @@ pub fn matching_statements<'a>(
     })
 }
 
-/// Normalizes the request for matching and passes it to `evaluate_fn`.
+/// Normalizes the request for matching and passes it to `callback`.
 fn with_prepared_request<T>(
     request: &Request<'_>,
     evaluate_fn: impl FnOnce(&PreparedRequest<'_>) -> T,

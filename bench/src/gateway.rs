@@ -224,7 +224,7 @@ impl TargetGateway {
         &self.bucket
     }
 
-    /// Returns the summed counters of a local cluster's gateways; empty for any other target.
+    /// Returns the summed counters of a local cluster's gateways; empty for any other endpoint.
     pub(super) async fn counters(&self) -> Result<Counters> {
         match &self.dir {
             Some(dir) => Ok(counters::sums(&counter_sockets(dir)?)

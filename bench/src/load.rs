@@ -72,7 +72,8 @@ pub(super) struct ObjectSet {
     prefix: String,
     size: u64,
     key_count: u64,
-    /// Counted separately from GETs, so that PUTs skip no key when the two are interleaved.
+    /// Number of PUTs sent. Counted separately from GETs, so that PUTs skip no key when the two are
+    /// interleaved.
     puts: Arc<AtomicU64>,
     gets: Arc<AtomicU64>,
     /// Number of objects stored so far.

@@ -41,7 +41,8 @@ impl Transport {
         }
     }
 
-    /// Connects with the SDK, registering enough memory for `workers` objects of `bytes` bytes.
+    /// Connects with the SDK, registering enough memory for `worker_count` buffers of
+    /// `buffer_bytes` each.
     pub(super) async fn native(
         gateway: &TargetGateway,
         endpoint: &Endpoint,

@@ -215,8 +215,8 @@ async fn read_p99_with_dead_node(cluster: &Cluster, clients: &[S3], objects: u64
     p99
 }
 
-/// Kills the leader of the first index group, and returns the seconds until the cluster serves
-/// again.
+/// Kills the leader of the first metadata group after group 0, and returns the seconds until the
+/// cluster serves again.
 async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     let status = metadata.status().await?;

@@ -1,7 +1,8 @@
-//! A cluster under test, started with `tenfour up`; its processes are discovered through
-//! `/proc`.\n\n`up` restarts processes that die, so a kill needs no follow-up. Closing its standard
-//! input stops the whole cluster, however the harness exits. Each process is started by a launcher
-//! script, which enters the process's network namespace and applies the variable set by
+//! A cluster under test, started with `tenfour up`; its processes are discovered through `/proc`.
+//!
+//! `up` restarts processes that die, so a kill needs no follow-up. Closing its standard input stops
+//! the whole cluster, however the harness exits. Each process is started by a launcher script,
+//! which enters the process's network namespace and applies the variable set by
 //! [`Cluster::set_next_env`].
 
 use crate::net::Network;
@@ -229,7 +230,7 @@ impl Cluster {
         )?)
     }
 
-    /// Prevents a process from restarting after it exits, until it is released.
+    /// Prevents a process from restarting after it exits, until `allow_restart` is called.
     pub fn block_restart(&self, process: &str) -> Result<()> {
         Ok(std::fs::write(
             self.next_start_dir.join(format!("{process}.hold")),
@@ -237,7 +238,7 @@ impl Cluster {
         )?)
     }
 
-    /// Allows a held process to restart.
+    /// Allows a process that `block_restart` blocked to restart.
     pub fn allow_restart(&self, process: &str) -> Result<()> {
         Ok(std::fs::remove_file(
             self.next_start_dir.join(format!("{process}.hold")),

@@ -115,7 +115,7 @@ impl Network {
             .join(",")
     }
 
-    /// Starts dropping traffic from the first process of each pair to the second. `number`
+    /// Starts dropping traffic from the first process of each pair to the second. `partition_id`
     /// distinguishes concurrent partitions.
     pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
         let partition = Partition {

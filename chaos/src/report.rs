@@ -25,8 +25,8 @@ pub struct RunReport {
     pub keys_verified: usize,
     /// Samples of the health model during the load.
     pub samples: Vec<Sample>,
-    /// Processes stopped in the final drill, because the health model claimed that their loss was
-    /// tolerable.
+    /// Processes stopped in the final tolerance check, because the health model claimed that their
+    /// loss was tolerable.
     pub stopped_in_drill: Vec<String>,
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,

@@ -40,7 +40,7 @@ const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
 /// Minimum time to wait for all stripes to be intact, even if the repair timeout has already
 /// expired.
 const MIN_CHECK_TIME: Duration = Duration::from_secs(20);
-/// Ids of the clients behind a faulty proxy start just above this.
+/// Clients behind a faulty proxy get ids that start just above this value.
 const PROXY_CLIENT_BASE: u16 = 900;
 
 /// Options of `tenfour-chaos run`.
@@ -118,7 +118,7 @@ impl RunArguments {
     }
 }
 
-/// Returns the binary under test: `explicit` if given, otherwise the `tenfour` next to this
+/// Returns the binary under test: `explicit_path` if given, otherwise the `tenfour` next to this
 /// program. Under `cargo run`, that default binary is rebuilt first, since it could be stale.
 pub fn resolve_binary(explicit: Option<&Path>) -> Result<PathBuf> {
     let program = match explicit {
@@ -140,7 +140,7 @@ pub fn resolve_binary(explicit: Option<&Path>) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Builds `program` with the same cargo profile as the running harness.
+/// Builds `binary_path` with the same cargo profile as the running harness.
 fn build(cargo: &OsStr, binary_path: &Path) -> Result<()> {
     let profile = match binary_path
         .parent()
@@ -422,8 +422,8 @@ async fn run_workload(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // The drill is itself a fault, so it gets a fresh repair timeout. If the drill was skipped, the
-    // timeout has already expired.
+    // The tolerance check is itself a fault, so it gets a fresh repair timeout. If that check was
+    // skipped, the timeout has already expired.
     let timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {

@@ -96,7 +96,8 @@ impl Pattern {
     }
 }
 
-/// Pseudo-random bytes, the same on every machine (splitmix64, Steele, Lea and Flood 2014).
+/// Returns the block that all patterns repeat: pseudo-random bytes that are the same on every
+/// machine (splitmix64; Steele, Lea and Flood 2014).
 fn block() -> &'static Bytes {
     static BLOCK: OnceLock<Bytes> = OnceLock::new();
     BLOCK.get_or_init(|| {

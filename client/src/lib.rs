@@ -37,9 +37,10 @@
 //! body.copy_from_slice(b"hello");
 //! client.put_object("notes", "greeting", &body.freeze(), &PutOptions::default()).await?;
 //!
-//! let into = client.buffer(5).await?;
-//! let (buffer, got) = client.get_object("notes", "greeting", into, &GetOptions::default()).await;
-//! assert_eq!(got?.bytes, 5);
+//! let destination = client.buffer(5).await?;
+//! let options = GetOptions::default();
+//! let (buffer, result) = client.get_object("notes", "greeting", destination, &options).await;
+//! assert_eq!(result?.bytes, 5);
 //! assert_eq!(buffer.as_deref(), Some(&b"hello"[..]));
 //! # Ok(())
 //! # }

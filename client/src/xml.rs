@@ -9,7 +9,7 @@ use quick_xml::escape::unescape;
 use quick_xml::events::Event;
 use std::borrow::Cow;
 
-/// The raw content of each element with this name, at any depth. Skips empty-element tags.
+/// Returns the raw content of each element with this name, at any depth. Skips empty-element tags.
 pub(crate) fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     // The reader's positions do not count a byte order mark.
     let xml = xml.trim_start_matches('\u{feff}');
@@ -60,7 +60,7 @@ fn missing_element(name: &str) -> ClientError {
     ClientError::Malformed(format!("missing or invalid <{name}> element"))
 }
 
-/// Reverses `encoding-type=url`, in which `+` is a space.
+/// Decodes text that S3 encoded for `encoding-type=url`, in which `+` is a space.
 pub(crate) fn url_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();

@@ -124,8 +124,8 @@ impl Exporter {
             Lifecycle::fetch(metadata),
         );
         let health = health?;
-        // This must be the last await: a timeout after `page.health` would add a second health
-        // state.
+        // This must be the last await: if the scrape timed out after `page.add_health`, the page
+        // would get a second health state.
         self.add_bucket_metrics(metadata, page).await;
         page.add_health(&health);
         page.add_backups(&backups);

@@ -64,8 +64,8 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
         .with_context(context)
 }
 
-/// Like [`write_private_text`], but safe for concurrent writers. When run as root, gives the file
-/// to the directory's owner.
+/// Like [`write_private_text`], but safe for concurrent writers. When run as root, sets the file's
+/// owner to the directory's owner.
 pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
     let context = || format!("failed to write {}", path.display());
     let dir = parent_dir(path);
@@ -98,8 +98,8 @@ pub fn parent_dir(path: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
-/// When root replaces a file, keeps its owner, so that the cluster's service user can still read
-/// it.
+/// When root replaces a file, gives the new file the old one's owner, so that the cluster's service
+/// user can still read it.
 fn keep_owner(file: &File, replaced: &Path) -> io::Result<()> {
     match replaced.metadata() {
         Ok(replaced) if geteuid().is_root() && replaced.uid() != 0 => {

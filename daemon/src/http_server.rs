@@ -21,7 +21,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub(crate) type Reply = Response<Full<Bytes>>;
 
-/// Serves `render_page` at `path` until dropped. Other requests get 404 with the text `not_found`.
+/// Serves `render_page` at `path` until dropped. Other requests get 404 with `not_found_text` as
+/// the body.
 pub(crate) async fn serve(
     listener: &TcpListener,
     path: &str,

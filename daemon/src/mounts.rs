@@ -135,13 +135,13 @@ pub fn is_mount_point(dir: &Path) -> bool {
 /// A directory, which need not exist, and the file system that it is on.
 struct Location<'a> {
     root: &'a Path,
-    /// Absolute, without symbolic links.
+    /// An absolute path without symbolic links.
     dir: PathBuf,
     mount: Mount,
 }
 
 impl<'a> Location<'a> {
-    /// `None` if the mounts cannot be listed, as without `/proc`.
+    /// Returns `None` if the mounts cannot be listed, for example without `/proc`.
     fn new(root: &'a Path, dir: &Path) -> Option<Self> {
         // Resolve the path before listing mounts, because that triggers automounts.
         let dir = resolve(root, &std::path::absolute(dir).ok()?);

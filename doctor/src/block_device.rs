@@ -25,7 +25,7 @@ pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
 
 /// A disk in `/sys`.
 pub struct BlockDevice {
-    /// Such as `sda`.
+    /// The device name, such as `sda`.
     pub name: String,
     /// The sysfs directory of the mounted partition.
     pub partition: HostRoot,

@@ -23,7 +23,7 @@ const IEEE_8021QAZ_APP_SEL_DSCP: u8 = 5;
 /// Size of `nlmsghdr`, which is followed by `dcbmsg`.
 const NETLINK_HEADER_BYTES: usize = 16;
 const DCB_HEADER_BYTES: usize = 4;
-/// Only a safeguard: the kernel responds immediately.
+/// Timeout for the netlink response. Only a safeguard, since the kernel responds immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The DCB settings and counters of an interface.

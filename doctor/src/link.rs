@@ -240,7 +240,8 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
     Some(Finding::warning(TOPIC, text))
 }
 
-/// A node or gateway is reachable over RDMA only on an RDMA device's address.
+/// Checks that nodes and gateways listen on an address of an RDMA device; otherwise they cannot be
+/// reached over RDMA.
 fn check_listen_addresses(ports: &[Port], host_config: &HostConfig) -> Vec<Finding> {
     let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(Port::addresses).collect();
     if rdma_addresses.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {

@@ -33,8 +33,8 @@ pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
     findings
 }
 
-/// An IOMMU group of type `identity` is in passthrough mode
-/// (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
+/// Checks whether the IOMMU translates the card's addresses. An IOMMU group of type `identity` is
+/// in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
 fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
     let device = &card.device;
     let Some(kind) = root.read_text(card.device_sysfs_path("iommu_group/type")) else {
@@ -62,7 +62,7 @@ fn device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Looks for an NVIDIA display or 3D controller.
+/// Returns whether the host has an NVIDIA display or 3D controller.
 fn has_gpu(root: &HostRoot) -> bool {
     let is_gpu = |address: &String| {
         device_attribute(root, address, "vendor") == "0x10de"

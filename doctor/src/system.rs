@@ -48,8 +48,8 @@ fn check_version(root: &HostRoot) -> Finding {
     }
 }
 
-/// `io_uring_disabled` = 1 restricts io_uring to members of `io_uring_group`; 2 disables it
-/// (Documentation/admin-guide/sysctl/kernel.rst).
+/// Checks that nodes may use io_uring. `io_uring_disabled` = 1 restricts it to members of
+/// `io_uring_group`; 2 disables it (Documentation/admin-guide/sysctl/kernel.rst).
 fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     if root.kernel_version()? < (5, 6) {
         return None;

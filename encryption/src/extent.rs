@@ -32,12 +32,12 @@ pub const PLAIN_BYTES: usize = PACKAGE_BYTES - TRAILER_BYTES;
 const TAG_BYTES: usize = 16;
 const CONTEXT: &[u8] = b"tenfour extent v1";
 
-/// Returns the stored size of `plain` bytes of plaintext.
+/// Returns the stored size of `plaintext_len` bytes of plaintext.
 pub const fn stored_bytes(plain: usize) -> usize {
     plain + plain.div_ceil(PLAIN_BYTES) * TRAILER_BYTES
 }
 
-/// Returns the maximum plaintext size that fits in `stored` bytes.
+/// Returns the maximum plaintext size that fits in `stored_len` bytes.
 pub const fn plain_bytes(stored: usize) -> usize {
     stored / PACKAGE_BYTES * PLAIN_BYTES + (stored % PACKAGE_BYTES).saturating_sub(TRAILER_BYTES)
 }
@@ -53,7 +53,7 @@ pub struct PackageRange {
     pub skipped: usize,
 }
 
-/// Finds the packages that cover the non-empty `range` of an extent with `bytes` bytes of
+/// Finds the packages that cover the non-empty `range` of an extent with `extent_len` bytes of
 /// plaintext.
 pub fn covering_packages(range: Range<usize>, bytes: usize) -> PackageRange {
     let first = range.start / PLAIN_BYTES;
@@ -89,19 +89,19 @@ impl Sealer {
         }
     }
 
-    /// Encrypts the next package and appends it to `stored`. `plain` must have [`PLAIN_BYTES`]
-    /// bytes, or fewer for the last package.
+    /// Encrypts the next package and appends it to `output`. `plaintext` must have
+    /// [`PACKAGE_PLAINTEXT_BYTES`] bytes, or fewer for the last package.
     pub fn seal(&mut self, plain: &[u8], is_last: bool, stored: &mut Vec<u8>) {
         let start = stored.len();
         stored.resize(start + plain.len() + TRAILER_BYTES, 0);
         self.seal_into(plain, is_last, stored.split_at_mut(start).1);
     }
 
-    /// Like `seal`, but writes to `stored`, which must be [`TRAILER_BYTES`] longer than `plain`.
-    /// Plaintext is never written there.
+    /// Like `seal`, but writes to `output`, which must be [`TRAILER_BYTES`] longer than
+    /// `plaintext`. Plaintext is never written there.
     ///
     /// # Panics
-    /// If `stored` has another length, or the package exceeds 64 GiB.
+    /// If `output` has another length, or the package exceeds 64 GiB.
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn seal_into(&mut self, plain: &[u8], is_last: bool, stored: &mut [u8]) {
         let mut nonce = self.nonce;
@@ -151,11 +151,11 @@ impl Opener {
         }
     }
 
-    /// Decrypts package `number` into the start of `plain`, and returns the plaintext length. A
-    /// buffer of [`PLAIN_BYTES`] is always large enough.
+    /// Decrypts package `number` into the start of `plaintext`, and returns the plaintext length. A
+    /// buffer of [`PACKAGE_PLAINTEXT_BYTES`] is always large enough.
     ///
     /// # Errors
-    /// If authentication fails, in which case the output is zeroed, or if `plain` is too short.
+    /// If authentication fails, in which case the output is zeroed, or if `plaintext` is too short.
     pub fn open(
         &self,
         number: u32,

@@ -1,5 +1,5 @@
 //! Tests that modified, moved, dropped or replayed packages are rejected, and that each forgery is
-//! accepted when the corresponding bug is planted.
+//! accepted when the corresponding bug is deliberately injected (feature `planted-bugs`).
 
 use tenfour_encryption::{DataKey, PACKAGE_BYTES, PLAIN_BYTES};
 use tenfour_types::bugs::Bug;

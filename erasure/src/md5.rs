@@ -16,7 +16,7 @@ use crate::kernel::md5::{self as kernel, BLOCK_BYTES, Chain, Kernel, LANES_MAX};
 #[derive(Clone)]
 pub struct Md5 {
     chain: Chain,
-    /// Buffers the `bytes % 64` bytes after the last whole block.
+    /// Buffers the `total_bytes % 64` bytes after the last whole block.
     tail: [u8; BLOCK_BYTES],
     bytes: u64,
 }

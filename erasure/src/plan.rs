@@ -65,8 +65,8 @@ impl Plan {
     /// Suppose that `f` replaces lost data shard `n`. That adds `f` times column `n` of the parity
     /// matrix to `T`. The combination that solves for `n` turns this into `f`, and all others into
     /// zero, so adding `f` at the end cancels it. The same holds for a requested parity shard,
-    /// which affects only its own `T`. So the `n`th requested shard is `stored[n]` plus the sum of
-    /// `combine[n][q] · T[q]`, provided that `stored[n]` is its filler.
+    /// which affects only its own `T`. So the `n`th requested shard is `stored_parity[n]` plus the
+    /// sum of `combine[n][q] · T[q]`, provided that `stored_parity[n]` is its filler.
     pub(crate) fn syndrome_inputs<'a>(
         &self,
         present: &[Option<&'a [u8]>; TOTAL_SHARDS],
@@ -228,9 +228,9 @@ fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHAR
     (array, length)
 }
 
-/// Returns the syndrome coefficients that reconstruct shard `target`. A lost data shard is its row
-/// of the inverse times the syndromes. A lost parity shard is the parity of the surviving data plus
-/// the parity of the lost data.
+/// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard is its
+/// row of the inverse times the syndromes. A lost parity shard is the parity of the surviving data
+/// plus the parity of the lost data.
 fn syndrome_coefficients(
     target: usize,
     lost: &[usize],

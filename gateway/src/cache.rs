@@ -10,9 +10,11 @@
 //! ordinary rather than RDMA-registered memory, so that it never takes buffers from requests. A hit
 //! is copied once to the client, like any other read.
 //!
-//! Invariants: the total size of all entries, including evicted entries that are still being sent,
-//! exceeds the capacity by at most one entry per thread; and data is served only if it matches the
-//! checksum computed on admission.
+//! Invariants:
+//!
+//! - The total size of all entries, including evicted entries that are still being sent, exceeds
+//!   the capacity by at most one entry per thread.
+//! - Data is served only if it matches the checksum computed on admission.
 
 use bytes::Bytes;
 use quick_cache::sync::Cache as Table;
@@ -37,7 +39,7 @@ const BYTES_PER_SHARD: usize = 16 * CACHED_BYTES_MAX;
 const SHARDS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const EVICTED_IN_USE_DIVISOR: usize = 16;
-/// Number of once-read ranges that the doorkeeper can remember.
+/// Number of slots in the doorkeeper, each of which remembers one recently read range.
 const DOORKEEPER_ENTRIES: usize = 1 << 16;
 
 /// A fixed-key hasher is safe here, because clients cannot choose stripe ids.
@@ -112,7 +114,7 @@ impl Cache {
         }
     }
 
-    /// Returns the bytes of `requested`, a subrange of `extent`, if either range is cached.
+    /// Returns the bytes of `requested_range`, a subrange of `extent`, if either range is cached.
     pub(crate) fn get(&self, extent: StripeRange, requested: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
         let candidates = [extent, requested]

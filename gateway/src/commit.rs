@@ -1,4 +1,4 @@
-//! Sends commands and queries to an index group, ensuring that each is authorized against a
+//! Sends commands and queries to a metadata group, ensuring that each is authorized against a
 //! configuration (buckets and users) at least as new as the response.
 //!
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
@@ -38,7 +38,7 @@ const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub enum CommitError {
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// The group rejected the command.
+    /// The metadata group rejected the command.
     #[error(transparent)]
     Rejected(IndexRejection),
     /// The metadata service is unreachable.
@@ -67,7 +67,7 @@ impl CommitError {
     }
 }
 
-/// Error of an index query.
+/// Error of a query to a metadata group.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum QueryError {
     #[error(transparent)]
@@ -92,8 +92,8 @@ pub(crate) struct Authorized {
 }
 
 impl Gateway {
-    /// Commits one command to the index group of `key`. `make_command` is called again, with a new
-    /// id, if the authorization turns out to be stale.
+    /// Commits one command to the metadata group of `key`. `make_command` is called again, with a
+    /// new id, if the authorization turns out to be stale.
     pub async fn commit<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -169,8 +169,8 @@ impl Gateway {
         ))
     }
 
-    /// Queries an index group. The request is authorized against a configuration at least as new as
-    /// the response.
+    /// Queries a metadata group. The request is authorized against a configuration at least as new
+    /// as the response.
     pub async fn index_query<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -207,7 +207,7 @@ impl Gateway {
             }
             let bucket = authorized.bucket.id;
             authorized = self.reauthorize(authorizer, response.config).await?;
-            // The bucket was not recreated, so the response is still valid.
+            // If the bucket was not recreated, the response is still valid.
             if authorized.bucket.id == bucket && response.config <= authorized.config {
                 return Ok((authorized, response, ticket));
             }

@@ -15,7 +15,7 @@ pub const RECEIVED: &str = "put.received";
 pub const ENCODED: &str = "put.encoded";
 /// A stripe has its placement and its staging slots on the nodes.
 pub const CREDITED: &str = "put.credited";
-/// Before each of the 14 shards is sent: hit *k* + 1 comes after *k* shards.
+/// Reached before each of the 14 shards is sent, so hit *k* + 1 occurs after *k* shards were sent.
 pub const SENDING: &str = "put.sending";
 /// All 14 shards of a stripe were sent.
 pub const SENT: &str = "put.sent";

@@ -402,7 +402,8 @@ impl<'a> Fanout<'a> {
 
     /// Accepts the first durable copy of a shard. If that copy would leave the stripe on fewer
     /// nodes and the first-choice disk is merely late, the copy is kept as a standby for
-    /// [`HOME_GRACE`], because a stripe with two shards on one node survives fewer node losses.
+    /// [`HOME_GRACE_PERIOD`], because a stripe with two shards on one node survives fewer node
+    /// losses.
     fn record_stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
         let is_standby = self.reduces_spread(index, target) && self.is_home_pending(index);
         let slots = if is_standby {

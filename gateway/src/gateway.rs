@@ -86,7 +86,7 @@ pub struct GatewayConfig {
     /// Timeout for reading a stripe. Default 20 s.
     pub read_deadline: Duration,
     /// Interval at which a long read renews its read ticket while the object version is current, so
-    /// that the read does not delay garbage collection of other deleted data. Default one minute.
+    /// that the read does not delay garbage collection of other deleted data. Default 1 min.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_max: Duration,

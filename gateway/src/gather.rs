@@ -1,7 +1,7 @@
 //! Gathers a range of one stripe for a read: fetches and verifies its bytes from as few nodes as
 //! possible.
 //!
-//! Nodes write whole CRC blocks into a grant, which is a buffer that they are allowed to write
+//! Nodes write whole CRC blocks into a grant, which is a gateway buffer that they may write to
 //! remotely. The data is not inspected until the grant is sealed (revoked). It is returned only if
 //! the blocks match the shard's checksum table, and that table matches the digest in the stripe
 //! row. A missing, damaged or overdue shard is reconstructed from ten others, of which only the

@@ -100,8 +100,8 @@ impl Gateway {
                 .lookup
                 .measure(self.query_with_ticket(authorizer, build_query));
             let lookup_result = trace::with_span("look up", lookup).await?;
-            // The response may reveal that the bucket is versioned. The query did not return a
-            // version id in that case, so repeat it.
+            // The response may reveal that the bucket is versioned although the cached
+            // configuration said otherwise. The query then returned no version id, so repeat it.
             if lookup_result.0.bucket.has_versions() == queried_versions.load(Ordering::Relaxed) {
                 break lookup_result;
             }
@@ -405,7 +405,7 @@ impl ObjectReader {
         })
     }
 
-    /// Plans the next read within `current_segment`, which must contain `position`.
+    /// Plans the next read within `segment`, which must contain `position`.
     fn next_step(&self, segment: &Segment) -> ReadStep {
         let (extent, offset_in_segment) = (segment.extent, self.position - segment.object_offset);
         let end = (u64::from(extent.bytes)).min(offset_in_segment + self.end - self.position);

@@ -31,12 +31,12 @@ use tokio::time::{sleep, timeout};
 /// Maximum number of spares. `SPARES_POOL_DIVISOR` also limits them to a fraction of the pool.
 const SPARES_MAX: usize = 12;
 const SPARES_POOL_DIVISOR: usize = 8;
-/// At most this fraction of the pool may be lent to client connections, which can hold it
-/// indefinitely.
+/// At most the pool's capacity divided by this may be lent to client connections, which can hold
+/// the memory indefinitely.
 const LENT_POOL_DIVISOR: usize = 4;
 /// Number of encrypted chunks (packages) decrypted per batch: one shard's worth. Smaller batches
-/// are used when client connections hold too much memory. Each write wakes the client, and a
-/// quarter of this batch size costs a GET 20% more CPU.
+/// are used when client connections hold too much memory. Each write wakes the client, so with
+/// batches a quarter of this size a GET takes 20% more CPU.
 pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
 /// Interval at which a waiting request tries to reclaim memory from slow clients.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);

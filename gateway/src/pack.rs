@@ -249,7 +249,8 @@ fn pending_pair(small_object: SmallObject) -> (PendingObject, PackHandle) {
     )
 }
 
-/// A batch with all pending objects, so that none can starve.
+/// A batch and its objects. It takes the pending objects of all groups, so that no group can
+/// starve.
 type ReadyBatch = (Arc<Batch>, PendingByGroup);
 
 impl State {

@@ -121,8 +121,8 @@ impl Gateway {
             let Some(geometry) = planner.next_stripe(&shared.memory) else {
                 break;
             };
-            // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves an
-            //    unused id, which falls below the watermark once the lease is fenced.
+            // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves only an
+            //    unused id, which the lease's watermark passes once the lease is fenced.
             let ticket = lease.stripe(group);
             let id = ticket.id();
             let memory =
@@ -169,7 +169,7 @@ impl Gateway {
             // 5. Each node revokes its slot, verifies and persists the shard, and only then
             //    responds. Meanwhile the data is hashed for the ETag, in the memory that it is sent
             //    from.
-            // 6. Absent, failed or late targets get substitutes; the row records the first durable
+            // 6. Absent, failed or late disks get substitutes; the row records the first durable
             //    copy. A crash leaves 0 to 14 shards (or copies of shards), durable or not, as
             //    garbage.
             while in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
@@ -209,7 +209,7 @@ impl Gateway {
         } = durable;
         let modified_ms = now_ms();
         let bucket = authorized.bucket.id;
-        // Taken from the bucket against which the command was last authorized.
+        // Set from the bucket configuration against which the command was last authorized.
         let has_versions = AtomicBool::new(false);
         let command = |bucket: &AuthorizedBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);

@@ -293,8 +293,8 @@ impl Gateway {
             .map_or(0, |part| part.size))
     }
 
-    /// Moves `extra` quota to `group` from the other groups, after `group` rejected a commit for
-    /// exceeding its share of the bucket's quota.
+    /// Moves `extra_usage` of quota to `group` from the other groups, after `group` rejected a
+    /// commit for exceeding its share of the bucket's quota.
     pub(crate) async fn rebalance_quota(
         &self,
         bucket: &AuthorizedBucket,
@@ -338,7 +338,7 @@ fn exceeds(quota: Option<u64>, used: u64, extra: u64) -> bool {
     extra > 0 && quota.is_some_and(|quota| used.saturating_add(extra) > quota)
 }
 
-/// Returns whether `extra` fits within the quota.
+/// Returns whether `extra_usage` fits within the quota.
 fn fits(quota: Quota, used: Usage, extra: Usage) -> bool {
     !exceeds(quota.bytes, used.bytes, extra.bytes)
         && !exceeds(quota.objects, used.objects, extra.objects)

@@ -41,7 +41,7 @@ pub(crate) struct Shared {
     pub(crate) counters: Arc<Counters>,
     pub(crate) events: Arc<EventTargets>,
     pub(crate) keys: Arc<KeyManager>,
-    /// Number of shards rejected by full targets.
+    /// Number of shards rejected by full disks.
     pub(crate) disk_full_rejections: AtomicU64,
     pub(crate) write_deadline: Duration,
     pub(crate) read_deadline: Duration,
@@ -91,8 +91,8 @@ impl Shared {
         });
     }
 
-    /// A single loss follows a long pause or an operator's command. Repeated losses mean that
-    /// another gateway has the same name.
+    /// Logs the loss of a lease. A single loss is caused by a long pause or an operator's command.
+    /// Repeated losses mean that another gateway has the same name.
     fn log_lost_lease(&self, lease: LeaseId) {
         let name = &self.name;
         let previous_loss = self

@@ -6,8 +6,8 @@
 //! blocks and makes small allocations. Block CRCs are always computed on the CPU; the data shards'
 //! CRCs are computed while the device computes parity.
 //!
-//! Every byte that the device computes is verified: each source shard is [`folded`] into one
-//! 64-byte line, and the CPU runs the same operation on those lines.
+//! Every byte that the device computes is verified: each source shard is folded into one 64-byte
+//! line ([`fold_shard`]), and the CPU runs the same operation on those lines.
 //!
 //! Invariant: device output reaches the caller's memory only after verification, copied by the
 //! calling thread. A disabled device can write only into slots.

@@ -67,8 +67,8 @@ pub(crate) enum Input {
     Registered(RegisteredSlice),
 }
 
-/// Groups stripes by `Work`, in order of first appearance. `base` returns the start address of a
-/// job's slot.
+/// Groups stripes by `Work`, in order of first appearance. `slot_address` returns the start address
+/// of a job's slot.
 pub(crate) fn group_by_work<S>(
     jobs: &[Job<S>],
     base: impl Fn(usize, &S) -> u64,
@@ -155,7 +155,7 @@ pub(crate) fn catch_driver_panic<T>(
     })
 }
 
-/// Calls the driver on a separate thread and waits at most `limit`, because a call may never
+/// Calls the driver on a separate thread and waits at most `timeout`, because a call may never
 /// return.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
     limit: Duration,

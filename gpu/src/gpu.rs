@@ -141,7 +141,8 @@ impl Gpu {
         })
     }
 
-    /// Calls the driver with a timeout, extended by `extra_time`. Disables the device on timeout.
+    /// Calls the driver with a timeout, extended by `extra_timeout`. Disables the device on
+    /// timeout.
     fn call_driver<T: Send + 'static>(
         &self,
         extra_time: Duration,

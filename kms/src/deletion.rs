@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Disables a key at once, and schedules its deletion after `wait`.
+/// Disables a key at once, and schedules its deletion after `waiting_period`.
 ///
 /// The cluster advances its time only while something depends on it, so the current value may be
 /// arbitrarily stale. The key is therefore marked first, and the waiting period starts once the

@@ -217,7 +217,7 @@ impl Keyring {
     }
 
     /// Reseals all key material with `new_master`. The master keys that currently seal it must be
-    /// in `master_key_names`.
+    /// in `master_keys`.
     pub fn reseal(
         &self,
         masters: &MasterKeys,
@@ -297,7 +297,7 @@ impl RingKey {
             .map(|()| self.with_state(KeyState::Enabled, None))
     }
 
-    /// Returns a copy that is pending deletion at `at_s`, in Unix seconds.
+    /// Returns a copy that is pending deletion at `delete_at_s`, in Unix seconds.
     pub fn scheduled_for_deletion(&self, at_s: u64) -> Result<Self, KeyError> {
         Ok(self.with_state(KeyState::PendingDeletion, Some(at_s)))
     }
@@ -332,7 +332,7 @@ impl RingKey {
         }
     }
 
-    /// Checks that `master_key_names` can unseal all versions of the key.
+    /// Checks that `master_keys` can unseal all versions of the key.
     pub fn check(&self, masters: &MasterKeys) -> Result<(), KeyError> {
         self.versions
             .iter()

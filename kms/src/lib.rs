@@ -213,7 +213,7 @@ impl KeyManager {
         }
     }
 
-    /// Like `check`, using only the cached keyring.
+    /// Like `check_key_usable`, using only the cached keyring.
     pub fn check_cached(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
         let Encryption {
             kind,

@@ -13,11 +13,11 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(20);
 /// Whether this gateway's master keys can unseal the keyring.
 enum MasterState {
     Usable,
-    /// No master key is configured. `keys` is the number of keys in the keyring.
+    /// No master key is configured. `key_count` is the number of keys in the keyring.
     Missing {
         keys: usize,
     },
-    /// Master keys are configured, but not the one named `missing`.
+    /// Master keys are configured, but not the one named `missing_name`.
     Wrong {
         missing: String,
     },

@@ -11,7 +11,8 @@ use zeroize::Zeroizing;
 /// restored keyrings.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_CONTEXT: &str = "tenfour 2026 names of master keys v1";
-/// Long enough to avoid name collisions within a cluster, and too short to help guess a key.
+/// Length of a master key's name: long enough to avoid collisions within a cluster, and too short
+/// to help guess the key.
 const NAME_BYTES: usize = 6;
 
 /// Why master keys could not be parsed. The error never includes the input.

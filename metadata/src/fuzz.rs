@@ -77,7 +77,7 @@ fn take_frames(stream: &[u8], split_at: usize) -> (Vec<Vec<u8>>, usize) {
     (frames, consumed)
 }
 
-/// The hello that a peer sends during the handshake.
+/// Fuzzes the decoder of the hello that a peer sends during the handshake.
 pub fn hello(bytes: &[u8]) -> bool {
     let ours = Hello::new(ClusterId([9; 16]), Role::Client);
     let Ok(theirs) = ours.check(bytes) else {
@@ -91,7 +91,8 @@ pub fn hello(bytes: &[u8]) -> bool {
     true
 }
 
-/// Frame bodies, log rows and entry payloads; the first byte selects the type.
+/// Fuzzes the decoders of frame bodies, log rows and entry payloads; the first byte selects the
+/// type.
 pub fn messages(bytes: &[u8]) -> bool {
     let kinds: [fn(&[u8]) -> bool; 20] = [
         round_trips::<Envelope<IndexCommand>>,
@@ -154,7 +155,7 @@ fn batch(bytes: &[u8]) -> bool {
     true
 }
 
-/// The mark that records how far the log is durable.
+/// Fuzzes the decoder of the durability mark, which records how far the Raft log is durable.
 pub fn marks(bytes: &[u8]) -> bool {
     let read = |block: &[u8]| {
         mark::decode(block).is_some_and(|groups| {
@@ -182,7 +183,8 @@ pub fn journal(bytes: &[u8]) -> bool {
     intact_len > 0
 }
 
-/// An incoming snapshot: the raw input, and the input as the rows of an otherwise valid stream.
+/// Fuzzes snapshot installation, with the raw input, and with the input as the rows of an otherwise
+/// valid stream.
 pub fn snapshot(bytes: &[u8]) -> bool {
     check_snapshot_install(&snapshot_of_rows(bytes)) | check_snapshot_install(bytes)
 }
@@ -216,8 +218,8 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
     true
 }
 
-/// Formats of incremental backups. The first byte selects change log records, an increment, or a
-/// catalogue.
+/// Fuzzes the formats of incremental backups. The first byte selects change log records, an
+/// increment, or a catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
     let Some((&kind, bytes)) = bytes.split_first() else {
         return false;

@@ -3,10 +3,10 @@
 //! Each rebuilt replica gets a full copy: the first is loaded from the source and prepared for
 //! restart, and the others are copied from it. Replicas that are not rebuilt count as members with
 //! lost stores, and rejoin when they start with empty directories. Replicas are built in staging
-//! directories, and installed when all are complete ([`Restored::publish`]). An interrupted restore
-//! starts over, or resumes if only the installation was left. Invariant: a directory that holds a
-//! replica is never written to, and existing contents stay in place until all new replicas are
-//! complete.
+//! directories, and installed when all are complete ([`StagedRestore::install`]). An interrupted
+//! restore starts over, or resumes if only the installation was left. Invariant: a directory that
+//! holds a replica is never written to, and existing contents stay in place until all new replicas
+//! are complete.
 //!
 //! The cluster keeps its id. The replicas get new incarnations, so that no old replica is accepted
 //! if it comes back.
@@ -86,7 +86,7 @@ pub enum RestoreFrom<'a> {
     Backup {
         /// The backup and those that it builds on.
         chain: &'a Chain,
-        /// Opens the backups' parts.
+        /// Opens a group's snapshot within a backup.
         open: &'a mut OpenPart<'a>,
     },
     Replica(&'a Survivor),
@@ -100,8 +100,8 @@ impl RestoreFrom<'_> {
         }
     }
 
-    /// For a replica, this is the initial number of groups. Groups created by later splits are
-    /// added from its group 0.
+    /// Returns the number of metadata groups, not counting group 0. For a surviving replica, this
+    /// is the number at bootstrap; groups created by later splits are found in its group 0.
     fn index_groups(&self) -> u16 {
         match self {
             Self::Backup { chain, .. } => {
@@ -148,7 +148,7 @@ impl Restored {
         })
     }
 
-    /// Returns the target directories whose contents must be moved away first.
+    /// Returns the destination directories whose contents must be moved away first.
     pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
         let mut occupied = Vec::new();
         for ReplicaLocation { dir, .. } in self.unpublished()? {
@@ -159,8 +159,8 @@ impl Restored {
         Ok(occupied)
     }
 
-    /// Moves the contents of `dir` aside under a name that includes `seconds`, and returns the new
-    /// path.
+    /// Moves the contents of `dir` aside under a name that includes `timestamp_s`, and returns the
+    /// new path.
     pub fn move_aside(&self, dir: &Path, seconds: u64) -> Result<PathBuf, RestoreError> {
         ReplicaDir::new(dir).move_aside(seconds)
     }

@@ -99,9 +99,9 @@ fn start_removals<M: RecordMemory>(
 }
 
 /// Deletes all copies of obsolete backups, and returns their number. If the disk does not know this
-/// metadata incarnation, only backups numbered above `before` are deleted, and none if `before` is
-/// `None`. A reinitialised service numbers backups from 1, and would otherwise delete the backups
-/// needed to restore the lost metadata.
+/// metadata incarnation, only backups numbered above `last_before_restore` are deleted, and none if
+/// it is `None`. A reinitialised service numbers backups from 1, and would otherwise delete the
+/// backups needed to restore the lost metadata.
 async fn remove_obsolete<M: RecordMemory>(
     target: &Arc<Target<M>>,
     backups: &BackupSeries,

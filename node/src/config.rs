@@ -110,7 +110,7 @@ impl Default for ScrubConfig {
     }
 }
 
-/// Default for [`NodeConfig::hung_after`].
+/// Default for [`NodeConfig::hung_disk_timeout`].
 pub const HUNG_AFTER_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// A node's identity, endpoints, disks and limits.
@@ -135,7 +135,7 @@ pub struct NodeConfig {
     /// Segment size of new disks.
     pub segment_bytes: u32,
     /// How long a known disk may be missing after startup before it is marked lost. By default, the
-    /// time after which a silent node is marked out.
+    /// time after which an unresponsive node is marked out.
     pub missing_disk_timeout: Duration,
     /// How long a disk may be unresponsive while being opened before it is marked lost. A disk that
     /// makes progress has no time limit.

@@ -38,11 +38,11 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
 /// being restarted in a loop exits sooner.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time allowed for detecting a disk in another disk's directory, however long that directory takes
-/// to open.
+/// How long to wait for the other disks to open before a disk is marked lost, since it may turn up
+/// in one of their directories.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the index lacks more segments than this, the disk is served while they are replayed. A crash
-/// leaves fewer segments unindexed.
+/// alone never leaves this many segments unindexed.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of a disk's reason in a heartbeat.
 const REASON_CHARS_MAX: usize = 300;

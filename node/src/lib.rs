@@ -2,14 +2,14 @@
 //!
 //! Start at `service` for the handling of requests, and at [`store`] for the storage of shards.
 //!
-//! [`Node::start`] opens the targets, registers staging memory, listens, and serves gateways and
+//! [`Node::start`] opens the disks, registers staging memory, listens, and serves gateways and
 //! repairing nodes until [`Node::shutdown`]. Only `disk` accesses files, only `store` knows their
 //! formats, and only `service` accepts requests from peers. `repair` rebuilds shards
-//! ([`Node::repair`]), `collect` removes garbage ([`Node::collect`]), `backups` removes old
-//! metadata backups ([`Node::retain_backups`]), and `scrub` periodically verifies all shards
-//! ([`Node::scrub`]). `offline_recovery` reads disks without the metadata service. The crate knows
-//! nothing of buckets, users or S3; the caller registers the node and sends its heartbeats, using
-//! [`Node::targets`], [`Node::poisoned`] and [`Node::set_map`].
+//! ([`Node::start_repair`]), `collect` removes garbage ([`Node::start_gc`]), `backups` removes old
+//! metadata backups ([`Node::start_backup_retention`]), and `scrub` periodically verifies all
+//! shards ([`Node::start_scrub`]). `offline_recovery` reads disks without the metadata service. The
+//! crate knows nothing of buckets, users or S3; the caller registers the node and sends its
+//! heartbeats, using [`Node::disk_statuses`], [`Node::watch_poisoned_disks`] and [`Node::set_map`].
 
 mod background;
 mod backups;
@@ -131,8 +131,8 @@ impl Node {
     }
 
     /// Returns the disks that failed to open, with the reasons. Those whose shards are lost are
-    /// also in [`Node::poisoned`]; the others wait to be mounted, or for a corrected configuration
-    /// and a restart.
+    /// also in [`Node::watch_poisoned_disks`]; the others wait to be mounted, or for a corrected
+    /// configuration and a restart.
     pub fn unopened_targets(&self) -> Vec<(TargetId, String)> {
         let unopened_targets = self
             .offline_disks()
@@ -245,8 +245,8 @@ impl Node {
         TopologyRecorder::start(Arc::clone(&self.state), metadata)
     }
 
-    /// Periodically verifies all shards, until the result is dropped. [`Node::repair`] rebuilds the
-    /// bad ones.
+    /// Periodically verifies all shards, until the result is dropped. [`Node::start_repair`]
+    /// rebuilds the bad ones.
     pub fn scrub(&self, metadata: &Metadata) -> Scrub {
         Scrub::start(&self.config, self.state.watch_targets(), metadata)
     }

@@ -287,7 +287,7 @@ impl RecoveryDisks {
     }
 }
 
-/// Iterates over a disk's copies from stripe `from` on, `batch_size` at a time. An index error is
+/// Iterates over a disk's copies from stripe `start` on, `batch_size` at a time. An index error is
 /// logged and ends the iteration. Blocks.
 fn copies_from(
     target: &dyn RecoverySource,

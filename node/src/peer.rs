@@ -111,8 +111,8 @@ impl Peer {
         self.pending.lock().responses.is_some()
     }
 
-    /// Fetches a shard's whole payload into `range` of `buffer`. `message` builds the request from
-    /// its id and the destination.
+    /// Fetches a shard's whole payload into `range` of `buffer`. `make_request` builds the request
+    /// from its id and the destination.
     pub(crate) async fn fetch(
         &self,
         buffer: Buffer,
@@ -134,8 +134,8 @@ impl Peer {
         }
     }
 
-    /// Sends the request that `message` builds from its id, and waits for the response. A timeout
-    /// abandons the connection.
+    /// Sends the request that `make_request` builds from its id, and waits for the response. A
+    /// timeout abandons the connection.
     pub(crate) async fn request(
         &self,
         max_wait: Duration,

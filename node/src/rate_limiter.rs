@@ -45,7 +45,7 @@ impl RateLimiter {
     }
 
     /// Reserves `count` units and returns their start time, or `None` if unlimited. Later callers
-    /// wait for their duration.
+    /// wait until the time reserved for these units has passed.
     fn reserve(&self, count: usize, now: Instant) -> Option<Instant> {
         let rate = self.per_second.load(Ordering::Relaxed);
         let nanoseconds = (count as u64)

@@ -1,4 +1,4 @@
-//! Pages through the stripe rows that concern this node, across all index groups.
+//! Pages through the stripe rows that concern this node, across all metadata groups.
 
 use tenfour_metadata_client::api::index::{StripePage, StripeSelector};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
@@ -7,8 +7,8 @@ use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 /// Rows per page.
 const PAGE_ROWS: u32 = 512;
-/// Up to this many placement groups, a query by selector is cheap regardless of their share of all
-/// groups.
+/// Up to this many selected placement groups, a query by selector is cheap, whatever fraction of
+/// all placement groups they are.
 const SELECTOR_GROUPS_CHEAP: usize = 256;
 
 /// Failure to fetch stripe rows.
@@ -72,7 +72,7 @@ pub(crate) struct RowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
     fallback: Fallback,
-    /// Index groups that remain to be scanned.
+    /// Metadata groups that remain to be scanned.
     groups: Vec<MetaGroupId>,
     known_groups: Vec<MetaGroupId>,
     after: Option<StripeId>,
@@ -100,8 +100,8 @@ impl RowScan {
         }
     }
 
-    /// Returns the next page, from a single index group, or `None` at the end. After an error, the
-    /// next call resumes at the same position.
+    /// Returns the next page, from a single metadata group, or `None` at the end. After an error,
+    /// the next call resumes at the same position.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<StripeRow>>, RowsError> {
         while let Some(group) = self.next_group() {
             let page = match self.by_selectors(group).await? {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     /// Puts a single-stripe object into each placement group. In every second one, shard 3 is on
-    /// target 77.
+    /// disk 77.
     async fn put_object_per_group(metadata: &Metadata, groups: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create = ClusterCommand::CreateBucket {

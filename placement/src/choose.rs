@@ -78,14 +78,14 @@ impl ClusterMap {
             .collect()
     }
 
-    /// Chooses a substitute disk for each shard in `absent`, given that the stripe's other shards
-    /// are on `others`. Each shard goes to the available disk that spreads the stripe most widely:
-    /// by nodes first, then racks, then disks. Ties are broken at random, in proportion to weight
-    /// times the free fraction reported by `space`.
+    /// Chooses a substitute disk for each shard in `absent_shards`, given that the stripe's other
+    /// shards are on `other_disks`. Each shard goes to the available disk that spreads the stripe
+    /// most widely: by nodes first, then racks, then disks. Ties are broken at random, in
+    /// proportion to weight times the free fraction reported by `free_fraction`.
     ///
-    /// A disk for which `space` returns 0 is never chosen. Returns `None` if no disk is left.
-    /// `others` may include disks that only might hold a shard; their nodes are avoided while there
-    /// are alternatives.
+    /// A disk for which `free_fraction` returns 0 is never chosen. Returns `None` if no disk is
+    /// left. `other_disks` may include disks that only might hold a shard; their nodes are avoided
+    /// while there are alternatives.
     pub fn substitutes(
         &self,
         others: &[TargetId],

@@ -10,7 +10,7 @@ const GROUPS_MIN: usize = 64;
 const GROUPS_MAX: usize = 8192;
 /// Maximum number of groups that metadata replicas of every version accept.
 const LEGACY_GROUPS_MAX: usize = 16_384;
-/// Maximum number of groups from cluster feature level [`MANY_GROUPS`] on.
+/// Maximum number of groups from cluster feature level [`MANY_PLACEMENT_GROUPS`] on.
 const MANY_GROUPS_MAX: usize = 131_072;
 /// Counts above the legacy maximum are rounded up to a multiple of this, not to a power of two,
 /// because every process holds the map.

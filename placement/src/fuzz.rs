@@ -1,6 +1,6 @@
 //! Fuzz target for cluster maps. An ordinary test replays it over `fuzz/corpus`.
 //!
-//! A map that decodes may be arbitrary: it may reference missing targets, have absurd weights, or
+//! A map that decodes may be arbitrary: it may reference missing disks, have absurd weights, or
 //! list a node without a rack. No query on it may panic, and plans for it must still meet the
 //! guarantees of `plan`.
 
@@ -91,7 +91,7 @@ fn stripe(map: &ClusterMap, group: GroupId) -> StripeRow {
     }
 }
 
-/// Checks that rebalancing assigns every slot to an eligible target, if there is one, and that
+/// Checks that rebalancing assigns every slot to an eligible disk, if there is one, and that
 /// refills and stepwise moves are consistent with it.
 fn check_replan(map: &ClusterMap) {
     let rows = rebalance(&map.groups, map);

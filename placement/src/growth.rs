@@ -7,7 +7,7 @@
 //! batch is repaired. [`replace_node`] and [`return_slots`] handle the two changes whose
 //! destinations are known in advance.
 //!
-//! Invariants: the slots of one row (placement group) move together, so that a row is never spread
+//! Invariants: the slots of one placement group move together, so that the group is never spread
 //! less widely during the change than before or after it. A slot does not move again until it is
 //! repaired, so that no data is copied twice. Nothing moves to a node that is down.
 
@@ -52,8 +52,8 @@ impl ClusterMap {
     }
 }
 
-/// Returns the next moves, keeping about `max_concurrent` slots in motion. Rows that tolerate the
-/// fewest node losses come first.
+/// Returns the next moves, keeping about `max_concurrent` slots in motion. Placement groups that
+/// tolerate the fewest node losses come first.
 pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     select_moves(
         map,
@@ -131,9 +131,9 @@ fn select_moves(
     PendingMoves { remaining, next }
 }
 
-/// Returns the rows after node `to` replaces node `from`. The slots of `from` are distributed over
-/// the disks of `to` by weight, and nothing else moves. If `to` has no suitable disk, the rows are
-/// unchanged.
+/// Returns the placement groups after node `to` replaces node `from`. The slots of `from` are
+/// distributed over the disks of `to` by weight, and nothing else moves. If `to` has no suitable
+/// disk, the groups are unchanged.
 pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<PlacementGroup> {
     let replacements: Vec<_> = map
         .targets
@@ -172,8 +172,9 @@ pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<Placement
     rows
 }
 
-/// Returns the rows after a node that was out comes back with its shards. Slots that left it and
-/// are not yet repaired elsewhere return to it, unless that would narrow a row.
+/// Returns the placement groups after a node that was out comes back with its shards. Slots that
+/// left the node and are not yet repaired elsewhere return to it, unless that would spread a group
+/// over fewer failure domains.
 pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = Domains::for_eligible_targets(map);
     let is_on_node = |id: &_| {
@@ -216,7 +217,7 @@ pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
 }
 
 impl Slot {
-    /// Returns this slot after a move to `target`.
+    /// Returns this slot after a move to `disk`.
     pub fn moved_to(&self, target: TargetId, map: &ClusterMap) -> Self {
         successor(self, target, map)
     }

@@ -2,19 +2,18 @@
 //!
 //! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
 //!
-//! In this crate, a *target* is one disk of one node. A stripe's placement group is a *row* of 14
-//! targets; shard *i* is stored on target *i*. This crate computes the initial rows ([`plan`]), and
-//! how they change when targets are lost ([`refill`]) or added and removed ([`rebalance`], or step
-//! by step with [`next_moves`]). It also chooses the row for a new stripe
-//! ([`ClusterMap::choose_group`]), substitutes for unavailable targets
-//! ([`ClusterMap::substitutes`]), and where to read a shard ([`ClusterMap::holders`]). Map changes
-//! are sent as [`MapDelta`]s.
+//! A stripe's placement group is a *row* of 14 disks in the placement table; shard *i* is stored on
+//! disk *i*. This crate computes the initial rows ([`plan`]), and how they change when disks are
+//! lost ([`refill`]) or added and removed ([`rebalance`], or step by step with [`next_moves`]). It
+//! also chooses the placement group for a new stripe ([`ClusterMap::choose_group`]), substitutes
+//! for unavailable disks ([`ClusterMap::substitutes`]), and where to read a shard
+//! ([`ClusterMap::holders`]). Map changes are sent as [`MapDelta`]s.
 //!
 //! The same map must give the same rows on every machine, so the crate uses no I/O, clocks,
 //! floating point or ambient randomness. Random choices take a `seed`.
 //!
-//! **Failure domains** nest: rack > node > target. The *widest* row is the one that spreads its 14
-//! shards most evenly over nodes, then over racks, then over targets. Nodes have priority because
+//! **Failure domains** nest: rack > node > disk. The *widest* row is the one that spreads its 14
+//! shards most evenly over nodes, then over racks, then over disks. Nodes have priority because
 //! they fail more often. With one small and one large rack, balancing racks first would pile shards
 //! on the small rack's nodes, and one node failure could take more than the four shards that a
 //! stripe can lose.
@@ -54,7 +53,7 @@ pub(crate) fn mix(numbers: &[u64]) -> u64 {
         })
 }
 
-/// Mixes one more number into a hash. For a given `mixed`, different numbers give different
+/// Mixes one more number into a hash. For a given `state`, different numbers give different
 /// results.
 pub(crate) fn mix_in(mixed: u64, number: u64) -> u64 {
     let mut x = (mixed ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);

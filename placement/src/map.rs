@@ -1,4 +1,4 @@
-//! The cluster map: nodes, disks (called targets) and placement groups, versioned by an epoch.
+//! The cluster map: nodes, disks and placement groups, versioned by an epoch.
 //!
 //! The map is a plain value; the metadata service changes and distributes it. A decoded map may
 //! reference disks or nodes that it does not contain. These count as unusable, and never cause a
@@ -79,7 +79,7 @@ impl TargetState {
     }
 }
 
-/// A placement group: shard *i* of each of its stripes is stored on the target of slot *i*.
+/// A placement group: shard *i* of each of its stripes is stored on the disk of slot *i*.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlacementGroup {
     /// Indexed by shard index.
@@ -97,8 +97,8 @@ impl PlacementGroup {
 pub struct Slot {
     /// Where shards of this index are written, and looked for first.
     pub target: TargetId,
-    /// The slot's previous targets, most recent first, including lost ones. Cleared once repair
-    /// reports that all its shards are on `target`.
+    /// The slot's previous disks, most recent first, including lost ones. Cleared once repair
+    /// reports that all the slot's shards are on `disk`.
     pub sources: Vec<TargetId>,
 }
 
@@ -123,7 +123,7 @@ impl ClusterMap {
                 .is_some_and(|target| target.state == TargetState::Up)
     }
 
-    /// Counts the slots that have one of these targets as their target or as a source.
+    /// Counts the slots that have one of `disks` as their current disk or as a source.
     pub fn slots_referencing(&self, targets: &[TargetId]) -> usize {
         let references = |slot: &&Slot| {
             std::iter::once(&slot.target)
@@ -147,7 +147,7 @@ impl ClusterMap {
     }
 
     /// Returns the disks on which a shard may be found, best first: the stripe's override if there
-    /// is one, otherwise the slot's target followed by its sources. The disks may be unusable;
+    /// is one, otherwise the slot's disk followed by its sources. The disks may be unusable;
     /// poisoned disks come last.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = TargetId> {
         let overridden = row.override_for(index);
@@ -166,7 +166,7 @@ impl ClusterMap {
             .chain(lost)
     }
 
-    /// Returns a shard's home: the target of its slot, ignoring overrides.
+    /// Returns a shard's home: the disk of its slot, ignoring overrides.
     pub fn home(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
         self.row(row.group).map(|row| row.slot(index).target)
     }
@@ -179,8 +179,8 @@ impl ClusterMap {
             .is_some_and(|target| target.state == TargetState::Poisoned)
     }
 
-    /// Returns a usable target that holds a slot's shards, as far as the map can tell. While the
-    /// slot is moving, new shards are only on its target and older ones may be on any source, so
+    /// Returns a usable disk that holds a slot's shards, as far as the map can tell. While the slot
+    /// is moving, new shards are only on its current disk and older ones may be on any source, so
     /// all of these must be usable.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<TargetId> {
         let mut candidates = std::iter::once(&slot.target).chain(&slot.sources);

@@ -22,9 +22,9 @@ impl ClusterMap {
     }
 
     /// Whether marking a moving slot as repaired now would reduce the number of node losses that
-    /// the stripe survives. The slot's new target may be on a node that also holds a misplaced
-    /// shard, until that shard returns home. Misplaced shards whose homes accept no shards
-    /// (according to `accepts`) are not waited for.
+    /// the stripe survives. The slot's new disk may be on a node that also holds a misplaced shard,
+    /// until that shard returns home. Misplaced shards whose homes accept no shards (according to
+    /// `accepts_shards`) are not waited for.
     pub fn move_reduces_tolerance(
         &self,
         row: &StripeRow,
@@ -285,7 +285,7 @@ mod tests {
                 [],
                 "the shard can return home instead"
             );
-            // Also when only one target has space.
+            // The shard also moves when only one disk has space.
             assert_eq!(
                 map.respread_misplaced(&row, |target| target == TargetId(16)),
                 [(index, TargetId(16))]

@@ -12,8 +12,8 @@ pub struct Move {
     pub to: TargetId,
 }
 
-/// Returns the slots whose target differs between two tables, in order. Rows present in only one
-/// table are ignored.
+/// Returns the slots whose disk differs between two tables, in order. Placement groups present in
+/// only one table are ignored.
 pub fn diff(old: &[PlacementGroup], new: &[PlacementGroup]) -> Vec<Move> {
     let mut moves = Vec::new();
     for (group, (old, new)) in old.iter().zip(new).enumerate() {

@@ -1,18 +1,21 @@
-//! Plans the rows of the placement table, and updates them when targets are added or removed.
+//! Plans the rows of the placement table, and updates them when disks are added or removed.
 //!
 //! The same three steps apply to an initial plan (all slots vacant) and to a change (vacant where a
-//! target left):
-//! 1. *fill*: each vacant slot gets the least crowded target; ties go to the least loaded, then to
-//!    a pseudo-random draw;
-//! 2. *widen*: where the failure domains now allow a wider row, slots move until the row is as wide
-//!    as possible;
-//! 3. *balance*: slots move from loaded to idle targets without narrowing any row, via a few
-//!    intermediate targets if needed.
+//! disk left).
 //!
-//! The draw is a hash of group and target, as in rendezvous hashing, so each target shares rows
-//! with many others and its repair reads from all of them. Load is slots per unit of weight; width
-//! takes priority over it. Movement is minimal: a slot keeps its position, and keeps its target
-//! unless one of the three steps needs to change it.
+//! First, *fill*: each vacant slot gets the least crowded disk; ties go to the least loaded, then
+//! to a pseudo-random draw.
+//!
+//! Second, *widen*: where the failure domains now allow a wider row, slots move until the row is as
+//! wide as possible.
+//!
+//! Third, *balance*: slots move from loaded to idle disks without narrowing any row, via a few
+//! intermediate disks if needed.
+//!
+//! The draw is a hash of group and disk, as in rendezvous hashing, so each disk shares rows with
+//! many others and its repair reads from all of them. Load is slots per unit of weight; width takes
+//! priority over it. Movement is minimal: a slot keeps its position, and keeps its disk unless one
+//! of the three steps needs to change it.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::mix;
@@ -35,10 +38,10 @@ const PATH_MAX: usize = 3;
 const BALANCE_ROUNDS_MAX: usize = 4;
 const VACANT: u32 = u32::MAX;
 
-/// Plans the rows of a new cluster. Returns none if the map has no eligible target.
+/// Plans the rows of a new cluster. Returns none if the map has no eligible disk.
 ///
-/// For any number of nodes, every row is as wide as possible, and targets get slots in proportion
-/// to their weights as far as the width allows.
+/// For any number of nodes, every row is as wide as possible, and disks get slots in proportion to
+/// their weights as far as the width allows.
 pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     let domains = Domains::for_eligible_targets(map);
     if domains.targets.is_empty() {
@@ -62,12 +65,12 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
         .collect()
 }
 
-/// Returns the rows after targets were added, removed or reweighted: as wide and balanced as a new
-/// plan, with close to minimal movement. At most 1.3 times the slots of the added or removed target
-/// or node move, or about 1.5 times where unequal racks force other shares to shift too. A moved
-/// slot records where its shards may still be ([`Slot::sources`]).
+/// Returns the rows after disks were added, removed or reweighted: as wide and balanced as a new
+/// plan, with close to minimal movement. The number of slots that move is at most 1.3 times that of
+/// the added or removed disk or node, or about 1.5 times where unequal racks force other shares to
+/// shift too. A moved slot records where its shards may still be ([`Slot::sources`]).
 ///
-/// If there is no eligible target, the rows are unchanged.
+/// If there is no eligible disk, the rows are unchanged.
 pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = Domains::for_eligible_targets(map);
     if domains.targets.is_empty() {
@@ -93,11 +96,11 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
     successors(old, &Table::settled(&domains, rows, movable), map)
 }
 
-/// Returns the rows after targets were lost or nodes taken out. Only their slots move, all at once,
-/// to the targets that keep the rows widest. Rebalancing follows later, step by step
+/// Returns the rows after disks were lost or nodes marked out. Only their slots move, all at once,
+/// to the disks that keep the rows widest. Rebalancing follows later, step by step
 /// ([`crate::next_moves`]).
 ///
-/// If there is no eligible target, the rows are unchanged.
+/// If there is no eligible disk, the rows are unchanged.
 pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = Domains::for_holding_targets(map);
     if !domains.targets.iter().any(|target| target.is_open) {
@@ -133,8 +136,8 @@ fn successors(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Ve
     old.iter().zip(&table.rows).map(moved).collect()
 }
 
-/// Returns the slot after a move to `target`, with the old target added to its sources. Lost
-/// targets stay in the sources, because an empty list would mean that the slot is repaired.
+/// Returns the slot after a move to `disk`, with the old disk added to its sources. Lost disks stay
+/// in the sources, because an empty list would mean that the slot is repaired.
 pub(crate) fn successor(old: &Slot, target: TargetId, map: &ClusterMap) -> Slot {
     if old.target == target {
         return old.clone();
@@ -148,14 +151,14 @@ pub(crate) fn successor(old: &Slot, target: TargetId, map: &ClusterMap) -> Slot 
     }
 }
 
-/// A placement table under construction. Targets are dense indexes into `domains`.
+/// A placement table under construction. Disks are dense indexes into `domains`.
 struct Table<'a> {
     domains: &'a Domains,
     rows: Vec<[u32; TOTAL_SHARDS]>,
     /// The initial rows. Reassigning a slot that is already moving costs nothing extra.
     initial_rows: Vec<[u32; TOTAL_SHARDS]>,
     movable: Vec<[bool; TOTAL_SHARDS]>,
-    /// Number of slots per target.
+    /// Number of slots per disk.
     load: Vec<u64>,
 }
 
@@ -216,7 +219,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Returns the least crowded target. Ties go to the least loaded, then to the lowest draw.
+    /// Returns the least crowded disk. Ties go to the least loaded, then to the lowest draw.
     fn best_for(&self, group: usize, counts: &Counts<'_>) -> usize {
         let drawn = |target: usize| {
             (
@@ -252,7 +255,7 @@ impl<'a> Table<'a> {
     }
 
     /// Returns the exchange that widens a row the most. Ties go to slots that are already moving,
-    /// then to the most loaded target.
+    /// then to the most loaded disk.
     fn best_widening_swap(&self, group: usize, counts: &mut Counts<'_>) -> Option<(usize, usize)> {
         let exchange = |position: usize| {
             let from = self.rows[group][position] as usize;
@@ -368,9 +371,9 @@ impl<'a> Table<'a> {
         Vec::new()
     }
 
-    /// Removes from `others` (grouped by rack) each target that could take a slot of `from` without
-    /// changing the row's width, and calls `visit` with it and the first such slot. Slots that are
-    /// already moving are tried first. `counts` is empty before and after.
+    /// Removes from `unvisited` (grouped by rack) each disk that could take a slot of `from`
+    /// without changing the row's width, and calls `visit` with it and the first such slot. Slots
+    /// that are already moving are tried first. `counts` is empty before and after.
     fn exchanges(
         &self,
         from: usize,
@@ -396,7 +399,7 @@ impl<'a> Table<'a> {
                 counts.remove(from);
                 let crowding = counts.crowding(from);
                 // Skip whole racks with a different shard count. With unequal racks, that excludes
-                // most targets for nearly every slot.
+                // most disks for nearly every slot.
                 for (_, others) in others
                     .iter_mut()
                     .filter(|(rack, _)| counts.in_rack(*rack) == crowding.1)
@@ -414,13 +417,13 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Whether moving a slot from `source` to any other target would improve the balance.
+    /// Whether moving a slot from `source` to any other disk would improve the balance.
     fn can_unload(&self, source: usize) -> bool {
         (0..self.load.len()).any(|target| self.improves_balance(source, target))
     }
 
-    /// Whether moving one slot between two targets lowers the higher of their loads by more than
-    /// the tolerance.
+    /// Whether moving one slot between two disks lowers the higher of their loads by more than the
+    /// tolerance.
     fn improves_balance(&self, from: usize, to: usize) -> bool {
         let new_load = self.load[to] + 1;
         self.cmp_load(
@@ -439,7 +442,7 @@ impl<'a> Table<'a> {
         self.rows[group][position] != self.initial_rows[group][position]
     }
 
-    /// Assigns a slot to `target`. Returns the previous target, or `target` if the slot was vacant.
+    /// Assigns a slot to `disk`. Returns the previous disk, or `disk` if the slot was vacant.
     fn assign(&mut self, (group, position): SlotPosition, target: usize) -> usize {
         let previous = std::mem::replace(&mut self.rows[group][position], target as u32);
         self.load[target] += 1;
@@ -465,7 +468,7 @@ impl<'a> Table<'a> {
 }
 
 /// Returns the gain in width when a shard's crowding changes from `current` to `candidate`, for
-/// nodes, racks and targets.
+/// nodes, racks and disks.
 fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (

@@ -13,19 +13,19 @@ use tenfour_types::TargetId;
 /// that the row has already used enough.
 const CANDIDATES_PER_ROW: usize = 64;
 
-/// The open targets of a table by load, and the best candidates for the current row.
+/// The open disks of a table by load, and the best candidates for the current row.
 pub(crate) struct Ranking<'a> {
     domains: &'a Domains,
-    /// Targets and their dense indexes, keyed by slots per weight.
+    /// Disks and their dense indexes, keyed by slots per weight.
     by_load: BTreeMap<u128, Vec<(TargetId, u32)>>,
-    /// Each target's position in its `by_load` list.
+    /// Each disk's position in its `by_load` list.
     positions: Vec<usize>,
-    /// The best targets for the current row, sorted, as (rank of load, draw, dense index).
+    /// The best disks for the current row, sorted, as (rank of load, draw, dense index).
     candidates: Vec<(u32, u64, u32)>,
 }
 
 impl<'a> Ranking<'a> {
-    /// Ranks the open targets, given each target's slot count.
+    /// Ranks the open disks, given each disk's slot count.
     pub(crate) fn new(domains: &'a Domains, slots: &[u64]) -> Self {
         let positions = vec![0; domains.targets.len()];
         let mut ranking = Self {
@@ -51,7 +51,7 @@ impl<'a> Ranking<'a> {
         same_load.push((target.id, target_index as u32));
     }
 
-    /// Records that an open target with `slots` slots has gained one.
+    /// Records that an open disk with `slots` slots has gained one.
     pub(crate) fn add_slot(&mut self, target_index: usize, slots: u64) {
         let old_load = load(slots, self.domains.targets[target_index].weight);
         if let Some(same_load) = self.by_load.get_mut(&old_load) {
@@ -73,7 +73,7 @@ impl<'a> Ranking<'a> {
         let row = mix(&[group as u64]);
         for (load, same_load) in (0..).zip(self.by_load.values()) {
             let missing = CANDIDATES_PER_ROW.saturating_sub(self.candidates.len());
-            // Draws are uniform, so about `missing` of them fall below this threshold.
+            // Draws are uniform, so about `needed_count` of them fall below this threshold.
             let max_draw = match same_load.len() > missing {
                 true => u64::MAX / same_load.len() as u64 * missing as u64,
                 false => u64::MAX,
@@ -90,7 +90,7 @@ impl<'a> Ranking<'a> {
         self.candidates.sort_unstable();
     }
 
-    /// Returns the next target for the row in `counts`, on a node that the row does not use yet.
+    /// Returns the next disk for the row in `counts`, on a node that the row does not use yet.
     /// `None` means that a full scan is needed.
     pub(crate) fn next(&self, counts: &Counts<'_>) -> Option<usize> {
         let least = counts.min_crowding_on_unused()?;

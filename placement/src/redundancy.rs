@@ -26,7 +26,7 @@ pub struct Redundancy {
 }
 
 impl Redundancy {
-    /// Whether all 14 shards are available, each on its slot's target.
+    /// Whether all 14 shards are available, each on its slot's disk.
     pub fn is_full(&self) -> bool {
         (self.missing, self.misplaced) == (0, 0)
     }

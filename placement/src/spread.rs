@@ -1,7 +1,8 @@
-//! Measures how widely a row is spread, by counting its shards per target, node and rack.
+//! Measures how widely a row (placement group) is spread, by counting its shards per disk, node and
+//! rack.
 //!
 //! "Most even" means the smallest sum of squares. The three sums are compared in the order nodes,
-//! racks, targets. Since the domains nest, a row that no single exchange can widen is optimal (the
+//! racks, disks. Since the domains nest, a row that no single exchange can widen is optimal (the
 //! sums are M-natural-convex over a laminar family: Murota, *Discrete Convex Analysis*, 2003), so
 //! checking single exchanges is enough.
 
@@ -9,33 +10,34 @@ use crate::map::{ClusterMap, NodeState, TargetState};
 use std::collections::BTreeMap;
 use tenfour_types::TargetId;
 
-/// The targets that may hold slots, and their failure domains, as dense indexes.
+/// The disks that may hold slots, and their failure domains, as dense indexes. A disk is *open* if
+/// it may get new slots.
 pub(crate) struct Domains {
     pub(crate) targets: Vec<DomainTarget>,
     nodes: Vec<DomainNode>,
-    /// Per rack, the number of nodes with open targets.
+    /// Per rack, the number of nodes with open disks.
     open_nodes: Vec<u32>,
 }
 
-/// A node's rack and its open targets.
+/// A node's rack and its open disks.
 struct DomainNode {
     rack: usize,
     open_targets: Vec<usize>,
 }
 
-/// A target, with the indexes of its node and rack.
+/// A disk, with the indexes of its node and rack.
 #[derive(Clone, Copy)]
 pub(crate) struct DomainTarget {
     pub(crate) id: TargetId,
     pub(crate) weight: u64,
-    /// Whether the target may get new slots.
+    /// Whether the disk may get new slots.
     pub(crate) is_open: bool,
     node: usize,
     rack: usize,
 }
 
 impl Domains {
-    /// Returns the targets eligible for slots. Excludes nodes that are out, but includes nodes that
+    /// Returns the disks eligible for slots. Excludes nodes that are out, but includes nodes that
     /// are down, since those are expected back.
     pub(crate) fn for_eligible_targets(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
@@ -49,8 +51,8 @@ impl Domains {
         })
     }
 
-    /// Like `for_eligible_targets`, plus draining and held targets. Their slots count, but they get
-    /// no new ones.
+    /// Like `for_eligible_disks`, plus draining and held disks. Their slots count, but they get no
+    /// new ones.
     pub(crate) fn for_holding_targets(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.targets.get(&id).is_some_and(|target| {
@@ -63,7 +65,7 @@ impl Domains {
         })
     }
 
-    /// Returns the targets that `accept` selects, in id order.
+    /// Returns the disks that `accept` selects, in id order.
     pub(crate) fn new(map: &ClusterMap, accept: impl Fn(TargetId) -> bool) -> Self {
         let mut node_numbers = BTreeMap::new();
         let mut rack_numbers = BTreeMap::new();
@@ -106,7 +108,7 @@ impl Domains {
         }
     }
 
-    /// Returns each rack's index and its targets, in order.
+    /// Returns each rack's index and its disks, in order.
     pub(crate) fn targets_of_racks(&self) -> Vec<(usize, Vec<usize>)> {
         let mut racks: Vec<_> = (0..self.open_nodes.len())
             .map(|rack| (rack, Vec::new()))
@@ -121,7 +123,7 @@ impl Domains {
         !self.nodes[node].open_targets.is_empty()
     }
 
-    /// Returns a target's dense index, if it is included.
+    /// Returns a disk's dense index, if it is included.
     pub(crate) fn find(&self, id: TargetId) -> Option<usize> {
         self.targets
             .binary_search_by_key(&id, |target| target.id)
@@ -135,12 +137,12 @@ pub(crate) struct Counts<'a> {
     target: Vec<u16>,
     node: Vec<u16>,
     rack: Vec<u16>,
-    /// Per rack, the number of nodes that have open targets and no shard of the row.
+    /// Per rack, the number of nodes that have open disks and no shard of the row.
     unused_nodes: Vec<u32>,
 }
 
-/// The cost of adding a shard to a target: the shards already on its node, in its rack and on the
-/// target itself. Lower is wider.
+/// The cost of adding a shard to a disk: the shards already on its node, in its rack and on the
+/// disk itself. A lower cost gives a wider row.
 pub(crate) type Crowding = (u16, u16, u16);
 
 impl<'a> Counts<'a> {
@@ -189,7 +191,7 @@ impl<'a> Counts<'a> {
         self.rack[rack]
     }
 
-    /// Returns the lowest crowding of any open target, or `None` if there is none.
+    /// Returns the lowest crowding of any open disk, or `None` if there is none.
     pub(crate) fn min_crowding(&self) -> Option<Crowding> {
         self.min_crowding_on_unused()
             .or_else(|| self.least_crowded().map(|(least, _)| least))
@@ -213,11 +215,10 @@ impl<'a> Counts<'a> {
         least.map(|in_rack| (0, in_rack, 0))
     }
 
-    /// Returns the lowest crowding and the open targets that have it, or `None` if no target is
-    /// open.
+    /// Returns the lowest crowding and the open disks that have it, or `None` if no disk is open.
     ///
-    /// Compares nodes first, since a node's targets differ only in their own shard counts, and a
-    /// map has about ten times as many targets as nodes.
+    /// Compares nodes first, since a node's disks differ only in their own shard counts, and a map
+    /// has about ten times as many disks as nodes.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
         let nodes = self
             .domains

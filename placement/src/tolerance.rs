@@ -63,7 +63,7 @@ impl Tolerance {
         }
     }
 
-    /// Whether this is at least `other`, for both nodes and disks.
+    /// Whether this tolerance is at least `other`, for both nodes and disks.
     pub fn covers(self, other: Self) -> bool {
         self.lowest(other) == other
     }

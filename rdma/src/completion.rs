@@ -13,9 +13,9 @@ use tokio::sync::oneshot;
 /// arrived, or a message is in its receive queue. This does not imply durability.
 ///
 /// On `shm`, a completion costs a wake-up only if it is awaited. A caller that learns the outcome
-/// from the peer's next message may keep it until then, or drop it at once. The operation's memory
-/// is released when the connection's next event is handled, when a task waits for pool memory, or
-/// after at most a second.
+/// from the peer's next message may keep the completion until then, or drop it at once. The
+/// operation's memory is released when the connection's next event is handled, when a task waits
+/// for pool memory, or after at most a second.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
     /// Used to tell the connection that a task is waiting. `None` once the connection has been

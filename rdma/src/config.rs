@@ -10,8 +10,8 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// Maximum private data in a connection request or response, in bytes. This is the limit of RDMA
 /// connection management.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
-/// Expiry value for a grant (a peer's permission to access local memory) that has no time limit and
-/// lasts until its connection ends.
+/// TTL for a grant (a peer's permission to access local memory) that has no time limit and lasts
+/// until its connection ends.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
 /// Maximum outstanding operations per connection. Further posts wait.
 pub(crate) const SEND_QUEUE_OPERATIONS: usize = 128;
@@ -79,7 +79,7 @@ impl DomainConfig {
     }
 }
 
-/// A domain's timeouts and packet marking. All durations except `spin` are multiplied by the
+/// A domain's timeouts and packet marking. All durations except `busy_poll` are multiplied by the
 /// process's [`tenfour_types::TimeScale`] when the domain is opened.
 #[derive(Clone, Debug)]
 pub struct Tunables {

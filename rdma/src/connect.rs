@@ -46,8 +46,8 @@ impl Domain {
         let deadline = options.deadline.scaled();
         let result = timeout(deadline, async {
             let endpoints = peer_endpoint.resolved().await?;
-            // Split the deadline among the addresses, so that an unresponsive address cannot use
-            // all of it.
+            // Split the timeout among the addresses, so that an unresponsive address cannot use all
+            // of it.
             let per_address_timeout = deadline / endpoints.len().max(1) as u32;
             let mut result = Err(ConnectError::Timeout);
             for endpoint in &endpoints {
@@ -79,8 +79,8 @@ impl Domain {
             Endpoint::Verbs(address) => {
                 Link::Verbs(verbs::connect(local, self.devices()?, *address, private_data).await?)
             }
-            // Unreachable in practice: a domain has no provider that the build lacks, and names are
-            // already resolved.
+            // Unreachable in practice: a domain never has a provider that was not compiled in, and
+            // host names were resolved by the caller.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => {
                 return Err(ConnectError::WrongProvider {

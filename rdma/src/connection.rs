@@ -137,9 +137,10 @@ impl Connection {
         Ok(granted)
     }
 
-    /// Whether these bytes can be the source of a WRITE without being copied into the pool. Pool
-    /// memory always can. External memory cannot on `shm`, and can on `verbs` if the device accepts
-    /// it. On a connection that encrypts payloads, only whole, exclusively owned buffers can.
+    /// Whether these bytes can be the source of a WRITE without being copied into the pool. This
+    /// holds for pool memory. For memory outside the pool, it never holds on `shm`, and holds on
+    /// `verbs` if the device can register the memory. On a connection that encrypts payloads, it
+    /// holds only for whole, exclusively owned buffers.
     pub fn can_send(&self, source: &Frozen) -> bool {
         !self.is_inaccessible(source) && self.handle.link.prepare(source.host()).is_ok()
     }
@@ -152,8 +153,8 @@ impl Connection {
     }
 
     /// Waits for space in the send queue, and posts a one-sided WRITE of all of `source` to the
-    /// start of `to`. With immediate data, the peer is notified through [`Connection::recv`]. An
-    /// empty WRITE needs no grant.
+    /// start of `destination`. With immediate data, the peer is notified through
+    /// [`Connection::recv`]. An empty WRITE needs no grant.
     pub async fn post_write(
         &self,
         source: Frozen,
@@ -172,8 +173,8 @@ impl Connection {
         .await
     }
 
-    /// Waits for space in the send queue, and posts a one-sided READ of all of `from` into the
-    /// start of `into`. The completion returns the buffer.
+    /// Waits for space in the send queue, and posts a one-sided READ of all of `source` into the
+    /// start of `buffer`. The completion returns the buffer.
     pub async fn post_read(
         &self,
         into: Buffer,
@@ -280,8 +281,8 @@ impl Connection {
     }
 
     /// Returns a value unique to this encrypted connection and known only to its two ends.
-    /// Authenticating over it rules out a man in the middle, even one who has the cluster key.
-    /// `None` on a plaintext connection.
+    /// Including it in an authentication proof rules out a man in the middle, even one who has the
+    /// cluster key. `None` on a plaintext connection.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
         self.queue_pair().protection.get()?.binding
     }
@@ -328,7 +329,8 @@ impl Connection {
     }
 
     /// Enters the error state, flushing all outstanding operations and notifying the peer. Waits
-    /// briefly for the peer to release our memory; any that it still holds stays in quarantine.
+    /// briefly for the peer to release our memory; memory that the peer still holds stays in
+    /// quarantine (it is not reused).
     pub async fn close(&self) {
         let link = &self.handle.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
@@ -386,8 +388,8 @@ impl Connection {
                 link.request_completion(u64::MAX);
             }
             let reservation = sends.reserve(queue_entries).await?;
-            // Hold the guard while posting, so that operations are posted in the order they are
-            // sealed.
+            // Hold the guard while posting, so that operations are posted in the order in which
+            // they are encrypted.
             let mut sealing = cipher.seal();
             let posted = link.post(sealed::seal(&mut sealing, chain)?.into_iter())?;
             reservation.commit();

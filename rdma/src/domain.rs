@@ -85,8 +85,8 @@ impl Domain {
         Ok(Self { shared })
     }
 
-    /// Like [`Domain::open`], but on failure logs a warning and retries without the `optional`
-    /// providers.
+    /// Like [`Domain::open`], but on failure logs a warning and retries without
+    /// `optional_providers`.
     pub fn open_with_fallback(
         config: DomainConfig,
         optional: &[Provider],

@@ -114,8 +114,8 @@ pub enum GrantError {
     /// The device could not allocate a memory window or registration.
     #[error("the RDMA device is out of resources for grants")]
     NoResources,
-    /// A shared-memory peer can read only pool memory. Copy the data into a pool buffer, or send
-    /// it.
+    /// A shared-memory peer can read only pool memory. Copy the data into a pool buffer, or send it
+    /// in a message.
     #[error("a shared-memory peer can only read pool memory")]
     NotShared,
 }
@@ -220,10 +220,11 @@ pub enum ConnectError {
     /// The peer rejected the connection.
     #[error("the peer rejected the connection")]
     Rejected,
-    /// The deadline passed.
+    /// The connection timeout expired.
     #[error("connection timed out")]
     Timeout,
-    /// The peer's setup is invalid: unsealed memory, or a malformed message.
+    /// The peer's setup is invalid: its shared memory lacks the memfd seals, or a message is
+    /// malformed.
     #[error("invalid connection setup from the peer: {0}")]
     Setup(&'static str),
     /// The domain's connection limit is reached.

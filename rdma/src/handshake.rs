@@ -39,9 +39,9 @@ pub const HELLO_BYTES_MAX: usize = 256;
 const MAGIC: [u8; 8] = *b"10-4 v1\n";
 const NONCE_BYTES: usize = PUBLIC_BYTES;
 const OPENING_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
-/// A flag in the last byte of a nonce. Release be64bb09 sends an X25519 public key there, in which
-/// this bit is always clear, and ignores it on receipt (RFC 7748, section 5). Release d270f17 sends
-/// random bytes, but never encrypts.
+/// A flag in the last byte of a nonce. Release be64bb09 uses an X25519 public key as its nonce, so
+/// this bit is always clear, and that release ignores the bit on receipt (RFC 7748, section 5).
+/// Release d270f17 sends random bytes, but never encrypts.
 const SUPPORTS_TLS: u8 = 0x80;
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 const CONTEXT: &str = "tenfour handshake v1";
@@ -135,7 +135,7 @@ impl Session {
     }
 
     /// Returns the protection state of an `shm` or `verbs` connection, with a payload cipher if
-    /// `encrypts` is set.
+    /// `should_encrypt` is set.
     pub(crate) async fn protection<S>(
         self,
         stream: &mut S,
@@ -233,7 +233,7 @@ where
     accept_session_with(stream, |_| key.clone(), hello).await
 }
 
-/// Like [`accept_session`], but `key_for` selects the key based on the peer's hello.
+/// Like [`accept_session`], but `select_key` chooses the key based on the peer's hello.
 pub async fn accept_session_with<S>(
     stream: &mut S,
     key_for: impl FnOnce(&[u8]) -> ClusterKey,

@@ -85,8 +85,8 @@ impl Link {
         }
     }
 
-    /// Returns the function that allocates a grant's key. `host` is set for memory outside the
-    /// pool.
+    /// Returns the function that allocates a grant's key. `host` is the adopted (caller-owned)
+    /// memory region, if the grant is for memory outside the pool.
     #[cfg_attr(
         not(feature = "verbs"),
         allow(unused_variables, clippy::needless_pass_by_value)

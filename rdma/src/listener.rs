@@ -37,9 +37,9 @@ impl Domain {
         Listener::bind(self.clone(), listen_endpoint).await
     }
 
-    /// Listens on all these endpoints. Logs and skips optional ones that fail, and addresses that
-    /// this host lacks (a port may be down) as long as another endpoint of the same provider works.
-    /// The error includes the failed endpoint.
+    /// Listens on all these endpoints. An optional endpoint that fails is logged and skipped. So is
+    /// an address that this host lacks (a network port may be down), as long as another endpoint of
+    /// the same provider works. The error includes the failed endpoint.
     pub async fn listen_all(
         &self,
         endpoints: &[ListenEndpoint],

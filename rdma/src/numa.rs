@@ -34,8 +34,9 @@ impl Numa {
     pub(crate) fn for_process() -> &'static Self {
         static TOPOLOGY: OnceLock<Numa> = OnceLock::new();
         TOPOLOGY.get_or_init(|| {
-            // Use the main thread's affinity, since others may be pinned. The call fails on
-            // machines with more CPUs than the set holds.
+            // Use the main thread's affinity, since other threads may be pinned. The call fails on
+            // machines with more CPUs than a `CpuSet` holds; all CPUs are then assumed to be
+            // allowed.
             let allowed = sched_getaffinity(Some(getpid())).ok();
             Self::read(Path::new("/"), |processor| {
                 allowed
@@ -85,7 +86,8 @@ impl Numa {
             .unwrap_or(LOCAL_DISTANCE)
     }
 
-    /// Returns the calling thread's current node, or `None` if the process has only one.
+    /// Returns the NUMA node that the calling thread is running on, or `None` if the process can
+    /// run on only one node.
     pub(crate) fn current(&self) -> Option<usize> {
         if self.nodes.len() < 2 {
             return None;

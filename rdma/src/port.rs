@@ -77,7 +77,7 @@ impl Port {
             // The same test as in verbs/device.rs.
             is_software: !dir.join("device").exists(),
             is_active: read_attribute("state").ends_with("ACTIVE"),
-            // The file has -1 on hosts with a single node.
+            // The file contains -1 on hosts with a single NUMA node.
             numa_node: text("device/numa_node").parse().ok(),
             interface: gid_indexes
                 .iter()

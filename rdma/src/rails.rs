@@ -15,8 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long the ports are cached. Reading them takes hundreds of small files, and many peers may be
-/// resolved at once.
+/// How long the list of ports is cached. Reading it takes hundreds of small sysfs files, and many
+/// peers may be resolved at once.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Placeholder port for route lookups; nothing is sent to it.
 const ANY_PORT: u16 = 9;
@@ -154,8 +154,9 @@ impl Rails {
     }
 }
 
-/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternatives,
-/// and `rotation` selects which of the best comes first.
+/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternatives.
+/// They are sorted by route quality, and `rotation` selects which of the equally good ones comes
+/// first.
 pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;

@@ -8,7 +8,7 @@ use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{MessageBody, PayloadCipher, SealGuard, WriteNotice};
 
 /// Returns the number of send queue entries for an encrypted chain. A trailing WRITE needs an extra
-/// message.
+/// entry, for the message that announces it.
 pub(crate) fn queue_entries(chain: &[(Operation, Completer)]) -> u32 {
     let is_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(is_write)
@@ -82,8 +82,8 @@ fn push_write_notice(
     }
 }
 
-/// Decrypts a received message. Returns `Ok(None)` if it has nothing for the user, and an error if
-/// it is not the peer's authentic next message.
+/// Decrypts a received message. Returns `Ok(None)` if the message only announces a WRITE and has
+/// nothing to deliver to `recv`. Fails if it is not authentic or is out of order.
 pub(crate) fn open(
     queue_pair: &QueuePair,
     payloads: &PayloadCipher,

@@ -28,7 +28,7 @@ pub enum Fabric {
 /// Why the configured fabric or listen addresses cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SelectionError {
-    /// The name is not that of a provider.
+    /// The value is neither `auto` nor a provider name.
     #[error("invalid fabric {0:?}: must be auto, verbs, shm or tcp")]
     Unknown(String),
     /// The named provider is unavailable on this machine.
@@ -180,7 +180,8 @@ impl Fabric {
                     candidates
                         .into_iter()
                         .filter(|candidate| providers.contains(&candidate.provider()))
-                        // The address may not belong to any RDMA device.
+                        // Under `auto`, a `verbs` endpoint is optional, because the address may not
+                        // belong to any RDMA device.
                         .map(|candidate| ListenEndpoint {
                             required: self != Self::Auto || candidate.provider() != Provider::Verbs,
                             endpoint: candidate,

@@ -9,8 +9,8 @@ use tenfour_types::{NodeId, Scaled, TargetId};
 /// A disk that has spent this long on one operation counts as out of service.
 const HUNG_AFTER: Duration = Duration::from_secs(30);
 
-/// Reconciles what nodes report about their disks with the map, so that `TargetStatus::healthy`
-/// alone says whether a disk is in service.
+/// Reconciles what nodes report about their disks with the map, so that each disk's `healthy` flag
+/// alone says whether it is in service.
 ///
 /// A failed disk stays in the report until it is replaced or removed from its node's configuration,
 /// even after its shards were rebuilt.
@@ -22,8 +22,8 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
         figures: metrics,
         ..
     } = &mut status;
-    // A node reports all of its disks or none. It omits one whose directory is unreadable if that
-    // disk had replaced another.
+    // A node reports all of its disks or none, with one exception: it omits a replacement disk
+    // whose directory is unreadable.
     for (id, target) in &map.targets {
         let holds_shards = matches!(target.state, TargetState::Up | TargetState::Draining);
         if let Some(reported) = targets.get_mut(&target.node)
@@ -53,8 +53,8 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
         reported.retain(|disk| !is_retired(disk.target));
         reasons.retain(|reason| reported.iter().any(|disk| disk.target == reason.target));
         for disk in reported {
-            // When other files fill the file system, shards occupy segments that the node no longer
-            // counts as capacity.
+            // If other files fill the file system, the node's reported capacity can drop below the
+            // bytes that its shards occupy.
             disk.capacity_bytes = disk.capacity_bytes.max(disk.used_bytes);
             let timing = metrics
                 .get(node)

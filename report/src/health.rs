@@ -36,10 +36,10 @@ fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = Tar
     targets.map(|(id, _)| *id)
 }
 
-/// Returns the nodes that are up in the map but have sent no heartbeat for longer than `within`.
+/// Returns the nodes that are up in the map but have sent no heartbeat for longer than `max_age`.
 /// This includes a node that has just died, and all nodes just after a metadata leader change. With
-/// `reports_disks`, it also includes nodes that have not reported their disks, which nodes of the
-/// first feature level never do.
+/// `requires_disk_report`, it also includes nodes that have not reported their disks, which nodes
+/// of the first feature level never do.
 pub fn silent_nodes(
     status: &ClusterStatus,
     within: Duration,

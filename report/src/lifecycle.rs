@@ -36,7 +36,8 @@ impl Lifecycle {
         }
     }
 
-    /// Returns the start of the latest round, in milliseconds since the Unix epoch.
+    /// Returns the midnight at which the latest round started, in milliseconds since the Unix
+    /// epoch.
     pub fn midnight_ms(&self) -> Option<u64> {
         self.rounds.iter().map(|round| round.midnight_ms).max()
     }
@@ -60,7 +61,7 @@ impl Lifecycle {
     }
 
     /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first round.
-    /// `date` formats milliseconds since the Unix epoch.
+    /// `format_date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = date(self.midnight_ms()?);
         let (done, total_groups) = (self.groups_done(), self.rounds.len());

@@ -75,7 +75,8 @@ pub struct Health {
     pub status: ClusterStatus,
     /// Nodes that are up in the map, but sent no heartbeat in time.
     pub silent_nodes: BTreeSet<NodeId>,
-    /// The map without those nodes, and without the disks that are out of service.
+    /// The map with the silent nodes marked as down, and the disks that are out of service marked
+    /// as lost.
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripes: StripeRedundancy,
@@ -187,8 +188,8 @@ impl Health {
     }
 }
 
-/// Returns the status once every node has a recent heartbeat or the time is up, with the nodes that
-/// have none.
+/// Waits until every node has a recent heartbeat or the timeout expires. Returns the status, and
+/// the nodes that have no recent heartbeat.
 async fn await_heartbeats(
     metadata: &Metadata,
     budget: TimeBudget,

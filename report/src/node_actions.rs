@@ -149,7 +149,7 @@ pub async fn drain(
     ))
 }
 
-/// Replaces `old` with `new`, a node that is waiting for admission.
+/// Replaces `old_node` with `new_node`, which must be waiting for admission.
 pub async fn replace(
     metadata: &Metadata,
     old: NodeId,
@@ -187,7 +187,7 @@ pub async fn replace(
     ))
 }
 
-/// Returns a node that was taken out, and whose disks are intact, to service.
+/// Returns a node to service. It must have been marked out, and its disks must be intact.
 pub async fn return_to_service(
     metadata: &Metadata,
     node: NodeId,

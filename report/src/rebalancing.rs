@@ -31,7 +31,7 @@ impl RemainingMoves {
         Self::build(metadata, map, None).await
     }
 
-    /// Like `fetch`, but uses `stored` as the total bytes instead of scanning.
+    /// Like `fetch`, but uses `total_bytes` instead of scanning the stripes.
     pub async fn estimated(
         metadata: &Metadata,
         map: &ClusterMap,

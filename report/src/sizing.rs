@@ -2,8 +2,8 @@
 
 use tenfour_placement::Tolerance;
 
-/// Returns one warning for each kind of loss that the cluster does not survive. `replicas` is the
-/// number of metadata replicas, if known.
+/// Returns one warning for each kind of loss that the cluster does not survive. `replica_count` is
+/// the number of metadata replicas, if known.
 pub fn warnings(tolerance: Tolerance, replicas: Option<usize>) -> Vec<String> {
     let mut warnings = Vec::new();
     if tolerance.nodes == 0 {

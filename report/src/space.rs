@@ -11,8 +11,8 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, TargetId};
 
-/// Inverse of the fraction of a disk that is assumed to stay empty, because a record that does not
-/// fit at the end of a segment goes into the next.
+/// `1 / UNUSABLE_DIVISOR` of each disk is assumed to stay empty, because a record that does not fit
+/// at the end of a segment goes into the next.
 const UNUSABLE_DIVISOR: u64 = 64;
 
 /// Combined usage of a set of disks, excluding those that are out of service.
@@ -27,15 +27,15 @@ pub struct SpaceUsage<'a> {
 }
 
 impl<'a> SpaceUsage<'a> {
-    /// Covers the disks that accept shards, excluding those that are draining, out or waiting for
-    /// admission.
+    /// Sums the usage of the disks that accept shards, excluding those that are draining, out or
+    /// waiting for admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
         Self::sum(status, |node, target| {
             accepts_shards(&status.map, node, target)
         })
     }
 
-    /// Covers the disks of one node.
+    /// Sums the usage of one node's disks.
     pub fn for_node(status: &'a ClusterStatus, node: NodeId) -> Self {
         Self::sum(status, |reported, _| reported == node)
     }
@@ -83,7 +83,8 @@ fn accepts_shards(map: &ClusterMap, node: NodeId, target: TargetId) -> bool {
 pub struct ObjectSpace {
     /// Bytes until PUTs are rejected.
     pub total: u64,
-    /// The part of `total` that can be stored with the same node tolerance as when no disk is full.
+    /// The part of `total_bytes` that can be stored with the same node tolerance as when no disk is
+    /// full.
     pub at_full_width: u64,
 }
 

@@ -11,7 +11,8 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::{MetaGroupId, Scaled, StripeId, StripeRow, TargetId};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows per query: the maximum for one response. They take at most about 1.5 MB of a 4 MiB message.
+/// Rows per query: the maximum for one response. That many rows take at most about 1.5 MB of a 4
+/// MiB message.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// After this time, a count stops and returns its partial result.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -146,14 +147,14 @@ pub struct StripeRedundancy {
     pub stripes: Option<u64>,
     /// Stripes with a missing or misplaced shard.
     pub below: u64,
-    /// The subset of `below` that cannot be read now.
+    /// The subset of `degraded` that cannot be read now.
     pub unreadable: u64,
-    /// The lowest tolerance among the readable ones.
+    /// The lowest tolerance among the degraded stripes that are readable.
     pub worst: Option<Tolerance>,
     /// Whether all stripes with misplaced shards were scanned. If not, the cluster's tolerance may
     /// be lower than reported.
     pub complete: bool,
-    /// If false, `below` and `unreadable` are lower bounds.
+    /// If false, `degraded` and `unreadable` are lower bounds.
     pub counts_exact: bool,
 }
 

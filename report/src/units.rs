@@ -170,7 +170,7 @@ impl<'de> Deserialize<'de> for Period {
     }
 }
 
-/// Formats the approximate time since `moment_ms`, given in milliseconds since the Unix epoch.
+/// Formats the approximate time since `timestamp_ms`, given in milliseconds since the Unix epoch.
 pub fn age(moment_ms: u64) -> String {
     format_elapsed(now_ms().saturating_sub(moment_ms) / 1000)
 }

@@ -333,7 +333,8 @@ fn check_stripes(health: &Health) -> Option<Finding> {
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
-    // Repair also counts shards that it only moves, so report them only when nothing is moving.
+    // Repair's count includes shards that it only moves, so the count is reported only when no
+    // shard is moving.
     let is_settled = health.stripes.below == 0
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let left = repair::sum(&health.status).shards_left;

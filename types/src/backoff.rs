@@ -37,7 +37,7 @@ impl Backoff {
     }
 }
 
-/// Returns a fraction of `time`, chosen by `random`, a uniformly random number.
+/// Returns a fraction of `duration`, chosen by `random`, a uniformly random number.
 pub fn jitter(time: Duration, random: u32) -> Duration {
     time.mul_f64(f64::from(random) / f64::from(u32::MAX))
 }

@@ -26,14 +26,14 @@ pub enum Bug {
     FollowerRead,
     /// A retried command is applied again.
     NoReplyCache,
-    /// A commit based on an old map is treated as based on the newest.
+    /// A commit based on a stale cluster map is treated as based on the newest.
     NoEpochCheck,
     /// A buffer granted to a node is reused while the node can still write to it.
     BufferReuse,
     /// Garbage collection assumes that a stripe not committed within half a second never will be.
     CollectByClock,
-    /// A copy at home can be collected as garbage after repair has verified it, but before the
-    /// override is cleared.
+    /// The copy of a shard on its home disk can be garbage-collected after repair has verified it,
+    /// but before the override is cleared.
     NoPin,
     /// An object's bytes are subtracted from a stripe twice, so the stripe is freed while other
     /// objects still use it.
@@ -51,7 +51,7 @@ pub enum Bug {
     StalePolicy,
     /// Decryption ignores the authentication tag.
     AuthTagIgnored,
-    /// An encrypted package's stripe is not authenticated.
+    /// The stripe id of an encrypted package is not authenticated.
     StripeNotAuthenticated,
     /// A package's number within its stripe is not authenticated.
     NumberNotAuthenticated,

@@ -33,12 +33,12 @@ number_id!(
     TargetId(u32), "t"
 );
 number_id!(
-    /// A placement group: a row of 14 disks.
+    /// A placement group: an ordered list of 14 disks.
     GroupId(u32), "pg"
 );
 number_id!(
-    /// A Raft group of the metadata service; group 0 holds the cluster's own state, the others
-    /// index objects.
+    /// A Raft group of the metadata service. Group 0 holds the cluster state, and the others hold
+    /// object metadata.
     MetaGroupId(u16), "mg"
 );
 number_id!(

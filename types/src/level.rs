@@ -6,13 +6,14 @@
 //! that older processes cannot read. A feature is sent or stored only once the cluster has reached
 //! its level.
 //!
-//! Level 2 is release d270f17 and level 3 is release be64bb09. Both are closed; level 4 is open.
+//! Level 2 is release d270f17 and level 3 is release be64bb09. Both are frozen; new features go
+//! into level 4.
 //!
 //! **To add a command or query**, append the new variant to its enum. Any variant beyond those
-//! counted in [`VariantCounts`] belongs to the newest level, and the client handles do not send it
-//! until the cluster has reached that level. When releasing a version, add its level's counts here
-//! and open the next level. A new *field* needs its own format version (`crate::Wire`), written
-//! according to the cluster's level.
+//! counted in [`VariantCounts`] belongs to the newest level, and the metadata clients do not send
+//! it until the cluster has reached that level. When releasing a version, add its level's counts
+//! here and start the next level. A new *field* needs its own format version (`crate::Wire`),
+//! written according to the cluster's level.
 //!
 //! Messages to nodes are not gated automatically: the sender of a newer one must check the
 //! cluster's level first, as for
@@ -71,7 +72,7 @@ pub const HOST_NAMES_LEVEL: Level = Level(3);
 /// ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
 pub const VERIFY_AT_READER: Level = Level(3);
 
-/// From this level on, nodes reconstruct lost shards on behalf of the shards' new home
+/// From this level on, nodes reconstruct lost shards on behalf of the node that will store them
 /// ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
 pub const REMOTE_RECONSTRUCTION: Level = Level(3);
 
@@ -104,14 +105,14 @@ pub const GROUPS_MOVE: Level = Level(3);
 /// their disks.
 pub const STORED_TOPOLOGY: Level = Level(4);
 
-/// From this level on, a plaintext version can be rebound to an encrypted copy of its bytes.
+/// From this level on, a plaintext object version can be switched to an encrypted copy of its data.
 pub const ENCRYPT_IN_PLACE: Level = Level(4);
 
 /// From this level on, buckets, users and their settings are distributed entry by entry and limited
 /// per owner, and need not fit into one message.
 pub const CONFIG_ENTRIES: Level = Level(4);
 
-/// The number of variants that a sent or stored enum had at each closed level, starting with
+/// The number of variants that a sent or stored enum had at each released level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]
 pub struct VariantCounts(&'static [u32]);
@@ -120,9 +121,9 @@ pub struct VariantCounts(&'static [u32]);
 pub const CLUSTER_COMMANDS: VariantCounts = VariantCounts(&[15, 27, 44]);
 /// Queries of group 0.
 pub const CLUSTER_QUERIES: VariantCounts = VariantCounts(&[4, 11, 18]);
-/// Commands of the index groups.
+/// Commands of the metadata groups other than group 0.
 pub const INDEX_COMMANDS: VariantCounts = VariantCounts(&[9, 10, 21]);
-/// Queries of the index groups.
+/// Queries of the metadata groups other than group 0.
 pub const INDEX_QUERIES: VariantCounts = VariantCounts(&[9, 13, 22]);
 
 impl VariantCounts {

@@ -52,14 +52,14 @@ pub const PART_BYTES_MIN: u64 = 5 << 20;
 pub const LIST_KEYS_MAX: usize = 1000;
 /// Longest access key, bytes. Limited by the RDMA login message.
 pub const ACCESS_KEY_BYTES_MAX: usize = 128;
-/// Maximum buckets per user. From level 4 on, a bucket quota replaces it.
+/// Maximum buckets per user. From feature level 4 on, a bucket quota replaces this limit.
 pub const BUCKETS_PER_USER_MAX: usize = 1000;
-/// Below level 4, the maximum total size of all buckets and users, bytes, since they are sent in
-/// one message.
+/// Below feature level 4, the maximum total size of all buckets and users, bytes, since they are
+/// sent in one message.
 pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 
 // Replicas enforce the next six limits when they apply a command, so changing one needs a new
-// level.
+// feature level.
 /// Maximum total number of buckets, bucket settings, access keys and identity documents in a
 /// cluster.
 pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
@@ -73,7 +73,8 @@ pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
 pub const BUCKET_ALLOWANCE_BYTES: usize = 16 << 10;
 /// Maximum total size of one owner's bucket settings beyond their allowances, bytes.
 pub const OWNER_SETTINGS_BYTES_MAX: u64 = 32 << 20;
-/// The same limit for root, which owns the buckets of all IAM users and roles.
+/// Like [`OWNER_SETTINGS_BYTES_MAX`], but for root, which owns the buckets of all IAM users and
+/// roles.
 pub const ROOT_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 
 /// Largest Raft entry, bytes.
@@ -97,7 +98,7 @@ pub const SLOTS_PER_PEER: u16 = 16;
 pub const NODE_SUSPECT_AFTER_MS: u64 = 1500;
 /// Time without a heartbeat after which a node is marked down, milliseconds.
 pub const NODE_DOWN_AFTER_MS: u64 = 3000;
-/// Time without a heartbeat after which a node is taken out and its shards are rebuilt elsewhere,
+/// Time without a heartbeat after which a node is marked out and its shards are rebuilt elsewhere,
 /// milliseconds.
 pub const NODE_OUT_AFTER_MS: u64 = 600_000;
 /// Time after which a silent gateway's lease is ended, milliseconds. Data retained for its readers

@@ -32,7 +32,7 @@ pub enum Body {
     /// The parts of a multipart upload, whose extents stay in the parts table.
     Parts {
         upload: UploadId,
-        /// The parts listed in Complete, in ascending order.
+        /// The parts listed in `CompleteMultipartUpload`, in ascending order.
         parts: Vec<PartRef>,
     },
 }

@@ -139,7 +139,7 @@ pub struct DiskMetrics {
 pub struct ReplicaMetrics {
     /// Latency of batched log writes, including the flush.
     pub flushes: HistogramSnapshot,
-    /// Commit latency for each group that it leads.
+    /// Commit latency for each group that the replica leads.
     pub commits: Vec<(MetaGroupId, HistogramSnapshot)>,
 }
 

@@ -15,10 +15,10 @@
 //!
 //! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it. The
 //! gateway leaves the stamp zeroed, and sends header, table and payload in one RDMA WRITE. The node
-//! seals the slot, verifies the record, stamps it, and appends it otherwise unchanged. The digest
-//! covers the stripe id, index, length and block table, so it stays the same when a shard is copied
-//! to another target. The header and stamp say where *this* copy belongs, which exposes misdirected
-//! and stale copies.
+//! revokes write access to the slot, verifies the record, stamps it, and appends it otherwise
+//! unchanged. The digest covers the stripe id, index, length and block table, so it stays the same
+//! when a shard is copied to another disk. The header and stamp say where *this* copy belongs,
+//! which exposes misdirected and stale copies.
 
 use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
@@ -245,8 +245,9 @@ impl Stamp {
         }
     }
 
-    /// Whether the record can have been written at this segment offset; detects misdirected writes.
-    /// Earlier versions stored offset 0, where no record starts, so that is always accepted.
+    /// Whether the record was written for this segment offset; detects misdirected writes. Earlier
+    /// versions stored offset 0, where no record starts, so a stored offset of 0 is always
+    /// accepted.
     pub fn belongs_at(&self, offset: u32) -> bool {
         self.offset == offset || self.offset == 0
     }

@@ -13,7 +13,7 @@
 //!
 //! **Listing** ([`ToNode::ListCopies`]) and fetching are enough to restore lost metadata from the
 //! backups on the nodes' disks. The restore does not know which node is at which address or what it
-//! holds, and asks each node for both ([`Hello::to_any_node`]). One node is enough to find the
+//! holds, so it queries each node for both ([`Hello::to_any_node`]). One node is enough to find the
 //! others ([`ToNode::Topology`]).
 //!
 //! The connection's private data is [`Hello`]. Traffic in both directions is bounded by the
@@ -46,8 +46,8 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Creates a hello for a metadata restore, which does not know the node's id. The response
-    /// contains it.
+    /// Creates a hello for a metadata restore, which does not know the node's id. The node's
+    /// response contains the id.
     pub fn to_any_node(cluster: ClusterId) -> Self {
         Self {
             cluster,
@@ -164,13 +164,13 @@ pub enum ToNode {
         /// Maximum number of copies; capped at [`COPIES_MAX`].
         limit: u16,
     },
-    /// Reconstructs a lost shard from ten others, for the sender to store. The response is that of
-    /// a fetch of the whole shard. A node with no memory for it responds `Overloaded`, and can be
-    /// asked again later.
+    /// Reconstructs a lost shard from ten others, for the sender to store. The response is the same
+    /// as for a fetch of the whole shard. A node that lacks the memory responds `Overloaded`, and
+    /// the request can be retried later.
     Reconstruct {
         /// Echoed in the response.
         request: u32,
-        /// The stripe's row from its index group.
+        /// The stripe's row from its metadata group.
         row: Box<StripeRow>,
         index: ShardIndex,
         /// Destination of the WRITE; exactly the shard's length.
@@ -317,7 +317,8 @@ pub enum ShardError {
     /// The disk is not on this node.
     #[error("no such disk on this node")]
     UnknownTarget,
-    /// The disk was poisoned (failed flush, lost directory) or is being closed.
+    /// The disk was taken out of service after an error (failed flush, lost directory), or is being
+    /// closed.
     #[error("the disk is out of service")]
     TargetOut,
     /// No space on the disk.
@@ -335,8 +336,8 @@ pub enum ShardError {
     /// The node is overloaded; retry later or elsewhere.
     #[error("overloaded")]
     Overloaded,
-    /// The slot has moved since the sender's map, so the sender must fetch a newer one. This is not
-    /// a node failure, and nothing was stored.
+    /// The placement group's slot has moved since the sender's map epoch, so the sender must fetch
+    /// a newer map. This is not a node failure, and nothing was stored.
     #[error("the sender's cluster map is stale")]
     StaleEpoch,
 }
@@ -345,7 +346,7 @@ pub enum ShardError {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TargetStatus {
     pub target: TargetId,
-    /// In service, not poisoned.
+    /// Whether the disk is in service, rather than failed.
     pub healthy: bool,
     /// Number of shards stored.
     pub shards: u64,

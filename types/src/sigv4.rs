@@ -144,8 +144,8 @@ impl Signer<'_> {
     }
 }
 
-/// The string to sign for a chunk of a streamed body. `previous` is the signature of the preceding
-/// chunk, or of the request's headers.
+/// The string to sign for a chunk of a streamed body. `previous_signature` is the signature of the
+/// preceding chunk, or of the request's headers.
 pub fn chunk_string_to_sign(timestamp: &str, scope: &str, previous: &str, sha256: &[u8]) -> String {
     let data = Hexadecimal(sha256);
     format!("{ALGORITHM}-PAYLOAD\n{timestamp}\n{scope}\n{previous}\n{EMPTY_SHA256}\n{data}")

@@ -43,7 +43,7 @@ impl TimeScale {
         Self(f64::from_bits(FACTOR_BITS.load(Ordering::Relaxed)))
     }
 
-    /// Multiplies `time` by this factor.
+    /// Multiplies `duration` by this factor.
     pub fn apply(self, time: Duration) -> Duration {
         if self == Self::default() {
             time

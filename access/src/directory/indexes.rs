@@ -14,7 +14,7 @@ impl Relation {
             .set((from.to_owned(), to.to_owned()), is_related.then_some(()));
     }
 
-    /// Returns the values related to `from`, in sorted order.
+    /// Returns the values related to `key`, in sorted order.
     pub(super) fn get(&self, from: &str) -> impl Iterator<Item = &String> + use<'_> {
         let from = from.to_owned();
         let pairs = self.0.range((from.clone(), String::new())..);
@@ -32,7 +32,8 @@ pub(super) struct Indexes {
     /// Maps a name to the unlisted keys (those in no user's document) that have it as their display
     /// name or access key.
     pub(super) unlisted_keys_by_name: Relation,
-    /// Maps an unlisted key to the entry of its implicit user (a user without a document).
+    /// Maps an unlisted key to the name under which its implicit user (a user without a document)
+    /// is stored in `users`.
     pub(super) implicit_users: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
     pub(super) unparsable_users: SharedMap<String, ()>,

@@ -17,7 +17,6 @@ const DESCRIPTION_MAX: usize = 1_000;
 /// The updatable fields of a role. `None` leaves a field unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RoleUpdate<'a> {
-    /// The trust policy.
     pub trust: Option<&'a str>,
     pub description: Option<&'a str>,
     /// Maximum session duration in seconds.

@@ -50,8 +50,8 @@ impl Policy {
         Ok(())
     }
 
-    /// Returns the ineffective statements. `missing_reason` explains why a principal can match no
-    /// requester, or returns `None` if it can match.
+    /// Returns the ineffective statements. `unmatchable_reason` explains why a principal can match
+    /// no requester, or returns `None` if it can match.
     pub(crate) fn findings(
         &self,
         missing_reason: impl Fn(&PolicyPrincipal) -> Option<String>,

@@ -46,7 +46,7 @@ pub(super) enum Operator {
     Bool(Box<[bool]>),
     Binary(Box<[Box<[u8]>]>),
     Ip(Box<[Network]>),
-    /// Whether the key is missing.
+    /// Whether the key must be missing.
     Null(Box<[bool]>),
 }
 

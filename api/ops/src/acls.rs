@@ -120,7 +120,8 @@ pub async fn init_bucket(
 ) -> Result<(), Rejection> {
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
-    // Authorize `s3:CreateBucket` first, because the audit log names a request by its first action.
+    // Authorize `s3:CreateBucket` first, because the audit log records a request under the first
+    // action that was authorized.
     requester.authorize(&config, "s3:CreateBucket", &resource)?;
     let extra_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),

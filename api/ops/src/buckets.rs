@@ -31,8 +31,8 @@ pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User,
         .ok_or(AccessError::Denied)
 }
 
-/// Returns the requester's bucket owner and its buckets, sorted by name. Root, and users without
-/// buckets of their own, see all buckets.
+/// Returns the user that owns the requester's buckets, and those buckets, sorted by name. Root, and
+/// identities that have no owner id, see all buckets.
 pub async fn list(
     backend: &dyn Backend,
     requester: &Requester,
@@ -128,7 +128,7 @@ pub async fn change(
 
 /// Deletes a bucket that has no objects, and aborts its uploads in progress, as S3 does. First
 /// closes the bucket, which blocks further commits to it. Then checks that it is empty in every
-/// index group, and removes or reopens it. If this gateway crashes in between, the bucket stays
+/// metadata group, and removes or reopens it. If this gateway crashes in between, the bucket stays
 /// closed until the next DeleteBucket.
 pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
     let Bucket {

@@ -110,8 +110,8 @@ impl CopyLimiter {
             .ok_or(OpError::Write(WriteError::Overloaded))
     }
 
-    /// Runs a copy. `target` derives the destination from the source's manifest and attributes.
-    /// Also returns the source's version id, if it has one.
+    /// Runs a copy. `make_target` derives the destination from the source's manifest and
+    /// attributes. Also returns the source's version id, if it has one.
     pub async fn run<F>(
         &self,
         backend: &dyn Backend,

@@ -34,8 +34,8 @@ pub struct Counters {
     pub hash: Stage,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
-    /// Bytes per stream, summed over all steps. `hash_bytes` divided by this is the average number
-    /// of parallel streams.
+    /// Bytes that each step hashed per stream, summed over all steps. `hash_bytes` divided by this
+    /// is the average number of parallel streams.
     pub hash_step_bytes: AtomicU64,
     /// Time from the end of encoding until 14 shards are durable and the MD5 is computed. For a
     /// small object, time until it is durable, including the wait for the previous stripe.
@@ -118,7 +118,7 @@ pub struct Counters {
 
 impl Counters {
     /// Returns the name and current value of every counter. Names ending in `_nanos` are times, and
-    /// those in `_bytes` are sizes; the rest are counts.
+    /// names ending in `_bytes` are sizes; the rest are counts.
     pub fn snapshot(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
         let mut add =

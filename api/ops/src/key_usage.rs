@@ -1,9 +1,9 @@
 //! Records when each access key was last used, and for which service.
 //!
 //! A gateway records a key at most every 15 minutes, which limits the precision. The record is an
-//! empty object named after the key, in a bucket that clients cannot address. It is stored in an
-//! index group like any other object, which avoids writes to the cluster configuration group (group
-//! 0), whose changes propagate to every gateway.
+//! empty object named after the key, in a bucket that clients cannot address. It is stored in a
+//! metadata group like any other object, which avoids writes to the cluster configuration group
+//! (group 0), whose changes propagate to every gateway.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorize, AuthorizedBucket};

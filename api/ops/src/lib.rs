@@ -7,7 +7,7 @@
 //!
 //! Invariant: the configuration (buckets and users) that authorizes a request is at least as new as
 //! the configuration that its result reflects. Every command and query is reauthorized when a newer
-//! version is seen; [`Backend`] does this for requests to the index groups.
+//! version is seen; [`Backend`] does this for requests to the metadata groups that hold objects.
 
 pub mod acls;
 pub mod actions;
@@ -116,8 +116,8 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<(), WriteError> {
         Ok(())
     }
-    /// Waits briefly for the cluster time in the metadata group of `key` to reach `at_ms`. Returns
-    /// whether it did.
+    /// Waits briefly for the cluster time in the metadata group of `key` to reach the given time.
+    /// Returns whether it did.
     async fn wait_for_time(
         &self,
         _authorizer: &dyn Authorize,
@@ -141,7 +141,7 @@ pub trait Backend: Send + Sync + 'static {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError>;
-    /// Commits one command to a key's index group. If the authorization turns out to be stale,
+    /// Commits one command to a key's metadata group. If the authorization turns out to be stale,
     /// `command` is called again with a new id.
     async fn commit(
         &self,
@@ -149,8 +149,8 @@ pub trait Backend: Send + Sync + 'static {
         key: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError>;
-    /// Queries an index group. The request is authorized by a configuration at least as new as the
-    /// group's.
+    /// Queries a metadata group. The request is authorized by a configuration at least as new as
+    /// the group's.
     async fn query(
         &self,
         authorizer: &dyn Authorize,
@@ -165,9 +165,9 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError>;
-    /// Commits a command to the cluster configuration group (group 0). Returns once every index
-    /// group has committed the resulting fences, which make it reject requests authorized against
-    /// an older configuration.
+    /// Commits a command to the cluster configuration group (group 0). Returns once every other
+    /// metadata group has committed the resulting fences, which make it reject requests authorized
+    /// against an older configuration.
     async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
@@ -193,7 +193,7 @@ pub struct AdminHandles<'a> {
     pub counters: &'a Counters,
 }
 
-/// Selects the index group for a query.
+/// Selects the metadata group for a query.
 #[derive(Debug, Clone, Copy)]
 pub enum IndexGroup<'a> {
     /// The group that holds this key of the authorized bucket.

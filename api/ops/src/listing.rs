@@ -55,7 +55,7 @@ pub async fn page(
     list_authorized(backend, access, limit, list).await
 }
 
-/// Lists one page of versions, starting after `after`. `page.after` is ignored.
+/// Lists one page of versions, starting after `start_after`. `page_request.start_after` is ignored.
 pub async fn versions(
     backend: &dyn Backend,
     access: &AccessRequest,

@@ -27,7 +27,8 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     all
 }
 
-/// Describes a policy with a `Deny` that names this ARN and is not bound to ids, if there is one.
+/// Returns a description of a policy whose `Deny` matches `arn` by name only, not by the
+/// principal's unique id, if there is such a policy.
 pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
     let denies = |policy: Result<Policy, PolicyError>| {
         policy.is_ok_and(|policy| policy.has_unbound_deny(arn))

@@ -247,7 +247,8 @@ pub async fn with_conditional_access(
     if !matches!(precondition, Precondition::Match(_)) {
         return Ok(access.clone());
     }
-    // The audit log names a request by the action that is authorized first.
+    // Authorize the write first, because the audit log records a request under the first action
+    // that was authorized.
     access.resolve_bucket(backend).await?;
     let read_access = authorize_early(
         backend,

@@ -124,8 +124,8 @@ impl RequestContext {
         }
     }
 
-    /// Used to skip duplicates: a request is reauthorized for each newer configuration, usually
-    /// with the same result.
+    /// Whether the audit trail already has this decision. Used to skip duplicates: a request is
+    /// reauthorized for each newer configuration, usually with the same result.
     fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         self.trail.contains(action, resource, decision)
     }
@@ -288,7 +288,8 @@ impl Requester {
     }
 
     /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the
-    /// identity. Users with an owner id are allowed unless a policy denies it.
+    /// identity. Users that have an owner id (those that can own buckets) are allowed unless a
+    /// policy denies it.
     pub fn authorize(
         &self,
         config: &Config,

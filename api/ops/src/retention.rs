@@ -58,7 +58,7 @@ pub fn with_governance_bypass(
     (access.clone(), false)
 }
 
-/// Sets or removes the retention of a version. `bypass` is the request's
+/// Sets or removes the retention of a version. `is_bypass_requested` is the request's
 /// `x-amz-bypass-governance-retention`.
 pub async fn set(
     backend: &dyn Backend,

@@ -20,7 +20,8 @@ use tenfour_types::{
     ObjectKey, PartRef, UploadId, VersionId,
 };
 
-/// The checksum of an upload that specifies none: full-object CRC-64/NVME.
+/// The algorithm and full-object flag of an upload that specifies no checksum: full-object
+/// CRC-64/NVME.
 pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
 /// Number of parts fetched per query.
 const PARTS_PAGE_SIZE: u32 = 1000;

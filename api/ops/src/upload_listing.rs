@@ -1,4 +1,4 @@
-//! ListMultipartUploads: merges the uploads of all index groups, ordered by key and upload id.
+//! ListMultipartUploads: merges the uploads of all metadata groups, ordered by key and upload id.
 
 use crate::requester::AccessRequest;
 use crate::transfer::AuthorizedBucket;
@@ -32,7 +32,7 @@ pub struct UploadsPage {
     pub next: Option<(String, Option<UploadId>)>,
 }
 
-/// Lists uploads in progress, over all index groups.
+/// Lists uploads in progress, over all metadata groups.
 pub async fn list(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -101,7 +101,7 @@ fn common_prefix(key: &str, request: &UploadsRequest) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Returns up to 1,000 uploads after `after`, merged from all groups in order.
+/// Returns up to 1,000 uploads after `start_after`, merged from all groups in order.
 async fn batch(
     backend: &dyn Backend,
     access: &AccessRequest,

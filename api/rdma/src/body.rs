@@ -350,7 +350,7 @@ fn copy(from: &[u8], remaining: &mut Range<usize>, into: &mut [u8]) -> usize {
     source.len()
 }
 
-/// Like `copy`, for a chunk, which is released after its last byte.
+/// Like `copy_remaining`, for a chunk, which is released after its last byte.
 pub(super) fn copy_chunk(current: &mut Option<ReceivedChunk>, into: &mut [u8]) -> usize {
     let Some(chunk) = current else { return 0 };
     let bytes = copy(&chunk.buffer, &mut chunk.remaining, into);

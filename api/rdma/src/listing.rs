@@ -1,4 +1,5 @@
-//! Streams listings page by page from the index, in messages paced by the client's credits.
+//! Streams listings page by page from the metadata service, in messages paced by the client's
+//! credits.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;

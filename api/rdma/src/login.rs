@@ -211,7 +211,7 @@ pub(super) struct Client {
 
 impl Client {
     /// Fails if the user was disabled or removed or has a new secret key, or if the session was
-    /// revoked: with its user, with its role, or with all sessions.
+    /// revoked (by a change to its user or role, or by revoking all sessions).
     pub(super) fn check_still_valid(&self, config: &Config) -> Result<(), AccessError> {
         match &self.session {
             Some(_) => self.requester.identity(config).map(drop),

@@ -32,7 +32,7 @@ pub(super) struct Exhausted;
 
 /// The client memory of an RDMA server.
 pub(super) struct Memory {
-    /// The domain that listens, and whose pool `tcp` and `verbs` clients share.
+    /// The fabric domain that accepts connections. `tcp` and `verbs` clients share its pool.
     pub(super) shared: Domain,
     private_pool_bytes: usize,
     private_pools_max: usize,
@@ -164,7 +164,7 @@ pub(super) fn user_share_bytes(pool: &Pool) -> usize {
 }
 
 impl ClientAllocator {
-    /// `share` limits the user's use of a shared pool.
+    /// `user_share` limits the user's use of a shared pool.
     pub(super) fn new(pool: Pool, share: Option<Arc<Semaphore>>) -> Self {
         Self { pool, share }
     }

@@ -418,8 +418,8 @@ impl SessionContext {
         })
     }
 
-    /// Receives and stores a body. `kind` is the checksum algorithm to store if the client gives no
-    /// checksum.
+    /// Receives and stores a body. `checksum_kind` is the checksum algorithm to store if the client
+    /// gives no checksum.
     pub(super) async fn store(
         &self,
         access: &AccessRequest,

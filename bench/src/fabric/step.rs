@@ -170,7 +170,7 @@ impl Driver {
         }
     }
 
-    /// Posts another operation, first waiting until fewer than `depth` are outstanding.
+    /// Posts another operation, first waiting until fewer than `queue_depth` are outstanding.
     pub(super) async fn post(&mut self) -> Result<()> {
         if self.kind == OperationKind::Read {
             let buffer = match self.buffers.pop() {

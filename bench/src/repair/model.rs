@@ -183,7 +183,7 @@ impl ModelArguments {
         )?)
     }
 
-    /// Returns the hours to rebuild a lost disk in a cluster of `nodes` nodes.
+    /// Returns the hours to rebuild a lost disk in a cluster of `node_count` nodes.
     pub(crate) fn rebuild_hours(&self, nodes: u32) -> f64 {
         self.hours(nodes).total()
     }

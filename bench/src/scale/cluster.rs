@@ -37,7 +37,7 @@ const ALL_REPORTED_AT: Duration = Duration::from_secs(1);
 const MARKED_DOWN_AT: Duration = Duration::from_secs(60);
 const MARKED_OUT_AT: Duration = Duration::from_secs(1200);
 
-/// Measures a cluster with `disks` disks.
+/// Measures a cluster with `disk_count` disks.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<Measurement>> {
     let mut group = ClusterGroup::open(dir)?;
     let cluster = ClusterId([7; 16]);

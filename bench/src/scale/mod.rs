@@ -1,7 +1,7 @@
 //! `tenfour bench scale`: measures on one machine how costs grow with the size of a cluster.
 //!
-//! Everything is measured at three sizes, each ten times the previous one: an index group by number
-//! of objects, the cluster configuration group (group 0) by number of disks or of users and
+//! Everything is measured at three sizes, each ten times the previous one: a metadata group by
+//! number of objects, the cluster configuration group (group 0) by number of disks or of users and
 //! buckets, and the rebuild model by number of nodes. Tables, state machines, placement and the
 //! failure detector are the production code, and use the disk as in a cluster; objects and nodes
 //! are synthetic. A measurement that grows faster than allowed is flagged in the table, and the

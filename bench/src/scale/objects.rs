@@ -1,4 +1,4 @@
-//! Fills an index group with synthetic objects, using the same commands as gateways.
+//! Fills a metadata group with synthetic objects, using the same commands as gateways.
 //!
 //! At every size, keys are spread evenly over all prefixes, as if many clients wrote to one bucket.
 //! Ten objects share a stripe.
@@ -79,7 +79,8 @@ fn free_bytes(dir: &Path) -> Result<u64> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Stores objects `from..to` and measures their cost, then measures reads over all stored objects.
+/// Stores objects `start..end` and measures their cost, then measures reads over all stored
+/// objects.
 pub(super) fn measure(
     run: &ScaleRun<'_>,
     dir: &Path,
@@ -159,7 +160,7 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
     }
 }
 
-/// Stores objects `from..to`, then advances the watermark as a gateway does, so that the group
+/// Stores objects `start..end`, then advances the watermark as a gateway does, so that the group
 /// drops its cached replies.
 pub(super) fn store(group: &mut IndexGroup, from: u64, to: u64) -> Result<Duration> {
     let commands = (from..to).map(put_command).collect::<Result<Vec<_>>>()?;

@@ -1,4 +1,4 @@
-//! Measures the reads that clients, repair, lifecycle scans and backups make in an index group.
+//! Measures the reads that clients, repair, lifecycle scans and backups make in a metadata group.
 //!
 //! The queries are the same ones that gateways and nodes send. The rows that the state machine
 //! visits are counted, which distinguishes a seek from a scan regardless of the machine's speed.
@@ -107,7 +107,7 @@ impl QueryTotals {
     }
 }
 
-/// Measures all kinds of reads in a group that holds `objects` objects.
+/// Measures all kinds of reads in a group that holds `object_count` objects.
 pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     let (mut open_times, mut open_group) = (Vec::new(), None);
     for _ in 0..OPEN_REPEATS {

@@ -31,7 +31,7 @@ const SECRET: &str = "a secret key as long as a real one: 40 B";
 const BUCKETS_PER_USER: u64 = 2;
 /// Number of users created per command.
 const USERS_PER_BATCH: u64 = 200;
-/// Number of measured changes of each kind. Another tenth as many run first as a warm-up.
+/// Number of measured changes of each kind. An extra 10% run first, as a warm-up.
 const CHANGES: u64 = 200;
 const REQUESTS: u64 = 20_000;
 /// Number of users that send the requests.
@@ -39,8 +39,8 @@ const ACTIVE_USERS: u64 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Measures a cluster with `users` users. Blocks, so it must run on a blocking thread of a Tokio
-/// runtime.
+/// Runs the measurements on a cluster with `user_count` users. Blocks, so it must run on a blocking
+/// thread of a Tokio runtime.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
     let listen: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
@@ -179,8 +179,9 @@ fn bucket_name(user: u64, number: u64) -> Result<BucketName> {
     Ok(BucketName::new(&format!("bucket-{number}-of-user-{user}"))?)
 }
 
-/// Returns a policy for a user's first bucket. `principal` is either empty, or the `Principal`
-/// element followed by a comma.
+/// Returns a policy for a user's first bucket that denies GetObject if `denies_get`, and
+/// DeleteObject otherwise. `principal` is either empty, or the `Principal` element followed by a
+/// comma.
 fn policy(user: u64, is_denied: bool, principal: &str) -> Result<String> {
     let (action, bucket) = (
         if is_denied {

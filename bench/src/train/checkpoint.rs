@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 pub(super) struct Checkpoint {
     /// Prefix of all keys.
     pub(super) prefix: String,
-    /// State size per rank.
+    /// Size of each rank's state.
     pub(super) bytes: u64,
     pub(super) part_bytes: u64,
 }
@@ -69,7 +69,7 @@ impl Checkpoint {
         Ok(parts_saved)
     }
 
-    /// Reads back the first `parts` parts of a rank's state, stopping early at `deadline`.
+    /// Reads back the first `part_count` parts of a rank's state, stopping early at `deadline`.
     pub(super) async fn resume(
         &self,
         rank: u16,

@@ -213,8 +213,8 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Returns HTTP plus every transport given by `--fabric`, or else the first reachable one, as a
-    /// client would choose.
+    /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, uses
+    /// HTTP and the first reachable RDMA endpoint, as a client would.
     async fn connect_routes(&self) -> Result<Vec<(Route, Transport)>> {
         let workers = usize::from(self.arguments.workers.max(self.arguments.ranks));
         let mut routes = vec![(None, self.connect(&None, workers).await?)];

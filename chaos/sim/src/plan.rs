@@ -22,7 +22,7 @@ const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP: Duration = Duration::from_millis(300);
 
-/// The `detail` of faults given on the command line. Yields a 50 ms delay for `slow`, and both
+/// The `parameter` of faults given on the command line. Yields a 50 ms delay for `slow`, and both
 /// directions for `partition`.
 const EXPLICIT_FAULT_DETAIL: u64 = 48_999_999;
 
@@ -63,10 +63,11 @@ pub enum Kind {
     Blackout,
     /// Start draining a node, then put it back in service.
     Drain,
-    /// Split a metadata group. Only on request, so that known seeds keep their faults.
+    /// Split a metadata group. Injected only if named in `--faults`, so that known seeds keep their
+    /// faults.
     Split,
-    /// Move a metadata group to a spare replica, which is added as the last machine. Only on
-    /// request, like the kinds below.
+    /// Move a metadata group to a spare replica, which is added as the last machine. Like the kinds
+    /// below, injected only if named in `--faults`.
     Move,
     /// Restart a metadata replica from a volume snapshot that is as old as the fault's duration.
     Rollback,

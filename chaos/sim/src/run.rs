@@ -205,8 +205,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     })
 }
 
-/// Waits for the cluster to converge, calls `read` once more, stops the cluster, and compares its
-/// disks with the metadata.
+/// Waits for the cluster to converge, calls `read_back` once more, stops the cluster, and compares
+/// its disks with the metadata.
 ///
 /// A disk that corrupted its log may have lost tombstones. The shards that those tombstones deleted
 /// are in no index, but reappear when the node rebuilds its index, and must then be

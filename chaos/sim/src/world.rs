@@ -41,8 +41,8 @@ pub struct Outcome {
 }
 
 impl SeedProcess {
-    /// Spawns the process for a seed. If `trace` is given, the simulation's steps are logged to
-    /// that file.
+    /// Spawns the process for a seed. If `trace_path` is given, the simulation's steps are logged
+    /// to that file.
     pub fn start(arguments: &Arguments, seed: u64, trace: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         // Use fixed-length arguments and an empty environment, because stack and heap addresses

@@ -91,8 +91,8 @@ pub fn convergence_violation(error: &anyhow::Error) -> Violation {
     Violation::new("I7", format!("the cluster did not converge: {error:#}"))
 }
 
-/// Polls `pending` until it returns `None`, and returns the elapsed time. On timeout, fails with
-/// the last reason that `pending` returned.
+/// Polls `check_pending` until it returns `None`, and returns the elapsed time. On timeout, fails
+/// with the last reason that `check_pending` returned.
 async fn wait_while(
     timeout: Duration,
     mut pending: impl AsyncFnMut() -> Result<Option<String>>,
@@ -215,8 +215,8 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
 }
 
 /// Waits up to `timeout` until every stripe has 14 intact shards on their home disks, and
-/// optionally until garbage is collected. Then compares the state of the metadata replicas, whose
-/// number is `replicas`. `gateway` is an internal gateway that serves no clients.
+/// optionally until garbage is collected. Then compares the state of the `replica_count` metadata
+/// replicas. `gateway` is an internal gateway that serves no clients.
 pub async fn converge(
     gateway: &Gateway,
     replicas: usize,

@@ -4,8 +4,9 @@
 //! [`watch`] samples the model during the faults. Each sample includes an independent upper bound,
 //! computed from the stripe table and from the processes that `/proc` shows as dead or stopped.
 //! [`check`] compares the model with the bound. Slowness can only make the model more pessimistic
-//! and the bound more generous, so a loaded machine raises no false alarm. [`drill`] then stops as
-//! many processes as the model claims the cluster can tolerate.
+//! and the bound more generous, so a loaded machine raises no false alarm.
+//! [`verify_claimed_tolerance`] then stops as many processes as the model claims the cluster can
+//! tolerate.
 
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
@@ -270,8 +271,8 @@ pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -
     overstated.into_iter().chain(outage).collect()
 }
 
-/// Finds a period between `from` and `to` in which writes through healthy gateways kept failing,
-/// and none succeeded.
+/// Finds a period between `start_us` and `end_us` in which writes through healthy gateways kept
+/// failing, and none succeeded.
 fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_put = |record: &&Record| {
         matches!(record.action, Action::Put { .. }) && record.client < FIRST_PROXIED_CLIENT

@@ -192,8 +192,8 @@ fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
     }
 }
 
-/// Returns a record's effect on the register, and whether the operation completed. Returns `None`
-/// if it definitely had no effect, or is checked elsewhere.
+/// Returns a record's effect on the register, and whether its outcome is known. Returns `None` if
+/// the operation definitely had no effect, or is checked elsewhere.
 fn effect(record: &Record) -> Option<(Effect, bool)> {
     let write = match record.action {
         Action::GetVersion(_) | Action::HeadVersion(_) => return None,
@@ -304,7 +304,7 @@ fn underlying_versions(
 }
 
 /// Returns every state that is reachable from `states` by applying pending operations and in which
-/// operation `number` has been applied. Returns `None` if there are too many states.
+/// operation `op_index` has been applied. Returns `None` if there are too many states.
 ///
 /// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to
 /// the same outcomes.

@@ -36,7 +36,7 @@ impl Elections {
         self.leaders.len()
     }
 
-    /// Polls a metadata service with `replicas` replicas until `deadline`.
+    /// Polls a metadata service with `replica_count` replicas until `deadline`.
     pub async fn watch(
         metadata: Metadata,
         replicas: usize,

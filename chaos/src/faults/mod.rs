@@ -378,7 +378,7 @@ pub fn is_mounted(dir: &Path) -> bool {
         .is_some_and(|device| parent_device.is_some_and(|parent_device| parent_device != device))
 }
 
-/// Waits until `processes` processes are running, and returns the time taken.
+/// Waits until `process_count` processes are running, and returns the time taken.
 pub async fn wait_for_processes(
     cluster: &Cluster,
     processes: usize,

@@ -104,7 +104,7 @@ impl Endpoint {
         }
     }
 
-    /// Uploads a value in two parts. Calls `on_complete` just before sending
+    /// Uploads a value in two parts. Calls `before_complete` just before sending
     /// CompleteMultipartUpload.
     pub async fn put_parts(&self, key: &str, value: Value, on_complete: impl FnOnce()) -> Outcome {
         let content = value.pattern().to_bytes();

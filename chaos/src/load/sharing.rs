@@ -79,9 +79,9 @@ fn s3_client(address: &str, bucket: u32, (access_key, secret_key): (&str, &str))
     .ok()
 }
 
-/// Builds a policy that allows the visitor exactly the operations in `allowed`. It has either one
-/// Allow per operation, or a blanket Allow and one Deny for every other operation. Returns `None`
-/// if there would be no statements.
+/// Builds a policy that allows the visitor exactly the operations in `allowed_operations`. It has
+/// either one Allow per operation, or a blanket Allow and one Deny for every other operation.
+/// Returns `None` if there would be no statements.
 pub fn policy(
     bucket: &str,
     allowed: &[VisitorOperation],

@@ -13,7 +13,7 @@ use tenfour_report::repair;
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_types::{NodeId, Scaled};
 
-/// Deadline for the whole check. Monitoring systems commonly time out remote checks after 10 s.
+/// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
 const DEADLINE: Duration = Duration::from_secs(9);
 
 /// Number of further failures that the cluster must tolerate.
@@ -163,7 +163,7 @@ mod tests {
     use tenfour_types::shard_service::TargetStatus;
     use tenfour_types::{LeaseId, MetaGroupId, TargetId};
 
-    /// Assigns disks to nodes round-robin; the first `down` nodes are down.
+    /// Assigns disks to nodes round-robin; the first `down_count` nodes are down.
     fn status(nodes: u32, disks: u32, down: u32) -> ClusterStatus {
         let mut map = ClusterMap::default();
         for id in 1..=disks {

@@ -73,7 +73,7 @@ pub struct ShowArguments {
     /// The host to show, if the file covers all hosts. Defaults to this host.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Show every option that has a default, with its default value, instead.
+    /// Show the default values of all options instead of the effective values.
     #[arg(long)]
     defaults: bool,
 }

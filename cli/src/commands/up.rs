@@ -83,7 +83,7 @@ pub struct UpArguments {
         hide_env_values = true
     )]
     pub secret_key: Option<String>,
-    /// Keep the cluster at this level, so that a downgrade remains possible; see
+    /// Keep the cluster at this feature level, so that a downgrade remains possible; see
     /// docs/operations/upgrading.md.
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u16).range(1..=i64::from(Level::NEWEST.0)))]
     pub level: Option<u16>,

@@ -26,7 +26,7 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
 
-/// Number of nodes to kill: the most that 10+4 tolerates.
+/// Number of nodes to kill: the maximum that the 10+4 code tolerates.
 const NODES_TO_KILL: usize = 4;
 /// Timeout of each wait in the demo.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -277,8 +277,8 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    /// Verifies every shard of the stripes that are not in `known`, and returns the ids of those
-    /// stripes.
+    /// Verifies every shard of the stripes that are not in `skipped_stripes`, and returns the ids
+    /// of the verified stripes.
     async fn check_widths(
         &mut self,
         label: &str,

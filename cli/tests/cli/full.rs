@@ -13,11 +13,11 @@ use tenfour_client::{ClientError, Pattern, S3};
 const OBJECT_BYTES: [u64; 3] = [10 << 20, 5 << 20, 30_000];
 /// Number of concurrent clients.
 const CLIENTS: u64 = 3;
-/// Objects per client; more than fit.
+/// Maximum number of objects per client, which is more than the disks can hold.
 const OBJECTS_MAX: u64 = 400;
 /// The disks count as full once each client has been rejected this many times.
 const REJECTIONS: usize = 3;
-/// Longer than a gateway remembers that a disk was full.
+/// Delay after a rejection; longer than the time for which a gateway remembers that a disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(90);
 

@@ -329,7 +329,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Returns the total size of the shards of an object of `object` bytes.
+/// Returns the total size of the shards of an object of `object_bytes` bytes.
 fn shards_bytes(object: u64) -> f64 {
     let stripe = |bytes: u64| tenfour_types::shard_bytes(bytes as usize) * 14;
     let full_stripe_bytes: u64 = 10 << 20;

@@ -107,7 +107,7 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
         String::from_utf8_lossy(&verify.stderr)
     );
 
-    // With four more nodes stopped, reads need the rebuilt shards to reach ten.
+    // With four more nodes stopped, only ten shards are left, so reads need the rebuilt ones.
     let stopped: Vec<u32> = up.node_pids(&[1, 2, 3, 4]);
     assert_eq!(stopped.len(), 4);
     signal(&stopped, "-STOP");

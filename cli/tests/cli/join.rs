@@ -95,7 +95,7 @@ impl Hosts {
         );
     }
 
-    /// Runs `tenfour join` for a new host at address `127.78.0.{number}`.
+    /// Runs `tenfour join` for a new host at address `127.78.0.{last_octet}`.
     fn join(
         &self,
         host: &str,

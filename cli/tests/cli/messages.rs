@@ -86,7 +86,7 @@ fn invalid_address_error_names_its_option() {
 }
 
 /// Runs a failing command with standard error redirected to `log` and `JOURNAL_STREAM` set to
-/// `journal`. Returns the log.
+/// `journal_stream`. Returns the log.
 fn stderr_with_journal(log: &Path, journal: &str) -> String {
     let stderr = File::create(log).expect("the log");
     let mut command = Command::new(program());

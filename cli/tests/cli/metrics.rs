@@ -315,7 +315,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         has_debug_lines()
     });
 
-    // The support bundle.
+    // The support bundle has the expected files, and no secret key.
     let archive = temp_dir.path().join("support.tar.gz");
     let output = tenfour(
         &up,

@@ -15,7 +15,7 @@ fn run_released_script(mut command: Command) {
     assert_succeeds(command.env("TENFOUR", program()));
 }
 
-/// Returns what the command printed.
+/// Runs the command, asserts that it succeeds, and returns its output.
 fn assert_succeeds(command: &mut Command) -> String {
     let output = command.output().expect("failed to run the program");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -85,7 +85,8 @@ fn store_of_be64bb09_opens_intact() {
     );
 }
 
-/// Asserts that every option in `released` has the same value in `current`, which may have more.
+/// Asserts that every option in `released_value` has the same value in `current`, which may have
+/// more.
 fn assert_options_kept(path: &str, released: &toml::Value, current: Option<&toml::Value>) {
     let current = current.unwrap_or_else(|| panic!("{path} is missing"));
     match (released, current) {

@@ -14,7 +14,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tenfour_client::S3;
 
-/// Returns a body derived from `key`.
+/// Returns an object body derived from `seed`.
 fn body(key: usize) -> Bytes {
     (0..key * 50_021 + 1)
         .map(|index| (index * 31 + key * 7) as u8)

@@ -275,7 +275,8 @@ fn status_works_at_first_level_while_shards_move() {
     assert!(output.contains("time left unknown"), "{output}");
 }
 
-/// A cluster pinned to level 1 is raised past level 2, and gains that level's features.
+/// A cluster pinned to level 1 is raised directly to the newest level, and still gains the features
+/// of level 2.
 #[test]
 fn cluster_is_raised_from_first_to_newest_level() {
     let test_dir = TestDirectory::new();

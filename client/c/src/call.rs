@@ -19,10 +19,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 type Outcome = Result<(), CallError>;
-/// `tenfour_done`
+/// The completion callback (`tenfour_done` in C).
 type DoneCallback = extern "C" fn(UserData, ViewPtr<ErrorView>);
 
-/// `tenfour_call`
+/// A handle for cancelling a call and reporting its completion (`tenfour_call` in C).
 pub struct Call {
     is_cancelled: watch::Sender<bool>,
     /// How completion is reported; `None` for a synchronous call.

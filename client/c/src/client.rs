@@ -28,7 +28,7 @@ thread_local! {
     static TELLS: Cell<*const Client> = const { Cell::new(std::ptr::null()) };
 }
 
-/// `tenfour_client`
+/// A connected client (`tenfour_client` in C).
 pub struct Client {
     /// The Rust SDK's client.
     pub sdk: tenfour_client::native::Client,

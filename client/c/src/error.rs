@@ -4,7 +4,7 @@ use tenfour_client::ClientError;
 use tenfour_client::native::Error;
 use tenfour_rdma::LeaseError;
 
-/// `tenfour_kind`
+/// The category of an error (`tenfour_kind` in C).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
     InvalidArgument = 1,

@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Time that a gateway has to release the memory before the connection is closed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Closed when nothing accesses the memory any more.
+/// A channel that is closed when nothing accesses the memory any more.
 type FreedSignal = watch::Receiver<()>;
 /// A buffer's start address and exclusive end address.
 type AddressRange = (usize, usize);
@@ -107,7 +107,7 @@ unsafe impl CudaMemory for CallerMemory {
     }
 }
 
-/// Memory that the SDK has adopted.
+/// Memory that has been handed to the SDK for use in transfers.
 enum Region {
     Host(HostRegion),
     Device(DeviceRegion),

@@ -16,8 +16,8 @@ use tenfour_client::native::{Buffer, Error, GetOptions, Got};
 /// Smaller reads are copied even over an RDMA device, to avoid registering the memory.
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 
-/// Reads an object into the start of `destination`. Sets `released` once the memory is no longer in
-/// use.
+/// Reads an object into the start of `destination`. Sets `release_flag` once the memory is no
+/// longer in use.
 async fn read(
     client: &Client,
     object_name: &ObjectName,

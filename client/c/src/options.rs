@@ -16,7 +16,7 @@ use tenfour_types::native::VersionSelector;
 /// Minimum size of the buffer pool. A smaller pool could not read an object of unknown size.
 const POOL_BYTES_MIN: usize = 64 << 10;
 
-/// `tenfour_client_options`
+/// Mirrors `tenfour_client_options` in `tenfour.h`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct CClientOptions {
@@ -40,7 +40,7 @@ pub struct CClientOptions {
 // SAFETY: the layout matches the header, and all-zero bytes are valid integers and NULL pointers.
 unsafe impl Options for CClientOptions {}
 
-/// `tenfour_header`
+/// Mirrors `tenfour_header` in `tenfour.h`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Header {
@@ -48,7 +48,7 @@ struct Header {
     value: CStrPtr,
 }
 
-/// `tenfour_put_options`
+/// Mirrors `tenfour_put_options` in `tenfour.h`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct CPutOptions {
@@ -62,7 +62,7 @@ pub struct CPutOptions {
 // SAFETY: as above.
 unsafe impl Options for CPutOptions {}
 
-/// `tenfour_get_options`
+/// Mirrors `tenfour_get_options` in `tenfour.h`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct CGetOptions {
@@ -78,7 +78,7 @@ pub struct CGetOptions {
 // SAFETY: as above.
 unsafe impl Options for CGetOptions {}
 
-/// `tenfour_delete_options`
+/// Mirrors `tenfour_delete_options` in `tenfour.h`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct CDeleteOptions {
@@ -90,7 +90,7 @@ pub struct CDeleteOptions {
 // SAFETY: as above.
 unsafe impl Options for CDeleteOptions {}
 
-/// `tenfour_list_options`
+/// Mirrors `tenfour_list_options` in `tenfour.h`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct CListOptions {

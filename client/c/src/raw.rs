@@ -94,7 +94,8 @@ pub unsafe trait Options: Copy {}
 pub struct In<T>(*const T);
 
 impl<T: Options> In<T> {
-    /// Copies the options. Fields that a program compiled against an older header lacks are zero.
+    /// Copies the options. If the caller was compiled against an older header, the fields that its
+    /// structure lacks are zero.
     pub fn read(self) -> Result<T, CallError> {
         let mut options = MaybeUninit::<T>::zeroed();
         if !self.0.is_null() {
@@ -107,7 +108,7 @@ impl<T: Options> In<T> {
             }
             let copied_bytes = bytes.min(size_of::<T>());
             let source = self.0.cast::<u8>();
-            // SAFETY: the caller's structure has `bytes` bytes, and `options` has at least
+            // SAFETY: the caller's structure has `struct_size` bytes, and `options` has at least
             // `copied_bytes`.
             unsafe { source.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
             // SAFETY: as above.
@@ -171,7 +172,7 @@ impl<T> Handle<T> {
         Some(unsafe { Arc::from_raw(self.0) })
     }
 
-    /// Like `share`, but fails if the handle is NULL.
+    /// Like `clone_arc`, but fails if the handle is NULL.
     pub fn required(&self, name: &str) -> Result<Arc<T>, CallError> {
         self.share().ok_or_else(|| CallError::null(name))
     }

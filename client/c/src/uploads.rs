@@ -13,7 +13,7 @@ use std::ffi::{CString, c_char};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tenfour_client::native::{CompleteOptions, NamedPart, Precondition, PutOptions};
 
-/// `tenfour_upload`
+/// A multipart upload in progress (`tenfour_upload` in C).
 pub struct Upload {
     client: Arc<Client>,
     bucket: String,

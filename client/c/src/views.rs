@@ -30,7 +30,7 @@ impl Texts {
     }
 }
 
-/// `tenfour_error`
+/// Mirrors `tenfour_error` in `tenfour.h`.
 #[repr(C)]
 pub struct ErrorView {
     kind: c_int,
@@ -74,14 +74,14 @@ pub fn catch_or<T>(fallback: T, call: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or(fallback)
 }
 
-/// `tenfour_header`
+/// Mirrors `tenfour_header` in `tenfour.h`.
 #[repr(C)]
 pub struct HeaderView {
     name: *const c_char,
     value: *const c_char,
 }
 
-/// `tenfour_object`
+/// Mirrors `tenfour_object` in `tenfour.h`.
 #[repr(C)]
 pub struct ObjectView {
     size: u64,
@@ -149,7 +149,7 @@ pub fn stored(
     ViewPtr::new(view, (strings, Vec::new()))
 }
 
-/// `tenfour_entry`
+/// Mirrors `tenfour_entry` in `tenfour.h`.
 #[repr(C)]
 pub struct EntryView {
     key: *const c_char,
@@ -163,7 +163,7 @@ pub struct EntryView {
     version_id: *const c_char,
 }
 
-/// `tenfour_listing`
+/// Mirrors `tenfour_listing` in `tenfour.h`.
 #[repr(C)]
 pub struct ListingView {
     entries: *const *const EntryView,
@@ -266,7 +266,7 @@ fn first_or_null<T>(items: &[T]) -> *const T {
     }
 }
 
-/// Builds a listing. `next` is the continuation token.
+/// Builds a listing. `next_token` is the continuation token, if there is another page.
 pub fn listing(items: &[impl ToEntry], next: Option<&str>) -> ViewPtr<ListingView> {
     let mut strings = Texts::default();
     let entries: Vec<EntryView> = items

@@ -44,7 +44,7 @@ pub struct ClientCore {
     runtime: Option<Runtime>,
 }
 
-/// Memory that is ready for use by a call.
+/// The source or destination memory of a call, validated and ready for use.
 pub enum Destination {
     Host(PythonMemory),
     Device(DeviceRegion),
@@ -275,7 +275,7 @@ impl ClientCore {
         }
     }
 
-    /// Fills the range `part` of `region` with the object's bytes, starting at `request.start`.
+    /// Fills `range` of `region` with the object's bytes, starting at `request.start`.
     pub async fn read_exact_into(
         &self,
         request: &ReadRequest<'_>,

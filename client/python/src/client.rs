@@ -20,8 +20,8 @@ use tenfour_client::native::{
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
 use tenfour_types::native::VersionSelector;
 
-/// Size, ETag, modification time (Unix ms), headers, the range that was read, the transport to the
-/// gateway, and the transport to the nodes.
+/// An object's information as returned to Python: size, ETag, modification time (Unix ms), headers,
+/// the range that was read, the transport to the gateway, and the transport to the nodes.
 type ObjectInfoTuple = (
     u64,
     String,
@@ -31,13 +31,14 @@ type ObjectInfoTuple = (
     String,
     String,
 );
-/// Objects (key, size, ETag, modification time in Unix ms), common prefixes, and the continuation
-/// token.
+/// One page of an object listing: objects (key, size, ETag, modification time in Unix ms), common
+/// prefixes, and the continuation token.
 type Page = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
-/// Version id, whether it is the latest, whether it is a delete marker, size, ETag, and
-/// modification time (Unix ms).
+/// One object version: version id, whether it is the latest, whether it is a delete marker, size,
+/// ETag, and modification time (Unix ms).
 type Version = (String, bool, bool, u64, String, u64);
-/// Entries (a key with a version, or a common prefix without one), and the continuation token.
+/// One page of a version listing: entries (a key with a version, or a common prefix without one),
+/// and the continuation token.
 type VersionPage = (Vec<(String, Option<Version>)>, Option<String>);
 
 /// A client. Its methods may be called concurrently from any number of threads.

@@ -68,7 +68,8 @@ fn exception_class_for_code(code: &str) -> &'static str {
         "PreconditionFailed" => "PreconditionFailed",
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => "Busy",
         "XAmzContentSHA256Mismatch" => "Corrupt",
-        // Only for read-only calls; for others the SDK reports an unknown outcome.
+        // These reach the caller only for read-only calls; for other calls the SDK reports an
+        // unknown outcome.
         "InternalError" | "InsufficientStorage" => "Error",
         _ => "InvalidRequest",
     }

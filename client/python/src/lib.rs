@@ -47,7 +47,7 @@ fn transports() -> Vec<(String, Option<String>)> {
         .into()
 }
 
-/// `tenfour._native`
+/// The `tenfour._native` extension module.
 #[pymodule]
 mod _native {
     #[pymodule_export]

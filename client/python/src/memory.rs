@@ -157,7 +157,7 @@ impl PythonMemory {
             _owner: Owner(Some(object.clone().unbind())),
         };
         py.detach(|| {
-            // SAFETY: the object has `bytes` bytes at this address, and is not shared yet.
+            // SAFETY: the object has `size` bytes at this address, and is not shared yet.
             unsafe { memory.start().as_ptr().write_bytes(0, bytes) }
         });
         Ok((object.cast_into::<PyBytes>()?.unbind(), memory))

@@ -86,7 +86,8 @@ impl<'a> Upload<'a> {
             part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)),
         );
         let parts = parts.await.map_err(|error| match error {
-            // Only a part or the upload is in doubt; the object itself is unchanged.
+            // Only the outcome of a part upload, or of creating the upload, is unknown; the object
+            // itself is unchanged.
             Error::OutcomeUnknown => Error::Broken,
             error => error,
         })?;

@@ -91,7 +91,8 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
     })
 }
 
-/// The parts of a client that are slow to shut down.
+/// The parts of a client that are slow to shut down, detached so that they can be shut down on
+/// another thread.
 pub struct Shutdown {
     pub client: Client,
     pub registrations: Arc<RegistrationCache>,

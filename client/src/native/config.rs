@@ -83,8 +83,8 @@ impl ClientConfig {
         }
     }
 
-    /// Forces encryption if there is a customer key, and rejects settings that could send plaintext
-    /// although encryption is required.
+    /// Forces encryption if there is a customer key. If encryption is required, rejects settings
+    /// that could send plaintext.
     pub(super) fn resolve_encryption(&mut self) -> Result<(), Error> {
         let reason = match (&self.customer_key, self.encryption) {
             (Some(_), WireEncryption::Never) => {
@@ -134,7 +134,7 @@ impl Default for RetryPolicy {
     }
 }
 
-/// How the data of a PUT is transferred.
+/// Selects how the data of a PUT is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PutMode {
     /// Small objects are pushed into a slot (a buffer that the gateway grants in advance), in one

@@ -513,7 +513,8 @@ impl Client {
     }
 }
 
-/// Maps errors that call for the copy fallback to `None`.
+/// Returns `None` for grant errors after which the data should be copied through host memory
+/// instead.
 fn optional_grant(grant: Result<DeviceGrant, GrantError>) -> Result<Option<DeviceGrant>, Failure> {
     match grant {
         Ok(grant) => Ok(Some(grant)),

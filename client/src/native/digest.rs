@@ -14,7 +14,7 @@ async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
     }
 }
 
-/// The digest that the native protocol verifies.
+/// Computes the BLAKE3 digest that the native protocol verifies.
 pub(super) async fn blake3_digest(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     for_each_chunk(bytes, |chunk| {
@@ -24,7 +24,7 @@ pub(super) async fn blake3_digest(bytes: &[u8]) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-/// The payload hash of a signed HTTP request.
+/// Computes the SHA-256 payload hash of a signed HTTP request.
 pub(super) async fn sha256_digest(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = Context::new(&SHA256);
     for_each_chunk(bytes, |chunk| hasher.update(chunk)).await;

@@ -94,8 +94,8 @@ impl Error {
     }
 }
 
-/// Dereferences to a [`ConnectError`]. Its message also names the gateway that could not be
-/// reached.
+/// The error for a gateway that could not be reached. It dereferences to the [`ConnectError`], and
+/// its message also names the gateway.
 #[derive(Debug, Clone)]
 pub struct NotConnected {
     endpoint: Option<Endpoint>,
@@ -210,7 +210,7 @@ pub(super) fn unexpected_response() -> Failure {
     Failure::not_applied(Error::Untrusted("its response does not match the request"))
 }
 
-/// The same error that a gateway returns for a range that does not fit in the buffer.
+/// Builds the same error that a gateway returns for a range that does not fit in the buffer.
 pub(super) fn buffer_too_small(bytes: u64, capacity: usize) -> Failure {
     let message = format!(
         "The range has {bytes} bytes, but the client's buffer holds only {capacity}. Pass a \

@@ -73,7 +73,8 @@ impl Client {
         }
     }
 
-    /// Counts the bytes of a call as copied, unless its transport is zero-copy.
+    /// Counts the bytes of a call with caller-owned memory as copied, unless its transport is
+    /// zero-copy.
     pub(super) fn record_transfer(&self, is_host: bool, served: &Served, bytes: usize) {
         if is_host && served.carrier != DEVICE_TRANSPORT {
             self.inner.record_copy(bytes);

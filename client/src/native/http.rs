@@ -188,8 +188,8 @@ impl HttpClient {
         })
     }
 
-    /// As in the native protocol, a user who may not use the object's encryption key gets its
-    /// metadata without the checksums.
+    /// Returns an object's metadata. As in the native protocol, a user who may not use the object's
+    /// encryption key gets the metadata without the checksums.
     pub(super) async fn head(
         &self,
         bucket: &str,

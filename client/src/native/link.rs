@@ -92,7 +92,8 @@ impl From<UnsentRequest> for Failure {
 }
 
 pub(super) struct PendingRequest {
-    /// Bounded by the protocol to 4 chunks, 16 listing messages and one response.
+    /// The channel is unbounded, but the protocol limits a request to 4 chunk messages, 16 listing
+    /// messages and one response.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
@@ -112,7 +113,7 @@ pub(super) struct LinkState {
     pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
-    /// Start of the current run of `ServiceUnavailable` responses.
+    /// Time at which the current series of consecutive `ServiceUnavailable` responses started.
     pub(super) failing_since: Option<Instant>,
     last_id: u32,
 }
@@ -447,7 +448,8 @@ fn frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
     Ok(frame.freeze())
 }
 
-/// Uses the OS generator, since a forked child would repeat its parent's user-space random numbers.
+/// Generates a nonce with the OS generator, since a forked child would repeat its parent's
+/// user-space random numbers.
 fn nonce() -> [u8; 32] {
     UnwrapErr(SysRng).random()
 }

@@ -21,9 +21,10 @@
 //! buffer.fill(7);
 //! client.put_object("photos", "seven", &buffer.freeze(), &PutOptions::default()).await?;
 //!
-//! let into = client.buffer(4096).await?;
-//! let (buffer, got) = client.get_object("photos", "seven", into, &GetOptions::default()).await;
-//! assert_eq!(got?.bytes, 4096);
+//! let destination = client.buffer(4096).await?;
+//! let options = GetOptions::default();
+//! let (buffer, result) = client.get_object("photos", "seven", destination, &options).await;
+//! assert_eq!(result?.bytes, 4096);
 //! # drop(buffer);
 //! # Ok(())
 //! # }

@@ -218,8 +218,8 @@ impl Client {
             .map(drop)
     }
 
-    /// Like `delete_object`, but `bucket` may carry a version selector. `is_version` means that the
-    /// request deletes a version whose id is never reused, so it is safe to retry.
+    /// Like `delete_object`, but `bucket` may carry a version selector. `is_permanent_delete` means
+    /// that the request deletes a version whose id is never reused, so it is safe to retry.
     pub(super) async fn delete_resource(
         &self,
         bucket: &str,

@@ -23,10 +23,10 @@
 //! only exception is a removal whose target no longer exists, which counts as success.
 //!
 //! A gateway restart takes seconds, so retries continue for `RetryPolicy::patience` after the first
-//! failure, and only then count against the attempt limit. Until the client has had a first
-//! response its addresses may be wrong, so that time is capped at `ClientConfig::connect_deadline`.
-//! The backoff doubles up to one second, with jitter, so that clients that lost the same gateway do
-//! not all reconnect at once.
+//! failure, and only then count against the attempt limit. Until the client has received its first
+//! response, the configured addresses may be wrong, so that period is capped at
+//! `ClientConfig::connect_deadline`. The backoff doubles up to one second, with jitter, so that
+//! clients that lost the same gateway do not all reconnect at once.
 
 use super::error::{Error, Failure};
 use super::{Client, ClientConfig, Route};

@@ -19,12 +19,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// Minimum time between a failed connect and the next attempt, for calls that have a fallback.
+/// Minimum time between a failed connection attempt and the next one, for calls that have a
+/// fallback.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time, from the start of a connect, that calls with a fallback wait for it.
+/// Maximum time that calls with a fallback wait for a connection attempt, measured from its start.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Replace a connection one hour before the gateway ends its session, which would abort calls in
-/// flight.
+/// Age at which a connection is replaced: one hour before the gateway ends its session, which would
+/// abort calls in flight.
 const REPLACE_AFTER: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
 
 /// The transport chosen for a call.
@@ -46,13 +47,13 @@ pub(super) struct SharedLink {
     has_connected: bool,
     /// Time of the last failover from an unhealthy gateway.
     last_failover: Option<Instant>,
-    /// Time of the last connect, if it failed.
+    /// Time of the last connection attempt, if that attempt failed.
     last_connect_failure: Option<Instant>,
     /// All connections that may still hold memory, including replaced ones.
     connections: Vec<Weak<LinkCore>>,
 }
 
-/// A connect in progress.
+/// A connection attempt in progress.
 #[derive(Clone)]
 struct PendingConnect {
     started_at: Instant,

@@ -82,7 +82,7 @@ impl TokenClient {
         })
     }
 
-    /// Reads `into.len()` bytes of an object, starting at `offset`.
+    /// Reads `destination.len()` bytes of an object, starting at `offset`.
     pub async fn get_agreed(
         &self,
         (bucket, key): (&str, &str),

@@ -35,7 +35,8 @@ pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Res
     replace_private_text(&path, &text)
 }
 
-/// Returns the addresses cached next to `config`, or none if the cache belongs to another cluster.
+/// Returns the addresses cached next to `config_path`, or none if the cache belongs to another
+/// cluster.
 pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
     let text = std::fs::read_to_string(cache_path(config)).unwrap_or_default();
     let mut lines = text.lines();
@@ -47,7 +48,7 @@ pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
 }
 
 impl ClusterSection {
-    /// Prepends the addresses cached next to `config` to the configured addresses.
+    /// Prepends the addresses cached next to `config_path` to the configured addresses.
     pub fn add_known_replicas(&mut self, config: &Path) {
         let mut replicas = known_replicas(config, &self.id);
         let configured = self

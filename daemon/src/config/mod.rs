@@ -45,14 +45,14 @@ use tenfour_types::{ClusterId, HostPort, Level, TimeScale, WireEncryption};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSection {
-    /// 32 hexadecimal digits.
+    /// The cluster id, as 32 hexadecimal digits.
     pub id: String,
     /// File with the cluster key (64 hexadecimal digits), readable only by its owner.
     pub key_file: PathBuf,
     /// Addresses of the metadata replicas.
     pub metadata: Vec<HostPort>,
-    /// Multiplier for all deadlines, timeouts, hedge delays and heartbeat intervals. Set it above 1
-    /// on slow machines; it must be the same across the cluster.
+    /// Multiplier for all timeouts, hedge delays and heartbeat intervals. Set it above 1 on slow
+    /// machines; it must be the same across the cluster.
     #[serde(default)]
     pub timeout_scale: TimeScale,
     /// Highest cluster feature level that the process advertises, which pins the cluster to that
@@ -164,7 +164,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
         .with_context(|| format!("{} is not a valid configuration", path.display()))
 }
 
-/// Some editors begin a file with a byte order mark.
+/// Removes the byte order mark that some editors write at the start of a file.
 fn strip_bom(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')
 }

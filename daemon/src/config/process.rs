@@ -12,7 +12,7 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_s3::TlsFiles;
 use tenfour_types::{HostPort, WireEncryption};
 
-/// `tenfour node --config FILE`.
+/// The configuration file of `tenfour node --config FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeFile {
@@ -28,7 +28,7 @@ pub struct NodeFile {
     /// Addresses with a port (for verbs and tcp), absolute socket paths (for shm), or endpoints
     /// with a provider prefix. `auto:PORT` expands to the addresses of all active RDMA ports.
     pub listen: Vec<String>,
-    /// The node's disks.
+    /// The node's disks, one `[[target]]` section each.
     #[serde(rename = "target")]
     pub targets: Vec<TargetSection>,
     /// Registered memory for incoming and outgoing shards.
@@ -71,7 +71,7 @@ pub struct NodeFile {
     pub log_format: Option<LogFormat>,
 }
 
-/// One disk.
+/// A `[[target]]` section, which configures one disk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetSection {
@@ -88,11 +88,11 @@ pub struct TargetSection {
     pub replace_lost: bool,
 }
 
-/// `tenfour meta --config FILE`.
+/// The configuration file of `tenfour meta --config FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaFile {
-    /// Metadata replicas ignore this section's `metadata` list.
+    /// The cluster's settings. Metadata replicas ignore the `metadata` list in this section.
     pub cluster: ClusterSection,
     /// The replica id, starting at 1 and never reused.
     pub id: u64,
@@ -102,7 +102,8 @@ pub struct MetaFile {
     pub peers: BTreeMap<String, HostPort>,
     /// The data directory.
     pub folder: PathBuf,
-    /// Number of index groups, in addition to the cluster configuration group (group 0).
+    /// Number of metadata groups that hold objects, in addition to the cluster configuration group
+    /// (group 0).
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
     /// Whether this replica may bootstrap the cluster. Set it on exactly one replica; bootstrapping
@@ -146,7 +147,7 @@ pub struct MetaFile {
     pub log_format: Option<LogFormat>,
 }
 
-/// `tenfour gateway --config FILE`.
+/// The configuration file of `tenfour gateway --config FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayFile {

@@ -46,7 +46,7 @@ pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String
 
 const REMEDY: &str = "create a new one with `tenfour admin token create`";
 
-/// Why a join token is rejected.
+/// The reason for which a join token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidToken {
     /// The cluster has no such token.

@@ -11,12 +11,13 @@ const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// Ports tried for one listener.
 const ATTEMPTS_MAX: usize = 200;
 
-/// Returns `count` distinct free loopback addresses that are not in `reserved`.
+/// Returns `count` distinct free loopback addresses that are not in `reserved_addresses`.
 pub fn free_addresses(count: usize, reserved: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
     free_addresses_on(&vec![IpAddr::from(Ipv4Addr::LOCALHOST); count], reserved)
 }
 
-/// Assigns `count` addresses round-robin from `configured`, or the loopback address if it is empty.
+/// Assigns `count` addresses round-robin from `configured_hosts`, or the loopback address if it is
+/// empty.
 pub fn round_robin(configured: &[IpAddr], count: usize) -> Vec<IpAddr> {
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST)];
     let hosts = if configured.is_empty() {
@@ -27,7 +28,7 @@ pub fn round_robin(configured: &[IpAddr], count: usize) -> Vec<IpAddr> {
     hosts.iter().copied().cycle().take(count).collect()
 }
 
-/// Returns a distinct free address on each of `hosts`, avoiding `reserved`.
+/// Returns a distinct free address on each of `hosts`, avoiding `reserved_addresses`.
 pub fn free_addresses_on(hosts: &[IpAddr], reserved: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
     let mut random = rand::rng();
     // Keep the listeners open until all ports are chosen, so that none is chosen twice.

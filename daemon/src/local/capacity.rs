@@ -8,7 +8,7 @@ use tenfour_report::units::ByteSize;
 /// Fraction of the free space that all disks together may use.
 const CAPACITY_SHARE: f64 = 0.9;
 
-/// Returns the capacity of each of `nodes` nodes that share the file system of `root`.
+/// Returns the capacity of each of `node_count` nodes that share the file system of `root`.
 pub fn node_capacity(root: &Path, nodes: u32) -> Result<ByteSize> {
     let free = free_bytes(root)?;
     let bytes_per_node = (free as f64 * CAPACITY_SHARE / f64::from(nodes)) as u64;

@@ -50,8 +50,8 @@ impl PortClaim {
 
 impl ConsoleListen {
     /// Returns the console's address, with a claim if the port was chosen automatically. Returns
-    /// `None` if the console is disabled or no port is free. `reserved` lists the cluster's other
-    /// listen addresses.
+    /// `None` if the console is disabled or no port is free. `reserved_addresses` lists the
+    /// cluster's other listen addresses.
     pub fn address(self, reserved: &[SocketAddr]) -> Option<(SocketAddr, Option<PortClaim>)> {
         match self {
             Self::Disabled => None,

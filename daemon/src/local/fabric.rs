@@ -20,8 +20,7 @@ pub struct FabricArguments {
     /// [default: 127.0.0.1].
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', hide = true, value_parser = parse_ip)]
     pub metadata_addresses: Vec<IpAddr>,
-    /// Factor applied to all deadlines, timeouts, hedge delays and heartbeat intervals, for slow
-    /// machines.
+    /// Factor applied to all timeouts, hedge delays and heartbeat intervals, for slow machines.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
     /// Encryption of TCP connections: auto, always or never. On a single machine, auto does not

@@ -25,7 +25,7 @@ impl RdmaEndpoints {
     }
 }
 
-/// Returns the endpoints of the named gateways, or none if `first` is `None`.
+/// Returns the endpoints of the named gateways, or none if `first_address` is `None`.
 pub fn rdma_endpoints(
     first: Option<SocketAddr>,
     gateways: &[String],

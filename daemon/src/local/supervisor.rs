@@ -329,8 +329,8 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
     }
 }
 
-/// Waits for `Control::Start` or for the restart delay. Returns `false` if the control channel is
-/// closed.
+/// Waits for `ControlMessage::Start` or for the restart delay. Returns `false` if the control
+/// channel is closed.
 async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, backoff: Option<Duration>) -> bool {
     let mut backoff = backoff;
     loop {

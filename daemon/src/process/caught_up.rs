@@ -30,7 +30,8 @@ pub(super) async fn monitor(
 }
 
 /// Under load a follower is always a few entries behind, so it counts as caught up once it has
-/// applied everything that its leader had applied at the `previous` poll.
+/// applied everything that its leader had applied in `previous_status`, the result of the previous
+/// poll.
 fn check(
     status: &MetadataStatus,
     previous: &MetadataStatus,
@@ -96,8 +97,8 @@ mod tests {
         ([127, 0, 0, 1], id as u16).into()
     }
 
-    /// Replicas with their applied index. Replica 1 leads both groups; `index_voters` vote in group
-    /// 1.
+    /// Builds the status of replicas with the given ids and applied indexes. Replica 1 leads both
+    /// groups; `group_1_voters` vote in group 1.
     fn status(applied: &[(u64, u64)], index_voters: &[u64]) -> MetadataStatus {
         let replica = |&(id, applied_index): &(u64, u64)| {
             let view = |group, voters: &[u64]| GroupStatus {

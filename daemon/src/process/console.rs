@@ -14,7 +14,7 @@ use tenfour_s3::{HttpConfig, Server};
 use tenfour_types::Scaled;
 use tokio::time::sleep;
 
-/// Each browser opens a few connections.
+/// Maximum number of console connections. Each browser opens a few.
 const CONNECTIONS_MAX: usize = 256;
 /// Interval between bind attempts while the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

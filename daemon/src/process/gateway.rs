@@ -240,8 +240,8 @@ async fn serve(
     drop((backups, lifecycle, repacker, events));
 }
 
-/// Resolves when the gateway should stop. After SIGTERM it first waits for `drain`, so that load
-/// balancers can move traffic away; a second signal ends the wait.
+/// Resolves when the gateway should stop. After SIGTERM it first waits for `drain_period`, so that
+/// load balancers can move traffic away; a second signal ends the wait.
 async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut ShutdownSignals) {
     let signal = signals.recv().await;
     gateway.start_draining();

@@ -22,7 +22,7 @@ use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
-/// File descriptors per index group, whose store keeps up to 900 files open.
+/// File descriptors per metadata group, whose store keeps up to 900 files open.
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
 /// Returns the file descriptors needed for a replica's groups: the initial ones, those created by

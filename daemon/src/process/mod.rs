@@ -109,7 +109,7 @@ pub fn announce_ready() {
     let _ = writeln!(std::io::stdout(), "{READY_LINE}");
 }
 
-/// How a shutdown was requested.
+/// The kind of shutdown that was requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Shutdown {
     /// SIGTERM, as sent by service managers. The rest of the cluster keeps running, so traffic may

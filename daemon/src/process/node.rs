@@ -115,7 +115,7 @@ async fn run_node(
     }
 }
 
-/// Why a node stopped serving, other than an error.
+/// The reason that a node stopped serving, other than an error.
 enum StopReason {
     Shutdown,
     TakenOut,
@@ -384,7 +384,7 @@ fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     Ok(endpoints)
 }
 
-/// Fails if the metadata service was bootstrapped again, empty, since `target` last served.
+/// Fails if the metadata service was bootstrapped again, empty, since `unknown_disk` last served.
 fn reject_reinitialised_metadata(target: Option<TargetId>) -> Result<()> {
     let Some(target) = target else { return Ok(()) };
     bail!(

@@ -11,7 +11,7 @@ use tenfour_types::HostPort;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// Why a node or a metadata replica is not ready.
+/// The reason that a node or a metadata replica is not ready.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NotReady {
     #[error("starting")]

@@ -26,7 +26,7 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    /// Whether `map` includes this registration.
+    /// Whether `map` is recent enough to include this registration.
     pub(super) fn is_current_in(&self, map: &ClusterMap) -> bool {
         self.epoch.is_some_and(|epoch| map.epoch >= epoch)
     }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 /// replicas that start together with the node to respond.
 const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
-/// Waits for `metadata`, serving the metadata backups in the meantime.
+/// Waits for `connect_future`, serving the metadata backups in the meantime.
 pub(super) async fn serve_backups_until<T>(
     file: &NodeFile,
     fabric: &[ListenEndpoint],

@@ -20,15 +20,15 @@ use tokio::time::timeout;
 
 const TOPIC: &str = "path";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A firewall that drops packets causes no error, only a timeout.
+/// Timeout for probing a port. A firewall that drops packets causes no error, only a timeout.
 const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_SAMPLES: usize = 21;
-/// Far above the round-trip time of a local network.
+/// Round-trip time that causes a warning; far above that of a local network.
 const LATENCY_WARNING: Duration = Duration::from_millis(5);
 /// Clock skew that causes a warning. Object versions, object locks and lifecycle rules depend on
 /// the clocks.
 const SKEW_WARNING: Duration = Duration::from_secs(1);
-/// Request signatures older than this are rejected.
+/// Clock skew at which requests fail, since signatures older than this are rejected.
 const SKEW_MAX: Duration = Duration::from_mins(15);
 
 /// Measures the path to a host.

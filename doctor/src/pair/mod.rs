@@ -64,7 +64,7 @@ mod tests {
         let root = Arc::new(HostRoot::new("/"));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let peer = listener.local_addr()?.to_string();
-        // One port in use, and one free.
+        // Configure one port that is in use and one that is free.
         let occupied = TcpListener::bind("127.0.0.1:0").await?;
         let free = TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port();
         let server_config = configured(7, &dir, &[occupied.local_addr()?.port(), free]);

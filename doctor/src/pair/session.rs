@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 /// Identifies the protocol, since other processes of the cluster use the same key.
 const HELLO: &[u8] = b"doctor 1";
-/// Same handshake timeout as on all other cluster connections.
+/// The same handshake timeout as on all other cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum line length; larger than any valid message.
 const LINE_BYTES_MAX: usize = 256 << 10;

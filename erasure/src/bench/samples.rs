@@ -15,7 +15,7 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    /// Returns the median of the per-round ratios, if both were measured.
+    /// Returns the median of the per-round ratios, if both `subject` and `baseline` were measured.
     pub(super) fn ratio(
         &self,
         subject: (&str, Operation),

@@ -66,7 +66,7 @@ pub(super) fn reconstruct(
     Ok(shard_bytes)
 }
 
-/// Like `reconstruct`, for shards with block checksums.
+/// Like `validate_reconstruct`, for shards with block checksums.
 pub(super) fn reconstruct_verified(
     present: &[Option<Source<'_>>; TOTAL_SHARDS],
     rebuild: &[Rebuilt<'_>],

@@ -212,12 +212,12 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     }
 }
 
-/// Computes `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] +
-/// stored[q])` for the first `ROWS` rows and the first `COLUMNS` parities.
+/// Computes `outputs[n] = stored_parity[n] + Σ combine[n][q] · (parity(data)[q] +
+/// stored_parity[q])` for the first `ROWS` rows and the first `COLUMNS` parities.
 ///
 /// # Safety
-/// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored`, the first `ROWS` of
-/// `outputs`, and the range from 0 to `bytes`. There must be no more rows than columns.
+/// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored_parity`, the first `ROWS`
+/// of `outputs`, and the range from 0 to `bytes`. There must be no more rows than columns.
 #[inline(always)]
 pub(super) unsafe fn syndrome<
     V: Vector,

@@ -26,8 +26,8 @@ use tokio::sync::oneshot;
 /// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
 const SLICE_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64;
-/// CPUs per hashing thread. The speedup comes from the lanes: one thread with full lanes keeps up
-/// with several fan-outs.
+/// CPUs per hashing thread. Few threads are needed: one thread with all SIMD lanes in use keeps up
+/// with several CPUs that are writing stripes.
 const PROCESSORS_PER_THREAD: usize = 4;
 const THREADS_MAX: usize = 8;
 
@@ -218,7 +218,8 @@ impl<P> RunSubmitter<P> {
         self.shared.table.lock().streams.len().max(1)
     }
 
-    /// Queues run `number`, counted from 0. Each run must be submitted once, in any order.
+    /// Queues the run with this number, counted from 0. Each run must be submitted once, in any
+    /// order.
     pub(crate) fn submit(
         &self,
         number: usize,
@@ -274,7 +275,7 @@ impl<P> PendingHash<P> {
 }
 
 impl<P> Table<P> {
-    /// Updates the stream's entry in [`Table::ready`].
+    /// Updates the stream's entry in [`StreamTable::ready_streams`].
     fn update_ready(&mut self, stream: u64) {
         let Some(state) = self.streams.get(&stream) else {
             return;
@@ -310,7 +311,7 @@ impl<P> Table<P> {
             || self.ready.len() + self.running == self.streams.len()
     }
 
-    /// Takes up to `lanes` ready streams, awaited ones first.
+    /// Takes up to `lane_count` ready streams, awaited ones first.
     fn take_ready(&mut self, lanes: usize) -> Vec<ActiveStream<P>> {
         let mut active = Vec::with_capacity(lanes);
         while active.len() < lanes
@@ -470,13 +471,13 @@ impl<P: AsRef<[u8]>> Run<P> {
             .unwrap_or_default()
     }
 
-    /// Returns up to `bytes` unhashed bytes of the first chunk.
+    /// Returns up to `max_bytes` unhashed bytes of the first chunk.
     fn peek(&self, bytes: usize) -> &[u8] {
         let rest = self.remaining();
         rest.get(..bytes).unwrap_or(rest)
     }
 
-    /// Marks up to `bytes` bytes of the first chunk as hashed, and returns the actual count.
+    /// Marks up to `max_bytes` of the first chunk as hashed, and returns the actual count.
     fn advance(&mut self, bytes: usize) -> usize {
         let remaining = self.remaining().len();
         if bytes < remaining {

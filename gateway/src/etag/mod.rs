@@ -115,7 +115,7 @@ impl EtagFactory {
         })
     }
 
-    /// Starts hashing an object of `bytes` bytes.
+    /// Starts hashing an object of `size` bytes.
     pub(crate) fn begin(&self, bytes: u64, options: EtagOptions) -> EtagHasher {
         let EtagOptions {
             md5,
@@ -284,7 +284,8 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
 pub(crate) struct StripeSubmitter(lanes::RunSubmitter<Chunk>);
 
 impl StripeSubmitter {
-    /// Queues stripe `number`, counted from 0. Each stripe must be submitted once, in any order.
+    /// Queues the stripe with this number, counted from 0. Each stripe must be submitted once, in
+    /// any order.
     pub(crate) fn submit(&self, number: usize, stripe: &AddressedStripe) -> PendingHash {
         self.0
             .submit(number, stripe.object_chunks().map(Chunk::Stripe))

@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 /// Packages per run: about 512 KiB.
 const RUN_PACKAGES: usize = 8;
 /// Maximum number of pending runs per request. Beyond the limit, the request waits until only half
-/// are left; those keep the MD5 threads busy while more data is received. Waits are batched because
-/// each costs two context switches and stalls the client.
+/// are left; those keep the MD5 threads busy while more data is received. Waiting for several runs
+/// at once saves waits, each of which costs two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
 /// Pending runs shared by all requests, when only a few objects are being hashed.
 const PENDING_RUNS_TOTAL: usize = 16;

@@ -101,8 +101,8 @@ impl<'a> UnavailableTargets<'a> {
     }
 
     /// Returns the node and disk losses that the stripe must survive when disks are full. A slow
-    /// disk on a responsive node does not lower this requirement: shards whose home disk is full
-    /// cannot move back, so the stripe's tolerance would stay low.
+    /// disk on a responsive node does not lower this requirement: a shard whose home disk is full
+    /// cannot be moved home later, so the stripe's tolerance would stay low.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disks = self.disks_per_node(|target| self.is_responsive(target));
         if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {

@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of placement groups tried in search of a group whose 14 nodes are responsive.
 const GROUPS_TRIED_MAX: u64 = 8;
-/// Maximum number of placement groups tried when a fully responsive group has been found, but some
-/// of its disks are fuller than others.
+/// Maximum number of placement groups tried when a fully responsive group has been found, but its
+/// disks are fuller than other disks of the cluster.
 const FULLER_GROUPS_TRIED_MAX: u64 = 64;
 /// Retry interval while no placement is available, for up to `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -66,8 +66,8 @@ pub(super) async fn reserve(
     }
 }
 
-/// A placement group, the disks that it assigns to the shards (`home`), and the disks that the
-/// shards are first written to (`initial`).
+/// A placement group, the disks that it assigns to the shards (`home_disks`), and the disks that
+/// the shards are first written to (`initial_disks`).
 pub(super) struct Placement {
     pub(super) group: GroupId,
     pub(super) home: [TargetId; TOTAL_SHARDS],

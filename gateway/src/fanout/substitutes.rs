@@ -12,8 +12,8 @@ impl Fanout<'_> {
             .cap_tolerance(self.min_tolerance)
     }
 
-    /// If the shard is listed in `retry_at_home`, removes it from that list and returns its home
-    /// disk, provided that the disk is available.
+    /// If the shard is listed in `shards_to_retry_at_home`, removes it from that list and returns
+    /// its home disk, provided that the disk is available.
     pub(super) fn take_home_target(&mut self, index: ShardIndex) -> Option<TargetId> {
         let position = self
             .retry_at_home

@@ -47,8 +47,8 @@ pub(super) struct RetryState {
 }
 
 impl Gather {
-    /// Updates each shard's flags: `failed` if it has no usable holder, and `late` if its holder is
-    /// not ready.
+    /// Updates each shard's flags: `is_failed` if it has no usable holder, and `is_late` if its
+    /// holder is not ready.
     pub(super) fn refresh_holders(&mut self) {
         for index in ShardIndex::all() {
             let holder = self.next_holder(index);

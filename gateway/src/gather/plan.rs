@@ -31,7 +31,7 @@ pub(super) struct ShardState {
 }
 
 impl ShardState {
-    /// Forgets the received and in-flight blocks, but keeps the `failed` and `late` flags.
+    /// Forgets the received and in-flight blocks, but keeps the `is_failed` and `is_late` flags.
     pub(super) fn clear_blocks(&mut self) {
         self.received.clear();
         self.in_flight = None;
@@ -356,7 +356,7 @@ mod tests {
         );
     }
 
-    /// Generates the needs of an arbitrary read of a stripe.
+    /// Generates the shard ranges of an arbitrary read of a stripe.
     fn any_needs() -> impl Strategy<Value = Vec<ShardRange>> {
         let data_bytes = prop_oneof![1..100_000_usize, 1..=STRIPE_DATA_BYTES_MAX];
         (data_bytes, any::<[prop::sample::Index; 2]>()).prop_map(|(data_bytes, ends)| {

@@ -14,7 +14,7 @@ use tenfour_types::Extent;
 #[derive(Default)]
 pub(super) struct ReadBuffer {
     pub(super) ready: VecDeque<Bytes>,
-    /// Used instead of `ready` for encrypted objects.
+    /// Used instead of `ready_chunks` for encrypted objects.
     pub(super) packages: VecDeque<EncryptedPackages>,
     pub(super) prefetch: Option<Prefetch>,
 }

@@ -12,8 +12,8 @@ use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, PLAIN_BYTES, cove
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// Limits `requested`, a range within an extent, to about `max_bytes`. Returns the limited range
-/// and the packages that cover it.
+/// Limits `requested_range`, a range within an extent, to about `max_bytes`. Returns the limited
+/// range and the packages that cover it.
 pub(super) fn limit_to_packages(
     requested: Range<usize>,
     max_bytes: usize,
@@ -79,7 +79,7 @@ impl EncryptedPackages {
         self.remaining_bytes == 0
     }
 
-    /// Decrypts up to `packages` packages, and returns their requested bytes.
+    /// Decrypts up to `max_packages` packages, and returns their requested bytes.
     pub(super) fn decrypt(
         &mut self,
         key_state: &KeyState,

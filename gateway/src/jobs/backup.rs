@@ -280,7 +280,7 @@ struct PendingBackup {
     number: u64,
     /// Id of the backup series; 0 below cluster feature level 3.
     series: u128,
-    /// For an incremental backup: the number of its base.
+    /// For an incremental backup, the number of the backup that it builds on; otherwise 0.
     base: u64,
     /// The disks that are permanently out of service. Set only for full backups at cluster feature
     /// level 3 or higher.
@@ -289,7 +289,7 @@ struct PendingBackup {
     retention: Duration,
 }
 
-/// Returns the log position that a backup covers in each index group.
+/// Returns the log position that a backup covers in each metadata group other than group 0.
 fn backup_positions(backup: &BackupInfo) -> LogPositions {
     backup
         .applied

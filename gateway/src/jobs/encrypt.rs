@@ -57,7 +57,7 @@ pub struct Progress {
 
 impl Gateway {
     /// Encrypts a bucket's plaintext versions with its default encryption, or with SSE-S3 if it has
-    /// none. `report` is called after each version, with the error if that version failed.
+    /// none. `on_progress` is called after each version, with the error if that version failed.
     pub async fn encrypt_bucket(
         &self,
         access: &AccessRequest,

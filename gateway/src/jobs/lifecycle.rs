@@ -1,5 +1,5 @@
-//! Lifecycle expiration. Each gateway scans its share of the index groups in the background, at a
-//! throttled rate.
+//! Lifecycle expiration. Each gateway scans its share of the metadata groups in the background, at
+//! a throttled rate.
 //!
 //! Each group is scanned once a day, in a round that starts at midnight, since objects expire only
 //! then. The group stores the round's progress, so another gateway can resume the round. Two
@@ -33,8 +33,9 @@ use tokio::time::{Instant, sleep};
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(60));
-/// Any gateway may take over a round that has made no progress for this fraction of a day, clamped
-/// to `TAKEOVER_TIMEOUT_RANGE`. This is needed because not every lease holder runs lifecycle scans.
+/// Any gateway may take over a round that has made no progress for a day divided by this, clamped
+/// to `TAKEOVER_TIMEOUT_RANGE`. This is needed because the assigned gateway may not run lifecycle
+/// scans at all.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
 const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_secs(2), Duration::from_secs(900));
@@ -51,7 +52,7 @@ impl Drop for LifecycleTask {
 }
 
 impl Gateway {
-    /// Starts expiring objects in this gateway's share of the index groups.
+    /// Starts expiring objects in this gateway's share of the metadata groups.
     pub fn start_lifecycle(&self) -> LifecycleTask {
         let scanner = LifecycleScanner {
             gateway: self.clone(),
@@ -178,7 +179,7 @@ impl LifecycleScanner {
             .scaled()
     }
 
-    /// Returns the first bucket with enabled rules whose id is at least `from`.
+    /// Returns the first bucket with enabled rules whose id is at least `min_id`.
     fn next_bucket_with_rules(&self, from: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT);

@@ -34,7 +34,7 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Delay from the gateway's start to the first round, as a fraction of a day.
+/// The delay from the gateway's start to the first round is a day divided by this.
 const START_DELAY_DAY_DIVISOR: u32 = 24;
 /// Rows scanned per query.
 const ROWS_PER_PAGE: u32 = 1000;
@@ -44,8 +44,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking requires this fraction of the total capacity to be free. A disk with less than this
-/// fraction free accepts no shards that could be placed elsewhere (`node/src/repair/spread.rs`).
+/// Repacking requires more than the total capacity divided by this to be free. A disk with less
+/// than that share free accepts no shards that could be placed elsewhere
+/// (`node/src/repair/spread.rs`).
 const MIN_FREE_DIVISOR: u64 = 16;
 
 /// Repacks small objects until dropped.
@@ -112,8 +113,8 @@ impl Gateway {
         }))
     }
 
-    /// Skips repacking if there are only manual backups, because those must keep referencing the
-    /// data of unchanged objects.
+    /// Repacks the group if it is assigned to this gateway. Skips repacking if there are only
+    /// manual backups, because those must keep referencing the data of unchanged objects.
     async fn repack_if_assigned(
         &self,
         group: MetaGroupId,

@@ -248,8 +248,8 @@ fn deliver(allocations: Vec<Allocation>) {
 }
 
 impl Table {
-    /// Serves waiters after credits were returned, or a waiter left, at the `changed_nodes` nodes.
-    /// A waiter that can never be satisfied fails, so that it does not block others.
+    /// Serves the waiters of `changed_nodes`, the nodes at which credits were returned or a waiter
+    /// left. A waiter that can never be satisfied fails, so that it does not block others.
     fn serve(&mut self, owner: &Arc<Credits>, mut changed_nodes: Vec<NodeId>) -> Vec<Allocation> {
         let mut allocations = Vec::new();
         while let Some(node) = changed_nodes.pop() {
@@ -326,7 +326,7 @@ impl Credit {
         self.link.provider()
     }
 
-    /// Writes a record for `target` into the slot. The response or failure is delivered to `inbox`
+    /// Writes a record for `disk` into the slot. The response or failure is delivered to `inbox`
     /// under `tag`. An error here means that posting failed.
     pub(crate) fn post(
         mut self,
@@ -365,7 +365,7 @@ mod tests {
     use std::task::Poll;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Domain, DomainConfig, Endpoint};
 
-    /// Connects a node that grants `slots` slots.
+    /// Connects a node that grants `slot_count` slots.
     async fn open(credits: &Arc<Credits>, node: u32, slots: usize) -> Arc<Link> {
         let config = DomainConfig::new(Provider::Tcp, "credits", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();

@@ -50,7 +50,7 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Waits until `at_least` responses or an urgent one have arrived, and takes them all.
+    /// Waits until `min_responses` responses or an urgent one have arrived, and takes them all.
     pub(crate) async fn take(&self, at_least: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();

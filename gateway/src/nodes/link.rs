@@ -73,7 +73,8 @@ struct PendingStore {
     inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
     sent_at: Instant,
-    /// Held but not awaited: the node's response gives the same information more cheaply.
+    /// Held but not awaited: the node's response also shows that the write has completed, at lower
+    /// cost.
     _completion: Option<Completion<()>>,
 }
 
@@ -106,7 +107,7 @@ pub(super) enum ResponseLatency {
 }
 
 impl Link {
-    /// `slots` is the number of staging slots that the node granted.
+    /// `slot_count` is the number of staging slots that the node granted.
     pub(super) fn new(node: NodeId, connection: Connection, slots: usize) -> Self {
         let state = State {
             stores: HashMap::new(),
@@ -168,7 +169,7 @@ impl Link {
             .is_silent(threshold, Instant::now())
     }
 
-    /// Writes a record for `target` into a staging slot.
+    /// Writes a record for `disk` into a staging slot.
     pub(super) fn store(
         &self,
         target: TargetId,
@@ -222,8 +223,8 @@ impl Link {
     }
 
     /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is the
-    /// epoch of the map used, and the cluster feature level `level` selects the message format. The
-    /// data may arrive unverified.
+    /// epoch of the map used, and `feature_level` selects the message format. The data may arrive
+    /// unverified.
     pub(crate) fn fetch(
         &self,
         shard: ShardRef,
@@ -385,7 +386,7 @@ impl Link {
         ResponseLatency::Store(store.sent_at.elapsed())
     }
 
-    /// Delivers the response to request `number`.
+    /// Delivers the response to the request with this id.
     pub(super) fn complete_request(&self, number: u32, message: FromNode) -> ResponseLatency {
         let pending = {
             let mut state = self.state.lock();
@@ -429,8 +430,8 @@ impl Link {
         ResponseLatency::Other
     }
 
-    /// Releases a fetch and its memory before the node has responded. Used only as a deliberately
-    /// planted bug.
+    /// Releases a fetch and its memory before the node has responded. This is a deliberate bug,
+    /// which tests enable to check that it is detected.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let matches = |pending: &mut PendingRequest| match &pending.waiter {
             Waiter::Fetch {

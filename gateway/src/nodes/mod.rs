@@ -1,6 +1,6 @@
-//! This gateway's view of the storage nodes: one connection per node, maintained in the background,
-//! with staging credits and the nodes that are currently disconnected, late (overdue with
-//! responses) or full.
+//! This gateway's view of the storage nodes. It maintains one connection per node in the
+//! background, holds the staging credits, and tracks which nodes are currently disconnected, late
+//! (overdue with responses) or full.
 //!
 //! This view is independent of the cluster map: a node that the map shows as up is unavailable to
 //! this gateway while there is no connection. Shard placement is not decided here.
@@ -81,8 +81,9 @@ struct HealthSnapshot {
 }
 
 impl HealthView {
-    /// Whether a disk should be tried first. Lateness is ignored if the slow nodes exceed both the
-    /// parity count and a third of all nodes, since the cause is then elsewhere.
+    /// Whether a disk should be tried first. Lateness is ignored if the number of slow nodes
+    /// exceeds both the parity count and a third of all nodes, since the cause then lies outside
+    /// the nodes.
     pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
@@ -91,7 +92,7 @@ impl HealthView {
         self.is_connected(node) && (!is_late || snapshot.slow_node_count > slow_max)
     }
 
-    /// Returns a view in which nodes `0..nodes` are connected.
+    /// Returns a view in which nodes `0..node_count` are connected.
     #[cfg(test)]
     pub(crate) fn all_connected(nodes: u32) -> Self {
         Self(Arc::new(HealthSnapshot {
@@ -114,7 +115,8 @@ pub(crate) struct Nodes {
 
 pub(crate) struct Shared {
     config: NodesConfig,
-    /// Random offset into a node's links, so that gateways spread over them.
+    /// Random offset into a node's equivalent endpoints, so that gateways spread over the network
+    /// links.
     link_offset: usize,
     domain: Domain,
     credits: Arc<Credits>,

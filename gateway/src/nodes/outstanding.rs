@@ -37,7 +37,7 @@ pub(super) struct Lateness {
 }
 
 impl OutstandingRequests {
-    /// `slots` is the number of staging slots that the node granted.
+    /// `slot_count` is the number of staging slots that the node granted.
     pub(super) fn new(slots: usize) -> Self {
         Self {
             slots,

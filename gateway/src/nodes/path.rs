@@ -151,7 +151,7 @@ impl Paths {
         preferred
     }
 
-    /// Returns the timeout for `endpoint`, given that `next` is tried after it.
+    /// Returns the timeout for `endpoint`, given that `next_endpoint` is tried after it.
     fn connect_timeout(&self, endpoint: &Endpoint, next: Option<&Endpoint>) -> Duration {
         let is_alternative =
             |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
@@ -161,7 +161,7 @@ impl Paths {
         match self.is_avoided(endpoint) {
             true if is_expected_elsewhere => RETRY_ATTEMPT_TIMEOUT,
             false if next.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
-            // One deadline for connecting, and one for the slot grant.
+            // One timeout for connecting, and one for the slot grant.
             _ => CONNECT_TIMEOUT * 2,
         }
     }
@@ -241,7 +241,7 @@ impl Paths {
     }
 
     /// Opens another connection to `current`, and returns it if the node grants it more than
-    /// `slots` slots.
+    /// `slot_count` slots.
     pub(super) async fn connect_with_more_slots(
         current: &Endpoint,
         slots: usize,

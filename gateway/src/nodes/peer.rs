@@ -31,7 +31,7 @@ const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between liveness checks of a link, and the time allowed for a probe's response.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of upgrade polls between two requests for more slots.
+/// Maximum number of polls for a better endpoint between two requests for more slots.
 const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
 pub(super) struct Peer {

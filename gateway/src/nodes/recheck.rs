@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 /// Capacity of the queue, equal to the maximum number of shards in one request.
 pub(super) const SUSPECTS_MAX: usize = 256;
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The response is only logged. A node that takes longer still finishes and records its findings.
+/// The response is only logged. A node that takes longer than this still finishes the check and
+/// records its findings.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A shard that arrived damaged, and the node that sent it.

@@ -45,8 +45,8 @@ impl Default for BatchTimer {
 }
 
 impl BatchTimer {
-    /// Returns the deadline until which `pending_count` objects should wait, barring other events;
-    /// `None` to write them now.
+    /// Returns the time until which `pending_count` objects should wait, unless a batch finishes or
+    /// more objects arrive. Returns `None` if they should be written now.
     pub(super) fn wait_until(&self, pending_count: usize, now: Instant) -> Option<Instant> {
         let deadline = match (self.newest_batch, self.linger) {
             (Some((_, started)), _) => {
@@ -65,8 +65,8 @@ impl BatchTimer {
         self.batches_started
     }
 
-    /// Records that a batch of `objects` has finished, while `pending_count` other objects are
-    /// pending.
+    /// Records that a batch of `object_count` objects has finished, while `pending_count` other
+    /// objects are pending.
     pub(super) fn finish_batch(
         &mut self,
         number: u64,

@@ -11,7 +11,7 @@ pub(super) const SHORT_BYTES_MAX: usize = 64 << 10;
 /// Aligning short objects to shards may use this many times the disk space of a contiguous layout.
 const DISK_FACTOR_MAX: usize = 2;
 /// For longer objects, padding costs more than a GET from two nodes. All shards together may
-/// therefore use at most `DISK_HALVES_MAX / 2` times the objects' size.
+/// therefore use at most this many halves of the objects' size (1.5 times).
 const DISK_HALVES_MAX: usize = 3;
 
 /// The layout of a shared stripe.

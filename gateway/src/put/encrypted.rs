@@ -19,7 +19,8 @@ use tenfour_rdma::Buffer;
 use tokio::time::Instant;
 
 impl StripePlanner {
-    /// Like [`StripePlanner::fill`], for an encrypted object. Also feeds the plaintext to `etag`.
+    /// Like [`StripePlanner::fill`], for an encrypted object. Also feeds the plaintext to
+    /// `etag_hasher`.
     pub(super) async fn fill_encrypted(
         &mut self,
         shared: &Shared,

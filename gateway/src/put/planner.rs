@@ -47,13 +47,13 @@ impl StripePlanner {
         }
     }
 
-    /// Updates the remaining bytes when a source, whose size was an upper bound, reports its real
-    /// size.
+    /// Updates the remaining bytes when a source that had only an upper bound for its size reports
+    /// its real size.
     pub(super) fn shrink_to(&mut self, size: u64) {
         self.remaining = size.saturating_sub(self.consumed);
     }
 
-    /// Whether the source ends after `filled` bytes of the current stripe.
+    /// Whether the source ends after `filled_bytes` bytes of the current stripe.
     pub(super) fn is_exhausted(&self, source: &dyn Source, filled: usize) -> bool {
         self.consumed + filled as u64 == source.size()
     }

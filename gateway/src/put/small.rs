@@ -12,7 +12,7 @@ use tenfour_ops::transfer::{BodySummary, SourceError, WriteError};
 use tenfour_types::MetaGroupId;
 
 impl Gateway {
-    /// The path of [`Gateway::write_stripes`] for an object that got memory from
+    /// The branch of [`Gateway::write_stripes`] for a small object, whose memory was reserved with
     /// [`crate::pack::Packer::reserve`].
     pub(super) async fn write_small(
         &self,

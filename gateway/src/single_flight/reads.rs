@@ -31,7 +31,7 @@ pub(crate) struct SharedRead {
     /// Whether another reader started this read.
     is_joined: bool,
     /// Set if the read may be retried. If other readers drove the read, its deadline may have
-    /// passed, or it may have waited for something that this reader does not need.
+    /// passed, or it may have failed while waiting for something that this reader does not need.
     retry_spec: Option<ReadSpec>,
     has_failed: bool,
     /// When this reader first awaited the read.
@@ -105,7 +105,7 @@ impl SharedRead {
             let Some(spec) = self.retry_spec.take().filter(|_| result.is_err()) else {
                 return result;
             };
-            // A full read deadline has passed; do not make the client wait for another attempt.
+            // A full read timeout has elapsed; do not make the client wait for another attempt.
             if first_awaited_at.elapsed() >= spec.shared.read_deadline {
                 return result;
             }

@@ -15,7 +15,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Starts a server with a connection limit, and an upload that occupies one connection until it is
-/// finished. The second argument is the number of additional bytes that the upload expects.
+/// finished. The upload expects `extra_bytes` bytes in addition to those that `finish_upload`
+/// sends.
 async fn server_with_upload(
     connections_max: usize,
     extra_bytes: usize,

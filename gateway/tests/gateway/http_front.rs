@@ -745,8 +745,8 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
         "a newly created administrator"
     );
     server.model.add_user("CAROL", "other", true);
-    // The front end still has the old secret cached, but the newer configuration rejects requests
-    // signed with it.
+    // The front end still has the old secret cached and accepts the signature, but the request is
+    // then rejected against the newer configuration.
     assert_eq!(
         code("GET", "/photos/k", ("CAROL", "carol")).await,
         "AccessDenied"
@@ -834,7 +834,7 @@ async fn one_chunk_of_any_size_is_streamed() {
     let call = TestRequest::new("PUT", "/photos/chunk", ALICE)
         .header("x-amz-decoded-content-length", &data.len().to_string())
         .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
-    // The library requires `x-amz-trailer`, and a trailer that is announced must be sent.
+    // s3s requires `x-amz-trailer`, and a trailer that is announced must be sent.
     let rejected = call.clone().body(body.clone()).send(server.address).await;
     assert_eq!(rejected.status, StatusCode::BAD_REQUEST);
     let call = call.header("x-amz-trailer", "x-amz-checksum-crc32");

@@ -1,5 +1,5 @@
-//! Virtual-hosted buckets: recognised below the configured domain, and never misread as path-style
-//! elsewhere.
+//! Virtual-hosted-style requests: the bucket is taken from host names below the configured domain,
+//! and such requests to other hosts are never misread as path-style.
 
 use crate::support::client::{TestRequest, TestResponse, form, send};
 use crate::support::model::Model;

@@ -1,4 +1,4 @@
-//! Requests that S3 accepts, although the front end's S3 library rejects their format.
+//! Requests that S3 accepts, although s3s, the front end's S3 library, rejects their format.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::rdma_front::eventually;

@@ -227,8 +227,6 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .await
         .unwrap();
     assert_eq!(model.puts.load(Relaxed), 5);
-    // A push that fails before its last byte has no effect, and is retried regardless of its
-    // condition.
     drop((overwrite_client, client));
     listener.wait_until_empty().await;
     listener.stop().await;

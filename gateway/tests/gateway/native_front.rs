@@ -592,7 +592,8 @@ async fn hundred_thousand_random_keys_grant_no_access() {
 
 type Change = fn(&mut tenfour_metadata_client::api::Config);
 
-/// Applies `update_config`, and returns the time until Alice's sessions receive a closing notice.
+/// Applies `change` to the configuration, and returns the time until Alice's sessions receive a
+/// closing notice.
 async fn time_to_termination(change: Change) -> Duration {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
@@ -755,7 +756,7 @@ async fn granted_memory_is_zeroed() {
     assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
-/// Starts a proxy that forwards only the first `bytes` bytes from the client until the returned
+/// Starts a proxy that forwards only the first `max_bytes` from the client until the returned
 /// sender is triggered.
 async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
     let Endpoint::Tcp(to) = *frontend else {
@@ -883,7 +884,7 @@ async fn killed_client_leaks_nothing() {
     listener.stop().await;
 }
 
-/// Opens `connection_permits` connections per provider and ends them in various ways, killing a
+/// Opens `connection_count` connections per provider and ends them in various ways, killing a
 /// client process after every hundred.
 async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
     let model = model().await;

@@ -104,10 +104,10 @@ impl Drop for HostRegistration {
     }
 }
 
-/// Pins a range of this process's memory for as long as it is in `list`, so that the device can
-/// read it without a staging copy. `owner` must keep the range mapped; the driver rejects an
-/// unmapped range. A range that is unmapped too early stays pinned, so the device would read stale
-/// pages, and its output would fail verification.
+/// Pins a range of this process's memory for as long as it is in `registrations`, so that the
+/// device can read it without a staging copy. `owner` must keep the range mapped; the driver
+/// rejects an unmapped range. A range that is unmapped too early stays pinned, so the device would
+/// read stale pages, and its output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
     list: &Registrations,

@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to spin for completion, and the sleep interval after that.
 const SPIN_DURATION: Duration = Duration::from_micros(50);
 
-/// One level of the hash tree. Must match the struct in `kernel/digest.cu` exactly.
+/// One level of the hash tree. The layout must match the struct in `kernel/digest.cu` exactly.
 #[repr(C)]
 struct TreeLevel {
     from: u64,
@@ -257,8 +257,8 @@ impl Worker {
     }
 }
 
-/// Launches the hashing of `subtrees` subtrees from number `first`, and returns the address of
-/// their chaining values.
+/// Launches the hashing of `subtrees` subtrees, starting at index `first_subtree`, and returns the
+/// address of their chaining values.
 ///
 /// # Safety
 /// The input at `from` must contain those subtrees, and `scratch` must be a

@@ -52,7 +52,7 @@ impl Aws {
         }
     }
 
-    /// Has the service generate a key, and returns it in plain and wrapped form.
+    /// Requests a new key from the service, and returns it in plaintext and wrapped form.
     pub async fn generate_data_key(
         &self,
         client: &Client,
@@ -68,8 +68,8 @@ impl Aws {
         })
     }
 
-    /// Has the service unwrap a key. The request omits `key`, because the ciphertext identifies its
-    /// own key and an alias may have been reassigned since.
+    /// Sends a wrapped key to the service to be unwrapped. The request omits `key_id`, because the
+    /// ciphertext identifies its own key and an alias may have been reassigned since.
     pub async fn decrypt(
         &self,
         client: &Client,

@@ -54,7 +54,7 @@ impl Vault {
         })
     }
 
-    /// Has the engine generate a key, and returns it in plain and wrapped form.
+    /// Requests a new key from the engine, and returns it in plaintext and wrapped form.
     pub async fn generate_data_key(
         &self,
         client: &Client,
@@ -72,7 +72,7 @@ impl Vault {
         })
     }
 
-    /// Has the engine unwrap a key.
+    /// Sends a wrapped key to the engine to be unwrapped.
     pub async fn decrypt(
         &self,
         client: &Client,

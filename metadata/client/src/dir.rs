@@ -29,7 +29,8 @@ pub fn create(dir: &Path) -> io::Result<()> {
         }
         match File::open(&parent) {
             Ok(file) => file.sync_all().map_err(with_path(&parent))?,
-            // The parent belongs to another user, who also created its entries.
+            // An unreadable parent belongs to another user, so this process cannot have created its
+            // entries.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             Err(error) => return Err(with_path(&parent)(error)),
         }

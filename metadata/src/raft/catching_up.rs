@@ -12,17 +12,18 @@ use tenfour_types::Scaled;
 
 /// A replica that lags by at most this many entries has caught up.
 pub(super) const CAUGHT_UP_LAG_MAX: u64 = 100;
-/// The log is no longer retained for a replica that has its snapshot but makes no progress for this
-/// long.
+/// If a replica has received its snapshot but then makes no progress for this long, the log is no
+/// longer retained for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// An interrupted snapshot can be resumed within this time. Afterwards a newer one is sent.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Maximum bytes of log retained for these replicas, further limited by free disk space. A replica
-/// that needs more gets another snapshot.
+/// Maximum bytes of log retained for replicas that are catching up, further limited by free disk
+/// space. A replica that needs more gets another snapshot.
 const RETAINED_BYTES_MAX: u64 = 4 << 30;
 
-/// Progress of the replicas that are catching up, by id. Shared by a group's core and its network.
+/// Progress of the replicas that are catching up, by id. Shared by a group's log purging and its
+/// network clients.
 #[derive(Default)]
 pub(crate) struct CatchUpTracker(Mutex<BTreeMap<u64, CatchUpProgress>>);
 
@@ -114,7 +115,7 @@ impl LogRetention {
         self.checkpoints.push_back((last_index, appended));
     }
 
-    /// Returns the oldest index to retain. The retained log is limited to `free_disk` bytes, so
+    /// Returns the oldest index to retain. The retained log is limited to `free_disk_bytes`, so
     /// that it never takes more space than remains for everything else.
     pub(super) fn retained_from(&mut self, appended: u64, free_disk: u64) -> u64 {
         let bytes_max = free_disk.min(RETAINED_BYTES_MAX);

@@ -24,8 +24,8 @@ pub(super) fn leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
         .filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
 }
 
-/// Whether a replica that left the group at log index `left_at` has rejoined. Such a replica has
-/// discarded all state except its vote. It must not vote or campaign until its log contains the
+/// Whether a replica that left the group at log index `leave_index` has rejoined. Such a replica
+/// has discarded all state except its vote. It must not vote or campaign until its log contains the
 /// entry that re-added it, and thus every entry that it had acknowledged.
 pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
     let metrics = raft.metrics();
@@ -42,7 +42,8 @@ pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
             .is_some()
 }
 
-/// Starts an election whenever this replica is outvoted or overdue. Runs until the group stops.
+/// Starts an election whenever this replica was blocked by a candidate that cannot win, or its
+/// election timeout has expired. Runs until the group stops.
 pub(super) async fn run_elections(
     raft: Raft,
     timing: RaftTiming,

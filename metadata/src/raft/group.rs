@@ -1,4 +1,5 @@
-//! One Raft group in this process: its core, its command and read queues, and its checkpoints.
+//! One Raft group in this process: its openraft core task, its command and read queues, and its
+//! checkpoints.
 //!
 //! A lone command is proposed immediately. Commands and reads that arrive while another is in
 //! flight share the next entry or confirmation round. The queues are bounded, and overflow is
@@ -63,7 +64,7 @@ pub(crate) struct GroupConfig {
     pub(crate) replica: u64,
     pub(crate) timing: RaftTiming,
     pub(crate) log_retained_entries: u64,
-    /// Shared by all groups of the process.
+    /// Size limit of the log archive, shared by all groups of the process.
     pub(crate) log_archive_bytes: u64,
     pub(crate) log: LogStore,
     pub(crate) machine: StateMachine,

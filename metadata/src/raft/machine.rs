@@ -115,7 +115,8 @@ impl StateMachine {
         self.tables.read(|table| read_raft_row(table, APPLIED_KEY))
     }
 
-    /// Whether the group has other voters, which may respond when this replica cannot. Blocks.
+    /// Whether the group has other voters, which can serve requests when this replica cannot.
+    /// Blocks.
     pub(crate) fn has_other_voters(&self) -> bool {
         let membership = self
             .tables

@@ -135,7 +135,8 @@ pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 pub(super) struct GroupNetwork {
     group: u16,
     links: Arc<PeerLinks>,
-    /// Notified when this replica should campaign again.
+    /// Notified when a candidate with a shorter log has blocked this replica's election, so that it
+    /// should campaign again.
     pub(super) outvoted: Arc<Notify>,
     /// Tracks the replicas that were sent a snapshot.
     pub(super) catching_up: CatchUpTracker,

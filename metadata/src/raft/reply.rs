@@ -64,8 +64,8 @@ pub(crate) struct ReadReply {
     pub(crate) max_level: Level,
 }
 
-/// Queues a response, or `too_large` if it does not fit in a message, so that the client does not
-/// wait in vain.
+/// Queues a response, or `oversize_error` if the response does not fit in a message, so that the
+/// client does not wait in vain.
 pub(crate) fn enqueue_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
@@ -113,8 +113,8 @@ pub(super) fn respond_and_flush(group: u16, reply: ReplyTo, outcome: Outcome) {
     }
 }
 
-/// Delivers an outcome. If the outcome is queued on a connection, its outbox is added to `to_flush`
-/// for the caller to flush.
+/// Delivers an outcome. If the outcome is queued on a connection, its outbox is added to
+/// `dirty_outboxes` for the caller to flush.
 pub(super) fn respond(
     group: u16,
     reply: ReplyTo,

@@ -152,8 +152,8 @@ impl Tables {
             Self::Index(store) => store.install(snapshot),
         }
     }
-    /// Describes any damage that a copy from another replica can repair. Group 0's tables share the
-    /// log's store, so they are as intact as the log.
+    /// Describes any damage that a copy from another replica can repair. Group 0's tables are in
+    /// the same store as the log, so they are not checked separately.
     pub(crate) fn damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
@@ -170,7 +170,7 @@ impl Tables {
             }
         }
     }
-    /// Returns how long pending data has waited without any flush.
+    /// Returns how long full memtables have been waiting without any flush completing.
     pub(crate) fn flush_wait(&self, now: Instant) -> Duration {
         match self {
             Self::Cluster(_) => Duration::ZERO,
@@ -179,13 +179,13 @@ impl Tables {
     }
 }
 
-/// Returns the directory of an index group's tables within a replica's directory.
+/// Returns the directory of a metadata group's tables within a replica's directory.
 pub(crate) fn tables_dir(replica: &Path, group: u16) -> PathBuf {
     replica.join(format!("group-{group}"))
 }
 
-/// Returns the number of index groups that have tables in a replica's directory, including those
-/// created by splits.
+/// Returns the number of metadata groups, other than group 0, that have tables in a replica's
+/// directory, including those created by splits.
 pub fn index_groups(replica: &Path) -> usize {
     let entries = fs::read_dir(replica).into_iter().flatten().flatten();
     let number = |entry: fs::DirEntry| {

@@ -160,7 +160,7 @@ pub enum Replies {
     /// The entry carried no batch.
     #[default]
     None,
-    /// Replies of an index group.
+    /// Replies of one of metadata groups 1..n.
     Index(Vec<IndexReply>),
     /// Replies of group 0, each with the fence that it must wait for (0 for none).
     Cluster(Vec<(ClusterReply, u64)>),

@@ -48,7 +48,7 @@ pub enum Mismatch {
 /// The shards of all disks, in stripe order.
 pub type Inventory<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
 
-/// Iterates over an index group's stripe rows, page by page.
+/// Iterates over a metadata group's stripe rows, page by page.
 struct RowCursor<'a> {
     group: MetaGroupId,
     tables: &'a Tables,
@@ -87,7 +87,7 @@ impl RowCursor<'_> {
     }
 }
 
-/// Compares all index groups together, because after a split a stripe can have rows in several.
+/// Compares metadata groups 1..n together, because after a split a stripe can have rows in several.
 pub(super) fn compare(
     groups: &[Tables],
     map: &ClusterMap,
@@ -185,8 +185,8 @@ fn locate_shards(
     (overrides, readable)
 }
 
-/// Reports the stripes that are in no table, up to but excluding `limit`, or to the end if it is
-/// `None`.
+/// Reports the stripes that are in no table, up to but excluding `end_stripe`, or all remaining
+/// ones if it is `None`.
 fn report_unknown_stripes(
     groups: &[Tables],
     limit: Option<StripeId>,

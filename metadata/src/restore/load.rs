@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use tenfour_metadata_client::backup::{Chain, GroupSnapshot};
 use tenfour_types::MetaGroupId;
 
-/// Opens one part of the backup with the given number.
+/// Opens one group's snapshot in the backup with the given number.
 pub type OpenPart<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn Read + Send>> + 'a;
 
 /// Loads one group's tables. The streams carry their own integrity checks.

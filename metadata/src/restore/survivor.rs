@@ -150,7 +150,7 @@ impl Survivor {
         self.identity.cluster
     }
 
-    /// Returns the initial number of index groups.
+    /// Returns the initial number of metadata groups, not counting group 0.
     pub(super) fn index_groups(&self) -> u16 {
         self.identity.index_groups
     }
@@ -170,10 +170,10 @@ impl Survivor {
         self.replay(group, tables, u64::MAX)
     }
 
-    /// Like `copy_to`, for a group created by a split. If the child has not started here, it is
-    /// derived from the parent's tables and log; `parent_tables` holds the parent's fully replayed
-    /// state. Returns `false` if that state is before the split point, in which case `tables` is a
-    /// copy that can follow the parent. Blocks.
+    /// Like `copy_to`, for a group created by a split. If the child has not started on this
+    /// replica, it is derived from the parent's tables and log; `parent_tables` holds the parent's
+    /// fully replayed state. Returns `false` if that state is before the split point; `tables` is
+    /// then a copy of the parent, to which the parent's later entries can be applied. Blocks.
     pub(super) fn split_to(
         &self,
         child: MetaGroupId,
@@ -205,8 +205,8 @@ impl Survivor {
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
             })
         };
-        // Use the copy that was following the parent, or the parent's own tables, whichever is not
-        // past the split point on disk.
+        // Use the split's copy of the parent, or the parent's own tables, whichever is not past the
+        // split point on disk.
         let split_copy = self.open_split_copy(child).map_err(to_error)?;
         for source in split_copy
             .iter()
@@ -242,7 +242,7 @@ impl Survivor {
         }
     }
 
-    /// Applies the rest of a group's log, up to index `limit`.
+    /// Applies the rest of a group's log, up to and including `last_index`.
     fn replay(&self, group: u16, tables: &Tables, limit: u64) -> Result<(), RestoreError> {
         let to_error = |error| RestoreError::Survivor { group, error };
         let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
@@ -251,7 +251,7 @@ impl Survivor {
         })
     }
 
-    /// Visits the entries after `applied`, up to index `limit`, in batches.
+    /// Visits the entries after `applied`, up to and including `last_index`, in batches.
     fn for_each_unapplied_batch(
         &self,
         group: u16,

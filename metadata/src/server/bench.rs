@@ -28,7 +28,7 @@ use tenfour_metadata_client::api::{
 use tenfour_types::limits::{NODE_DOWN_AFTER_MS, NODE_OUT_AFTER_MS, NODE_SUSPECT_AFTER_MS};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 
-/// The index group that is filled.
+/// The metadata group that is filled.
 pub const INDEX_GROUP: MetaGroupId = MetaGroupId(1);
 /// Commands per log entry, typical of batching under many concurrent writers.
 const COMMANDS_PER_ENTRY: usize = 16;
@@ -89,7 +89,7 @@ impl Table for CountingTable<'_> {
     }
 }
 
-/// An index group's state machine over its tables on disk.
+/// The state machine of one of metadata groups 1..n, over its tables on disk.
 pub struct IndexGroup(Group);
 
 impl IndexGroup {
@@ -183,7 +183,7 @@ impl ClusterGroup {
             .apply(&commands.iter().map(envelope).collect::<Vec<_>>())
     }
 
-    /// Applies the pending fences to the cluster's only index group, as the leader would.
+    /// Applies the pending fences to the cluster's only other metadata group, as the leader would.
     pub fn apply_fences(&mut self, index: &mut IndexGroup) -> io::Result<()> {
         let pending = self
             .group

@@ -1,8 +1,8 @@
 //! Determines which parts of the cluster configuration group (group 0) must be decoded again after
 //! an entry. The map and the config can be large, and most entries change neither.
 //!
-//! Every new map or config is announced to the index groups by a fence (a numbered notification
-//! committed in each index group), so the recent fences show what has changed.
+//! Every new map or config is announced to the other metadata groups by a fence (a numbered
+//! notification committed in each of them), so the recent fences show what has changed.
 
 use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};

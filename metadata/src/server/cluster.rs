@@ -1,8 +1,8 @@
 //! This replica's view of the cluster configuration group (group 0): the cached decoded state, and
 //! the latest heartbeats.
 //!
-//! Only reads through [`Cluster::respond`] are linearizable, since they follow a `ReadIndex` round.
-//! Everything else reflects what this replica has applied so far, and is only a hint.
+//! Only reads through [`Cluster::evaluate_query`] are linearizable, since they follow a `ReadIndex`
+//! round. Everything else reflects what this replica has applied so far, and is only a hint.
 
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
@@ -39,7 +39,7 @@ pub(super) struct ClusterView {
     pub(super) overview: ClusterOverview,
     pub(super) rebalance_rate: RebalanceRate,
     pub(super) splits: Splits,
-    /// The replicas that host each index group; `None` if every replica hosts all.
+    /// The replicas that host each metadata group; `None` if every replica hosts all groups.
     pub(super) locations: Option<Locations>,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct ClusterView {
 pub(super) struct Versions {
     pub(super) epoch: Epoch,
     pub(super) config: ConfigVersion,
-    /// Every index group has committed all fences up to this one.
+    /// Every other metadata group has committed all fences up to this one.
     pub(super) fences_done: u64,
     /// Number of the last requested scrub.
     pub(super) scrub: u64,
@@ -80,7 +80,8 @@ pub(super) struct Cluster {
     versions: watch::Sender<Versions>,
     /// Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
-    /// When each lease's holder was last heard from, or first found missing. Leader only.
+    /// When each lease's holder last sent a heartbeat or, if it has sent none, when this leader
+    /// first saw the lease. Leader only.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
     /// Cluster-wide repair throughput. Leader only.
     pub(super) repair_rate: Mutex<RepairRate>,

@@ -1,5 +1,6 @@
-//! The Raft groups on this replica: the cluster configuration group (group 0) and the index groups
-//! that the replica hosts. Index groups are added by splits and moves, and removed by moves.
+//! The Raft groups on this replica: the cluster configuration group (group 0) and the other
+//! metadata groups that the replica hosts. The latter are added by splits and moves, and removed by
+//! moves.
 
 use crate::raft::Group;
 use parking_lot::{Mutex, RwLock};

@@ -1,7 +1,8 @@
 //! Recent changes to the map and the config, so that clients can receive deltas instead of full
 //! copies.
 //!
-//! Invariant: the steps are contiguous, and together are at most half the size of the full value.
+//! Invariant: the steps (deltas between consecutive versions) are contiguous, and together are at
+//! most half the size of the full value.
 
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -57,8 +58,8 @@ impl History {
         }
     }
 
-    /// Returns the deltas from epoch `known` to the newest, or `None` if the history has no step
-    /// from that epoch.
+    /// Returns the deltas from `epoch` to the newest, or `None` if the history has no step from
+    /// that epoch.
     pub(super) fn map_since(&self, known: Epoch) -> Option<Vec<Arc<MapDelta>>> {
         self.map.deltas_since(known.0)
     }

@@ -1,9 +1,9 @@
 //! One replica process of the metadata service: its stores, its Raft groups, and the listener for
 //! clients and peers.
 //!
-//! The server runs only the metadata service, makes no decisions on its own, and never exits the
-//! process. If a Raft core or a store fails, [`MetadataServer::fatal`] resolves and the caller must
-//! exit.
+//! The server runs only the metadata service, and leaves process-level decisions to its caller: it
+//! never exits the process. If a Raft core or a store fails,
+//! [`MetadataServer::wait_for_fatal_error`] resolves and the caller must exit.
 
 #[cfg(feature = "bench")]
 pub mod bench;
@@ -78,7 +78,7 @@ pub struct MetadataServerConfig {
     pub discovered_peers: Vec<HostPort>,
     /// Data directory.
     pub dir: PathBuf,
-    /// Number of index groups at bootstrap. Splits add more later.
+    /// Number of metadata groups at bootstrap, not counting group 0. Splits add more later.
     pub index_groups: u16,
     /// Allows this replica to bootstrap a new cluster of all `peers`, if neither the peers nor the
     /// data directory know of an existing cluster.
@@ -115,8 +115,8 @@ pub struct MetadataServerConfig {
 }
 
 impl MetadataServerConfig {
-    /// Returns a configuration with the default index group count and timeouts, and with bootstrap
-    /// disabled.
+    /// Returns a configuration with the default metadata group count and timeouts, and with
+    /// bootstrap disabled.
     pub fn new(
         id: u64,
         cluster: ClusterId,
@@ -181,7 +181,7 @@ pub(crate) struct Core {
     hello: Hello,
     links: Arc<PeerLinks>,
     groups: Groups,
-    /// The index groups known at startup.
+    /// The metadata groups known at startup, except group 0.
     known_groups: Vec<MetaGroupId>,
     cluster: Arc<Cluster>,
     /// One lock per group, held during a membership change.
@@ -212,7 +212,8 @@ impl Core {
         self.groups.cluster_group()
     }
 
-    /// Returns the index groups known at startup, including those hosted elsewhere.
+    /// Returns the metadata groups known at startup, except group 0 and including those hosted
+    /// elsewhere.
     fn index_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
         self.known_groups.iter().copied()
     }
@@ -331,8 +332,8 @@ impl MetadataServer {
         }
     }
 
-    /// Waits until the list of replica addresses is non-empty and differs from `known`, and returns
-    /// it.
+    /// Waits until the list of replica addresses is non-empty and differs from
+    /// `previous_addresses`, and returns it.
     pub async fn wait_for_replica_change(&self, known: &[HostPort]) -> Vec<HostPort> {
         let mut metrics = self.core.cluster_group().raft.metrics();
         let has_changed = |addresses: &Vec<HostPort>| !addresses.is_empty() && addresses != known;

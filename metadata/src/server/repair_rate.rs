@@ -21,7 +21,8 @@ pub(super) struct RepairRate {
 }
 
 impl RepairRate {
-    /// Records a sample. `rebuilt` has the bytes that each node has repaired since it started.
+    /// Records a sample. `bytes_by_node` has the bytes that each node has repaired since it
+    /// started.
     pub(super) fn sample(
         &mut self,
         now: Instant,

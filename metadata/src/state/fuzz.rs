@@ -29,7 +29,7 @@ const GROUP: MetaGroupId = MetaGroupId(1);
 const STEPS_MAX: usize = 48;
 /// Longest key that every store accepts.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// The first byte of a step marks it as a query or a command.
+/// The first byte of each step selects a query (`QUERY`) or a command (`COMMAND`).
 const QUERY: u8 = 0;
 const COMMAND: u8 = 1;
 /// Above these limits, planning a map is too slow for millions of runs.
@@ -37,7 +37,7 @@ const GROUPS_MAX: u32 = 8;
 const INDEX_GROUPS_MAX: u16 = 4;
 const NODES_MAX: usize = 24;
 
-/// Runs a sequence of commands and queries against an index group that has leases 1 and 2.
+/// Runs a sequence of commands and queries against a metadata group that has leases 1 and 2.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut replica = Replica::new();
     for (number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
@@ -65,7 +65,7 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     decoded_steps > 0
 }
 
-/// Runs a sequence of commands against group 0, and applies the resulting fences to an index group.
+/// Runs a sequence of commands against group 0, and applies the resulting fences to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
     let (mut group_0, mut replica) = (MemoryTable::default(), Replica::new());
     let mut decoded_steps = 0;
@@ -125,7 +125,7 @@ fn apply_fences(group_0: &mut MemoryTable, replica: &mut Replica) {
     assert!(apply_cluster(group_0, None, &fence_done).is_ok_and(|applied| applied.reply.is_ok()));
 }
 
-/// An index group in memory.
+/// Metadata group 1, in memory.
 struct Replica {
     table: MemoryTable,
     index: u64,
@@ -405,7 +405,8 @@ mod tests {
                 },
             )
         };
-        // The id accounts for two fences and the first PUT, which is sent twice.
+        // This version is created at log index 5, after two fences and the first PUT, which is sent
+        // twice.
         let (first, bucket) = (
             VersionId {
                 order: 5,

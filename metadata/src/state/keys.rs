@@ -12,121 +12,120 @@ use tenfour_types::{
 
 /// First key byte of the rows in `Space::State`.
 pub(super) mod tag {
-    /// Index group: the `GroupHead`.
+    /// Groups 1..n: the `GroupHead`.
     pub(in crate::state) const HEAD: u8 = 1;
-    /// Index group: the metadata group of each key slot, two bytes each.
+    /// Groups 1..n: the metadata group of each key slot, two bytes each.
     pub(in crate::state) const SLOTS: u8 = 2;
-    /// Index group: lease → `LeaseRow`.
+    /// Groups 1..n: lease → `LeaseRow`.
     pub(in crate::state) const LEASE: u8 = 3;
-    /// Index group: bucket → `BucketFence`.
+    /// Groups 1..n: bucket → `BucketFence`.
     pub(in crate::state) const BUCKET: u8 = 4;
-    /// Index group: epoch, placement group, shard → its old and new disk.
+    /// Groups 1..n: epoch, placement group, shard → its old and new disk.
     pub(in crate::state) const MOVE: u8 = 5;
-    /// Index group: the epochs whose moves are kept.
+    /// Groups 1..n: the epochs whose moves are kept.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
-    /// Index group: a stripe whose row has overrides.
+    /// Groups 1..n: a stripe whose row has overrides.
     pub(in crate::state) const OVERRIDDEN: u8 = 7;
-    /// Index group: a disk that no longer accepts shards.
+    /// Groups 1..n: a disk that no longer accepts shards.
     pub(in crate::state) const CLOSED_TARGET: u8 = 8;
-    /// Index group: selector, stripe (an entry of the secondary index).
+    /// Groups 1..n: selector, stripe (an entry of the secondary index).
     pub(in crate::state) const STRIPE_INDEX: u8 = 9;
-    /// Index group: backfill progress of the stripe table's secondary index.
+    /// Groups 1..n: backfill progress of the stripe table's secondary index.
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
-    /// Index group: cluster time, in milliseconds since the Unix epoch.
+    /// Groups 1..n: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const TIME: u8 = 11;
-    /// Index group: event target, number → undelivered `Event`.
+    /// Groups 1..n: event target, number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
-    /// Index group: the `Outbox` of events.
+    /// Groups 1..n: the `Outbox` of events.
     pub(in crate::state) const OUTBOX: u8 = 13;
-    /// Index group: the `LifecycleRound`.
+    /// Groups 1..n: the `LifecycleRound`.
     pub(in crate::state) const LIFECYCLE: u8 = 14;
-    /// Index group: bucket → `BucketUsage`.
+    /// Groups 1..n: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
-    /// Index group: the `CountProgress` of the usage backfill.
+    /// Groups 1..n: the `CountProgress` of the usage backfill.
     pub(in crate::state) const COUNT_PROGRESS: u8 = 16;
-    /// Index group: the `LeavingKeys` of a pending split.
+    /// Groups 1..n: the `LeavingKeys` of a pending split.
     pub(in crate::state) const LEAVING: u8 = 17;
-    /// Index group: bucket → `BucketUsage` of the keys that a split moves or has moved.
+    /// Groups 1..n: bucket → `BucketUsage` of the keys that a split moves or has moved.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
-    /// Index group: the `CountProgress` of the leaving keys.
+    /// Groups 1..n: the `CountProgress` of the leaving keys.
     pub(in crate::state) const LEAVING_COUNTED: u8 = 19;
-    /// Index group: the config version of the current slot assignment; absent before the first
+    /// Groups 1..n: the config version of the current slot assignment; absent before the first
     /// split.
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
-    /// Index group: the groups it was split from, whose stripes it may reference.
+    /// Groups 1..n: the groups it was split from, whose stripes it may reference.
     pub(in crate::state) const ANCESTORS: u8 = 21;
-    /// Index group: the `TrimProgress`, while rows that belong to another group remain after a
+    /// Groups 1..n: the `TrimProgress`, while rows that belong to another group remain after a
     /// split.
     pub(in crate::state) const TRIM: u8 = 22;
-    /// Index group: child group → log index of the split.
+    /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_AT: u8 = 23;
 
-    /// Cluster group: the `ClusterIdentity`.
+    /// Group 0: the `ClusterIdentity`.
     pub(in crate::state) const IDENTITY: u8 = 32;
-    /// Cluster group: `Counters`.
+    /// Group 0: `Counters`.
     pub(in crate::state) const COUNTERS: u8 = 33;
-    /// Cluster group: the `ClusterMap`.
+    /// Group 0: the `ClusterMap`.
     pub(in crate::state) const MAP: u8 = 34;
-    /// Cluster group: bucket name → `BucketRow`.
+    /// Group 0: bucket name → `BucketRow`.
     pub(in crate::state) const BUCKET_NAME: u8 = 35;
-    /// Cluster group: access key → `User`.
+    /// Group 0: access key → `User`.
     pub(in crate::state) const USER: u8 = 36;
-    /// Cluster group: lease → its holder.
+    /// Group 0: lease → its holder.
     pub(in crate::state) const HOLDER: u8 = 37;
-    /// Cluster group: number → `Fence`.
+    /// Group 0: number → `Fence`.
     pub(in crate::state) const FENCE: u8 = 38;
-    /// Cluster group: index group → the last fence it has committed.
+    /// Group 0: metadata group → the last fence it has committed.
     pub(in crate::state) const FENCE_DONE: u8 = 39;
-    /// Cluster group: sequence number → id of a command whose reply is kept.
+    /// Group 0: sequence number → id of a command whose reply is kept.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
-    /// Cluster group: lost disk → id of its replacement.
+    /// Group 0: lost disk → id of its replacement.
     pub(in crate::state) const REPLACED: u8 = 41;
-    /// Cluster group: placement group, shard → the epoch of the slot's last move, until it is
-    /// repaired.
+    /// Group 0: placement group, shard → the epoch of the slot's last move, until it is repaired.
     pub(in crate::state) const SLOT_MOVED: u8 = 42;
-    /// Cluster group: the `StateMark`.
+    /// Group 0: the `StateMark`.
     pub(in crate::state) const BOOTSTRAP_MARK: u8 = 43;
-    /// Cluster group: the cluster feature level; absent means the first level.
+    /// Group 0: the cluster feature level; absent means the first level.
     pub(in crate::state) const LEVEL: u8 = 48;
-    /// Cluster group: the `Backups`.
+    /// Group 0: the `Backups`.
     pub(in crate::state) const BACKUPS: u8 = 52;
-    /// Cluster group: the highest backup number at the time of the last restore.
+    /// Group 0: the highest backup number at the time of the last restore.
     pub(in crate::state) const BACKUPS_BEFORE: u8 = 53;
-    /// Cluster group: a node that was removed.
+    /// Group 0: a node that was removed.
     pub(in crate::state) const REMOVED_NODE: u8 = 44;
-    /// Cluster group: a disk that was removed with its node.
+    /// Group 0: a disk that was removed with its node.
     pub(in crate::state) const REMOVED_TARGET: u8 = 45;
-    /// Cluster group: the `RebalanceRate`.
+    /// Group 0: the `RebalanceRate`.
     pub(in crate::state) const REBALANCE_RATE: u8 = 46;
-    /// Cluster group: the number of the last scrub request.
+    /// Group 0: the number of the last scrub request.
     pub(in crate::state) const SCRUB: u8 = 49;
-    /// Cluster group: bucket → its `BucketSettings`.
+    /// Group 0: bucket → its `BucketSettings`.
     pub(in crate::state) const SETTINGS: u8 = 50;
-    /// Cluster group: cluster time, in milliseconds since the Unix epoch.
+    /// Group 0: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const CLUSTER_TIME: u8 = 51;
-    /// Cluster group: an IAM document and its name.
+    /// Group 0: an IAM document and its name.
     pub(in crate::state) const IDENTITY_DOCUMENT: u8 = 54;
-    /// Cluster group: the revision of the last identity change.
+    /// Group 0: the revision of the last identity change.
     pub(in crate::state) const IDENTITIES: u8 = 55;
-    /// Cluster group: bucket → the revision of its quota shares, if it has had a quota.
+    /// Group 0: bucket → the revision of its quota shares, if it has had a quota.
     pub(in crate::state) const SHARES: u8 = 56;
-    /// Cluster group: the `SlotAssignment`, after the first split.
+    /// Group 0: the `SlotAssignment`, after the first split.
     pub(in crate::state) const GROUPING: u8 = 57;
-    /// Cluster group: the split in progress.
+    /// Group 0: the split in progress.
     pub(in crate::state) const SPLIT: u8 = 58;
-    /// Cluster group: the object count above which a group is split.
+    /// Group 0: the object count above which a group is split.
     pub(in crate::state) const OBJECTS_MAX: u8 = 59;
-    /// Cluster group: the `FullBackups`.
+    /// Group 0: the `FullBackups`.
     pub(in crate::state) const FULL_BACKUPS: u8 = 60;
-    /// Cluster group: the `Locations`, once groups need not be on all replicas.
+    /// Group 0: the `Locations`, once groups need not be on all replicas.
     pub(in crate::state) const LOCATIONS: u8 = 61;
-    /// Cluster group: config version → the `ConfigKey`s that it changed.
+    /// Group 0: config version → the `ConfigKey`s that it changed.
     pub(in crate::state) const CONFIG_LOG: u8 = 70;
-    /// Cluster group: the number of entries of the config.
+    /// Group 0: the number of entries of the config.
     pub(in crate::state) const ENTRY_COUNT: u8 = 71;
-    /// Cluster group: bucket → its name.
+    /// Group 0: bucket → its name.
     pub(in crate::state) const BUCKET_ID: u8 = 72;
-    /// Cluster group: access key → the `Usage` of the buckets that it owns.
+    /// Group 0: access key → the `OwnerUsage` of the buckets that it owns.
     pub(in crate::state) const OWNER_USAGE: u8 = 73;
 }
 
@@ -150,7 +149,7 @@ pub(super) fn state_text(tag: u8, text: &str) -> Vec<u8> {
     tagged(tag, text.as_bytes())
 }
 
-/// Key of a target's event. Without a number, the prefix of all its events.
+/// Key of an event for an event target. Without a number, the prefix of all that target's events.
 pub(super) fn event(target: &str, number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
     escape(&mut key, target);
@@ -454,8 +453,8 @@ pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
     out
 }
 
-/// Key of an item queued for release by command `id` at `at_index`. `ordinal` distinguishes several
-/// items of one command.
+/// Key of an item queued for release by command `id` at `log_index`. `ordinal` distinguishes
+/// several items of one command.
 pub(super) fn released(at_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(25);
     out.extend_from_slice(&at_index.to_be_bytes());

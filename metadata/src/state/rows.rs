@@ -12,17 +12,17 @@ use tenfour_types::{
 
 use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
-/// Format version of all rows (*stored*). `Manifest` and `StripeRow` rows are encoded exactly as by
-/// their own codecs.
+/// Format version of all rows; part of the on-disk format. `Manifest` and `StripeRow` rows are
+/// encoded exactly as by their own codecs.
 const ROW_VERSION: u8 = 1;
-/// Format version of a manifest row that is preceded by attributes (*stored*, from cluster feature
-/// level 3 on).
+/// Format version of a manifest row that is preceded by attributes; part of the on-disk format from
+/// cluster feature level 3 on.
 const ATTRIBUTES_VERSION: u8 = 2;
 /// Number of zero bytes appended to attributes that were stored before their trailing fields
 /// existed, so that those fields decode as empty.
 const ATTRIBUTES_PADDING_MAX: usize = 64;
 
-/// An index group's own state. Every command reads it, so it is kept small.
+/// The state of one of metadata groups 1..n. Every command reads it, so it is kept small.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct GroupHead {
     pub(super) group: MetaGroupId,
@@ -42,7 +42,7 @@ pub(super) struct GroupHead {
     pub(super) released_from: u64,
 }
 
-/// A lease as an index group sees it.
+/// A lease as one of metadata groups 1..n sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseRow {
     /// The number of the fence that ended the lease.
@@ -75,8 +75,8 @@ pub(super) struct CompletedRow {
     pub(super) etag: ETag,
 }
 
-/// The result of an upload that became a version with an id (*stored* from cluster feature level 3
-/// on). Its encoding starts with a `CompletedRow`.
+/// The result of an upload that became a version with an id; written from cluster feature level 3
+/// on. Its encoding starts with a `CompletedRow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedVersionRow {
     pub(super) completed: CompletedRow,
@@ -313,7 +313,7 @@ impl GroupHead {
     }
 }
 
-/// Returns all leases of an index group.
+/// Returns all leases that a metadata group knows.
 pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, TableError> {
     let prefix = keys::state(keys::tag::LEASE);
     let mut lease_rows = BTreeMap::new();

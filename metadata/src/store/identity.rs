@@ -24,7 +24,7 @@ pub(crate) struct Identity {
     pub(crate) replica: u64,
     /// Random value chosen each time the store is created.
     pub(crate) incarnation: u128,
-    /// Initial number of index groups.
+    /// Initial number of metadata groups, excluding group 0.
     pub(crate) index_groups: u16,
 }
 
@@ -49,7 +49,7 @@ pub enum IdentityError {
         /// Configured cluster id.
         cluster: ClusterId,
     },
-    /// The configured number of index groups conflicts with the stored one.
+    /// The configured number of metadata groups conflicts with the stored one.
     #[error(
         "the cluster was created with {found} metadata groups for objects, but {expected} are \
          configured: restore the original setting"

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 /// discarded, except its vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Departure {
-    /// Index in the group's log as of which the replica was no longer a member.
+    /// The index in the group's log at which the replica stopped being a member.
     pub(crate) left_at_index: u64,
-    /// Whether the data from that membership has been completely removed.
+    /// Whether the replica has removed all of its data for the group.
     pub(crate) is_cleaned_up: bool,
 }
 

@@ -30,8 +30,8 @@ const READ_BATCH_ENTRIES: u64 = 64;
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// A group's log and vote. A clone can read the log only until the next truncation. A leader never
-/// truncates its own log, but openraft keeps replication readers running after a leader change, and
-/// the replacement entries would not follow those already sent.
+/// truncates its own log, but openraft keeps its replication readers running after leadership is
+/// lost, and they must not send the new leader's entries as if they followed those already sent.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: u16,
@@ -52,7 +52,7 @@ struct Log {
     /// Index of the first entry.
     first_index: u64,
     purged: Option<LogId>,
-    /// Value of `purged` that has not been persisted yet.
+    /// Value of `last_purged` that has not been persisted yet.
     unwritten_purge: Option<LogId>,
     last: Option<LogId>,
     cached: RecentEntries,
@@ -121,7 +121,7 @@ impl LogStore {
     }
 
     /// Truncates entries that conflict with tables copied from another replica. Applied entries are
-    /// committed, so `applied` takes precedence.
+    /// committed, so `last_applied` takes precedence.
     pub(crate) async fn truncate_conflicts(
         &mut self,
         applied: Option<LogId>,
@@ -139,8 +139,8 @@ impl LogStore {
         {
             self.truncate(conflicting).await?;
         }
-        // openraft closes the gap between the log and `applied` only if the last entry's term is
-        // not later than the applied term.
+        // openraft closes the gap between the log and `last_applied` only if the last entry's term
+        // is not later than the applied term.
         let ends_before = self
             .log
             .lock()

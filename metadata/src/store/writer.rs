@@ -51,8 +51,8 @@ pub(crate) enum Request {
         upto: LogId,
         done: DoneSender,
     },
-    /// Records that the replica has left the group. Once the departure is cleaned up, the log is
-    /// removed and only the vote is kept.
+    /// Records that the replica has left the group. If `departure.is_cleaned_up` is set, also
+    /// removes the log and keeps only the vote.
     Leave {
         group: u16,
         departure: Departure,
@@ -138,8 +138,8 @@ impl Writer {
         }
     }
 
-    /// Records that the replica has left a group. Once the departure is cleaned up, the log is
-    /// removed and only the vote is kept.
+    /// Records that the replica has left a group. If `departure.is_cleaned_up` is set, also removes
+    /// the log and keeps only the vote.
     pub(crate) async fn leave(&self, group: u16, departure: Departure) -> Result<(), StoreError> {
         self.write(|done| Request::Leave {
             group,

@@ -99,7 +99,7 @@ impl ChangeLog {
         Ok(())
     }
 
-    /// Creates a file for the entries from `first` on.
+    /// Creates a file whose first entry is `first_entry`.
     fn create_file(&self, first: u64) -> io::Result<File> {
         fs::create_dir_all(&self.dir)?;
         let files = self.files()?;
@@ -155,7 +155,7 @@ impl ChangeLog {
         }))
     }
 
-    /// Deletes files that cover only entries up to `upto`.
+    /// Deletes files that cover only entries up to `last_entry`.
     pub(super) fn trim(&self, upto: u64) -> io::Result<()> {
         let files = self.files()?;
         let has_successor = files

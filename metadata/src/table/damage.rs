@@ -1,8 +1,8 @@
 //! Detects corrupt tables on any read, and records the damage in marker files for the next start.
 //!
-//! fjall verifies every block that it reads. If a compaction hits a bad one, its worker exits, and
-//! every later commit fails without the cause. The next start then reads the tables in full before
-//! trusting them.
+//! fjall verifies every block that it reads. If a compaction hits a bad block, its worker exits,
+//! and every later commit fails without reporting the cause. The next start then reads the tables
+//! in full before trusting them.
 
 use super::TableError;
 use fjall::LsmError;

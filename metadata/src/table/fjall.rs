@@ -1,4 +1,4 @@
-//! The store of an index group: one fjall database, with a keyspace per space.
+//! The store of a metadata group other than group 0: one fjall database, with a keyspace per space.
 //!
 //! Each commit is one batch in fjall's journal, without a flush. After a crash, the tables reflect
 //! some commit no older than the last checkpoint, and the Raft log replays the rest. The journal is
@@ -57,7 +57,7 @@ const JOURNALS_BYTES: u64 = 64 << 20;
 /// four wait, so the queue never fills and one worker is enough.
 const WORKERS: usize = 1;
 
-/// The tables of one index group on disk.
+/// The on-disk tables of one metadata group.
 pub struct FjallStore {
     dir: PathBuf,
     current: ArcSwap<Generation>,
@@ -104,8 +104,8 @@ impl FjallStore {
         self.commit(changes)
     }
 
-    /// Returns the keys changed by the entries after `changed_since`, up to `until`, or `None`
-    /// unless this replica recorded all those entries.
+    /// Returns the keys changed by the entries after `since`, up to `until`, or `None` unless this
+    /// replica recorded all those entries.
     pub(crate) fn changed(
         &self,
         since: u64,
@@ -114,7 +114,7 @@ impl FjallStore {
         Ok(self.changed.changed_since(since, until)?)
     }
 
-    /// Discards the change log up to entry `upto`.
+    /// Discards the change log up to `last_entry`.
     pub(crate) fn trim_change_log(&self, upto: u64) -> Result<(), TableError> {
         Ok(self.changed.trim(upto)?)
     }

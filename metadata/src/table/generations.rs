@@ -49,7 +49,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(names.iter().filter_map(number).collect())
 }
 
-/// Removes all generations except `keep`. They must have no readers.
+/// Removes all generations except `kept_number`. The removed ones must have no readers.
 pub(super) fn remove_all_except(dir: &Path, keep: Option<u64>) -> Result<(), TableError> {
     for number in list(dir)?
         .into_iter()
@@ -70,7 +70,7 @@ pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
     }
 }
 
-/// Removes a directory on drop, if `remove` is set.
+/// Removes a directory on drop, if `should_remove` is set.
 pub(super) struct Remover {
     pub(super) path: PathBuf,
     pub(super) damage: Arc<DamageTracker>,

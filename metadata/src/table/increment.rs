@@ -18,7 +18,7 @@ const RUN_BYTES: usize = 32 << 20;
 /// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Writes the `changed` rows as they are in `table`, which must include all those changes.
+/// Writes the rows of `changed_keys` as they are in `table`, which must include all those changes.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
     changed: &ChangedKeys,

@@ -3,7 +3,7 @@
 //! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into
 //! an [`Overlay`], whose [`Changes`] a [`Store`] commits atomically with their log id, so a command
 //! that fails halfway leaves nothing. There are three equivalent stores: `MemoryStore` (the
-//! reference, for tests), [`FjallStore`] (index groups) and [`SledStore`] (group 0).
+//! reference, for tests), [`SledStore`] (group 0) and [`FjallStore`] (the other metadata groups).
 //!
 //! This module does not interpret rows or read clocks.
 

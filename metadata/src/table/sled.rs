@@ -26,7 +26,7 @@ const INSTALL_BATCH: usize = 256;
 /// Makes sled's writes durable. Called after sled's own flush.
 pub type Sync = Arc<dyn Fn() -> std::io::Result<()> + Send + std::marker::Sync>;
 
-/// The tables of the cluster group.
+/// The tables of group 0.
 pub struct SledStore {
     database: sled::Db,
     name: String,

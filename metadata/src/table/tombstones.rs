@@ -11,7 +11,8 @@ use fjall::compaction::Leveled;
 use fjall::{AbstractTree, Database, Keyspace};
 use std::sync::Arc;
 
-/// A keyspace is compacted only if tombstones make up at least 1/N of its rows.
+/// A keyspace is compacted only if tombstones make up at least `1 / TOMBSTONE_RATIO_DIVISOR` of its
+/// rows.
 const TOMBSTONE_RATIO_DIVISOR: u64 = 8;
 /// Maximum number of a level's tables that fjall merges at once.
 const MERGE_TABLES_MAX: u64 = 50;
@@ -23,9 +24,9 @@ const LEVEL_RATIO: f32 = 0.01;
 pub(crate) struct CompactionThresholds {
     /// Minimum number of tombstones, beyond those that could not be compacted before.
     pub(super) tombstones: u64,
-    /// Maximum size of each level above the last. At most [`MERGE_TABLES_MAX`] times this is merged
-    /// at once, because flushed tables pile up in the first level meanwhile, and commits stall when
-    /// it has 20.
+    /// Maximum size of each level above the last. It is kept small because up to
+    /// [`MERGE_TABLES_MAX`] times this is merged at once. Flushed tables pile up in the first level
+    /// during a merge, and commits stall when that level has 20 tables.
     pub(super) level_bytes: u64,
     /// Free disk space. A merge temporarily needs space for both its input and its output.
     pub(super) free_bytes: u64,
@@ -52,8 +53,8 @@ pub(super) struct TombstoneCompactor {
 }
 
 impl TombstoneCompactor {
-    /// Whether merges since the last call left files that can be deleted once the open views are
-    /// dropped.
+    /// Returns whether merges since the last call left files that can be deleted once the open
+    /// views are dropped, and resets the flag.
     pub(super) fn take_old_files(&mut self) -> bool {
         std::mem::take(&mut self.has_old_files)
     }

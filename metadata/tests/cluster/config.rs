@@ -51,7 +51,7 @@ async fn paged_config_load_is_consistent_under_changes() {
         Err(ClusterRejection::IdentityTooLarge)
     );
 
-    // These two are on the first and the last page, and always change together.
+    // Documents `a` and `z` are on the first and the last page, and always change together.
     let write = async |number: u32| {
         set_documents(
             &metadata,

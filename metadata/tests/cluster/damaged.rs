@@ -11,8 +11,8 @@ use tenfour_types::MetaGroupId;
 /// Directory of the objects keyspace. Keyspaces are numbered in order of creation.
 const OBJECTS_KEYSPACE: &str = "4";
 
-/// Returns a cluster whose stopped third replica has its tables in files, from installing
-/// snapshots, and the writer of their data.
+/// Returns a cluster and the writer of its data. The third replica is stopped, and has its rows in
+/// table files because it installed snapshots.
 async fn with_tables() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
@@ -33,7 +33,8 @@ async fn with_tables() -> (Cluster, Writer) {
     (cluster, writer)
 }
 
-/// Flips eight bytes in each table file of a group's keyspace, or of all of them.
+/// Flips eight bytes in each table file of one of a group's keyspaces, or of all its keyspaces if
+/// `keyspace` is `None`.
 fn damage(replica: &Path, group: MetaGroupId, keyspace: Option<&str>) {
     let files = |dir: PathBuf| {
         std::fs::read_dir(dir)

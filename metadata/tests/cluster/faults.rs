@@ -267,7 +267,8 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
 
     let new = leader_of(&writer.metadata, group).await;
     if new != old_leader {
-        // Only these two have the last entry, so the old leader is elected when the new one stops.
+        // Only the old and the new leader will have the last entry, so the old leader is elected
+        // when the new one stops.
         let third = 6 - old_leader - new;
         cluster.set_partitioned(third, true);
         write(3).await;

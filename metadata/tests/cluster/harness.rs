@@ -276,7 +276,7 @@ impl Cluster {
     }
 }
 
-/// Returns an index group with the same leader as group 0, and that leader.
+/// Returns a metadata group that has the same leader as group 0, and that leader.
 pub async fn group_with_cluster_leader(metadata: &Metadata) -> Option<(MetaGroupId, u64)> {
     let leader = leader_of(metadata, MetaGroupId(0)).await;
     for group in metadata.index_groups() {
@@ -349,7 +349,7 @@ impl Writer {
             .group_of(self.bucket.id, &ObjectKey::new(key).unwrap())
     }
 
-    /// Builds a command that makes `key` an empty object with `read_tag` as its ETag bytes.
+    /// Builds a command that makes `key` an empty object with `tag` as its ETag bytes.
     pub fn put_command(
         &self,
         id: CommandId,

@@ -185,7 +185,8 @@ async fn group_moved_away_before_starting_leaves_no_data() {
         assert!(started.elapsed() < TIMEOUT, "{:?}", splits(&metadata).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // A replica with a copy is down from before the keys are divided until the new group has moved.
+    // Replica 2 has a copy of the new group. It stays down from before the keys are divided until
+    // that group has moved.
     cluster.stop(2).await;
     cluster.start_one(3).await.unwrap();
     // Wait for a majority.

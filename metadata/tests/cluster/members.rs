@@ -151,7 +151,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
         "the damaged store is kept"
     );
 
-    // After a restart, it keeps its new id.
+    // After a restart, the replica keeps its new id.
     cluster.stop(2).await;
     cluster.start_one(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
@@ -335,7 +335,7 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
 
-    // Let the replica join group 0, but hold back the first index group's snapshot.
+    // Let the replica join group 0, but hold back the snapshot of the next metadata group.
     cluster.snapshots.allowed.send_replace(0);
     cluster.start_one(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
@@ -487,7 +487,8 @@ pub async fn purge(cluster: &Cluster, metadata: &Metadata) {
     }
 }
 
-/// Waits until a follower of each index group has purged its log past the position in `before`.
+/// Waits until a follower of each metadata group has purged its log past the position in
+/// `earlier_status`.
 async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.checkpoint().await;

@@ -55,7 +55,7 @@ async fn store(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
     )
 }
 
-/// Returns a backup's log position in each index group.
+/// Returns a backup's log position in each metadata group other than group 0.
 fn log_positions(catalogue: &Catalogue) -> LogPositions {
     catalogue
         .parts
@@ -114,7 +114,7 @@ async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
     version
 }
 
-/// Returns a version's ETag tag and attributes.
+/// Returns the first byte of a version's ETag, and the version's attributes.
 async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, Attributes) {
     let (bucket, name, version) = (
         writer.bucket.id,

@@ -10,8 +10,8 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 
 const OBJECTS: u8 = 50;
 
-/// Returns a cluster in which only replica 1 is running and has the acknowledged objects: replica 3
-/// was down when they were written, and replica 2 has been rolled back.
+/// Returns a cluster in which only replica 1 is running, and only it has the acknowledged objects:
+/// replica 3 was down when they were written, and replica 2 has been rolled back.
 async fn roll_back_replica_2() -> (Cluster, Writer) {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;

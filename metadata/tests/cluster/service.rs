@@ -626,7 +626,8 @@ async fn client_connections_use_tcp_keepalive() {
     );
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        // Local and remote address, state (01: established), queues, timer (02: keep-alive).
+        // The columns are local and remote address, state (01: established), queues, and timer (02:
+        // keep-alive).
         let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
         let rows = table
             .lines()

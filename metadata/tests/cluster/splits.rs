@@ -1,4 +1,4 @@
-//! Tests splitting index groups while clients write, read and list.
+//! Tests splitting metadata groups while clients write, read and list.
 
 use crate::harness::{Cluster, TIMEOUT, Writer};
 use std::collections::BTreeSet;
@@ -279,7 +279,8 @@ async fn returning_replica_gets_new_group_and_splits_are_serial() {
     let rejected = metadata.cluster(ClusterCommand::CancelSplit).await.unwrap();
     assert!(rejected.is_err(), "{rejected:?}");
 
-    // The next split reuses the group number, while the leftover copies are of a different parent.
+    // The next split reuses the group number, although the copies left over from the cancelled
+    // split are of a different parent.
     begin_split(metadata, MetaGroupId(1)).await;
     cluster.start_one(3).await.unwrap();
     wait_for_split(&mut cluster, &writer.metadata).await;

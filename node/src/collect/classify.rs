@@ -1,8 +1,8 @@
 //! Classifies shard copies as garbage or needed, from their stripes' states and the cluster map.
 //!
 //! Invariant: a copy is tombstoned only on the basis of a map fetched after the stripe rows. That
-//! map shows a slot's move as complete only once every index group has committed the move, so it is
-//! valid for every row: a row written under an older map has an override.
+//! map shows a slot's move as complete only once every metadata group has committed the move, so it
+//! is valid for every row: a row written under an older map has an override.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -30,7 +30,7 @@ pub(super) struct Classified {
     pub(super) undecided: u64,
     /// Copies of stripes that the metadata does not know.
     pub(super) unknown: u64,
-    /// The log index that each group had applied when it was queried.
+    /// The log index that each metadata group had applied when it was queried.
     pub(super) applied: BTreeMap<MetaGroupId, u64>,
 }
 

@@ -43,8 +43,8 @@ impl TargetSlots {
 }
 
 impl Worker {
-    /// Returns the copies that are not at their home or have no stripe row. `copies` must be sorted
-    /// by stripe.
+    /// Returns the copies that are not on their home disk or have no stripe row. `copies` must be
+    /// sorted by stripe.
     pub(super) async fn misplaced(
         &self,
         slots: &TargetSlots,

@@ -1,5 +1,4 @@
-//! Garbage collection: tombstones the shard copies on this node's targets that are no longer
-//! needed.
+//! Garbage collection: tombstones the shard copies on this node's disks that are no longer needed.
 //!
 //! **What is garbage.** A copy is garbage if its stripe has no row and never will: the object was
 //! deleted or replaced and has no readers left, or it was never committed. So is a surplus copy of
@@ -9,12 +8,12 @@
 //!
 //! **Why it is safe** under concurrency is explained in `docs/adr/0006-garbage-collection.md`. In
 //! short: candidates are checked again while this node cannot confirm any copy as good
-//! ([`Target::lock_for_tombstoning`]), using a map fetched after that check's rows; a copy at its
-//! shard's home is kept as long as the row exists, regardless of overrides; and the metadata
-//! service is trusted only if it is in the state that the target knows, or a successor of it
+//! ([`DiskStore::lock_for_tombstoning`]), using a map fetched after that check's rows; a copy at
+//! its shard's home is kept as long as the row exists, regardless of overrides; and the metadata
+//! service is trusted only if it is in the state that the disk knows, or a successor of it
 //! (`trust`).
 //!
-//! The only persistent state is each target's known metadata incarnation; after a restart, the
+//! The only persistent state is each disk's known metadata incarnation; after a restart, the
 //! collector scans again. A round over all copies starts only if something has changed since the
 //! last one.
 //!

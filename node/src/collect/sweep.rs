@@ -16,8 +16,8 @@ use tenfour_types::Scaled;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Copies per page. Larger pages make it cheaper for the metadata service to identify those at
-/// their home.
+/// Copies per page. Larger pages need fewer metadata queries to filter out the copies that are on
+/// their home disk.
 const PAGE_COPIES: usize = 4096;
 /// Copies per tombstone batch.
 const TOMBSTONE_BATCH: usize = 512;

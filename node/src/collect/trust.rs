@@ -113,7 +113,8 @@ impl Sweep<'_> {
                 return Ok(Some(incarnation));
             }
             Ok(None) => {}
-            // The bitwise complement marks a state that regressed.
+            // The disk stores the bitwise complement of the mark after it has seen that state
+            // regress.
             Ok(Some(MetadataIncarnation { mark, .. })) if mark == !state_mark.mark => {
                 return Ok(self.block_collection(&state_mark));
             }

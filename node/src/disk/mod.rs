@@ -109,7 +109,7 @@ pub struct IoMode {
     pub ring: bool,
 }
 
-/// Zeroes the range from `from` to `to` in one vectored write that repeats `zeroes`.
+/// Zeroes the range from `start` to `end` in one vectored write that repeats `zeroes`.
 pub(crate) fn write_zeroes<E: Engine>(
     engine: &mut E,
     file: &E::File,

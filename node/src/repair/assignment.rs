@@ -58,7 +58,7 @@ impl<'a> Assignment<'a> {
         &self.moving
     }
 
-    /// Returns whether `newer` assigns this node slots with lost shards that this assignment does
+    /// Returns whether `new_map` assigns this node slots with lost shards that this assignment does
     /// not cover.
     pub(super) fn has_uncovered_losses(&self, newer: &ClusterMap) -> bool {
         let is_gone = |source: &TargetId| {
@@ -85,7 +85,7 @@ impl<'a> Assignment<'a> {
             .any(|slot| !is_known(slot) && is_lost(slot))
     }
 
-    /// Returns selectors for the rows that have [`Assignment::needed`] shards.
+    /// Returns selectors for the rows that have [`Assignment::needed_shards`].
     fn selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..)
             .map(GroupId)
@@ -107,7 +107,7 @@ impl<'a> Assignment<'a> {
             .collect()
     }
 
-    /// Scans the rows that have [`Assignment::needed`] shards; the scan may include others.
+    /// Scans the rows that have [`Assignment::needed_shards`]; the scan may include others.
     pub(super) fn rows(&self, metadata: &Metadata) -> RowScan {
         let fallback = if self.moving.is_empty() {
             Fallback::Overridden

@@ -14,17 +14,18 @@ const MAX_STRIPES_FLOOR: usize = 32;
 /// Initial and maximum concurrency per disk.
 const INITIAL_STRIPES_PER_DISK: usize = 4;
 const MAX_STRIPES_PER_DISK: usize = 24;
-/// Maximum bytes of shards being rebuilt per disk. Ten times as much is read for them, so in a
-/// small cluster each disk has about eight large shards queued, as many as its thread reads at
-/// once. More would not be faster, but would make all nodes touch fresh memory, which costs more
-/// than the computation.
+/// Maximum bytes of shards being rebuilt per disk. Ten times as much is read to rebuild them, so in
+/// a small cluster each disk has about eight large shards queued, which is as many as its reader
+/// thread reads at once. A higher limit would not be faster, but would make all nodes touch fresh
+/// memory, which costs more than the reconstruction itself.
 const BYTES_PER_DISK: usize = 8 << 20;
 /// A stripe is slow if it takes this many times as long as the fastest, plus `SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
 /// The fastest latency is remembered for one to two such windows.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
-/// Ranks of stripes that survive at most one further loss, and at most two, respectively.
+/// The urgency ranks of stripes that survive at most one further loss (`URGENT_RANK`), and at most
+/// two (`AT_RISK_RANK`).
 const URGENT_RANK: usize = 2;
 const AT_RISK_RANK: usize = 3;
 
@@ -67,8 +68,8 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Returns whether a stripe of this rank may start while `stripes` others are running. `bytes`
-    /// is the total including it.
+    /// Returns whether a stripe of this rank may start while `running_stripes` others are being
+    /// repaired. `total_bytes` includes the new stripe.
     pub(super) fn can_start(&self, rank: usize, stripes: usize, bytes: usize) -> bool {
         stripes == 0 || (stripes < self.limit_for(rank) && bytes <= self.max_bytes)
     }
@@ -123,7 +124,7 @@ impl ConcurrencyLimit {
 mod tests {
     use super::*;
 
-    /// Records enough samples to cause `changes` adjustments.
+    /// Records enough samples to adjust the limit `adjustments` times.
     fn rebuild(concurrency: &mut ConcurrencyLimit, changes: usize, milliseconds: u64) {
         for _ in 0..changes {
             for _ in 0..concurrency.current {

@@ -3,11 +3,11 @@
 //!
 //! In a cluster of 14 nodes, all shards of a lost disk belong on the other disks of its node.
 //! Reconstructing them locally would pull ten times that data over one node's links. So the node
-//! spreads the work over as many helpers as it can keep busy, and reconstructs only what they have
-//! no memory for.
+//! spreads the work over as many helpers as it can keep busy, and itself reconstructs only the
+//! shards for which the helpers have no memory.
 //!
-//! Invariants: a helper stores nothing, and the home accepts only a shard that matches the digest
-//! in the stripe's row.
+//! Invariants: a helper stores nothing, and the home node accepts only a shard that matches the
+//! digest in the stripe's row.
 
 use super::resources::RepairResources;
 use super::sources::{
@@ -31,8 +31,8 @@ use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Time limit for one reconstruction. If the response is late, the home abandons the connection,
-/// with all its other requests.
+/// Time limit for one reconstruction. If the response is late, the requesting node abandons the
+/// connection, which fails all its other requests too.
 const COMPUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a helper is deprioritized after it rejects a request.
@@ -94,7 +94,8 @@ impl Helper {
                     Err(returned) => memory = returned,
                 }
             }
-            // One of the ten inputs was already wrong when it was stored; the home will try others.
+            // One of the ten inputs was already wrong when it was stored; the requesting node will
+            // try other inputs.
             Err(FetchError::WrongShard)
         });
         computed

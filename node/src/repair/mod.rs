@@ -1,7 +1,7 @@
 //! Repair: ensures that every shard whose home is on this node is present there.
 //!
-//! **Division of work.** Each shard has one home, the target of its slot, and that target's node
-//! repairs it, so no two nodes store the same shard and no coordinator is needed. A lost target is
+//! **Division of work.** Each shard has one home, the disk of its slot, and that disk's node
+//! repairs it, so no two nodes store the same shard and no coordinator is needed. A lost disk is
 //! repaired in parallel by all nodes that its slots moved to. Repair looks for three kinds of
 //! shards: those of slots that are moving here, those that were written elsewhere
 //! ([`tenfour_types::Override`]), and local copies that a read found damaged. Stripes that survive
@@ -9,11 +9,11 @@
 //! other nodes ([`spread`]).
 //!
 //! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in
-//! `docs/adr/0005-repair.md`. In short: a scan of the stripe table counts only if every index group
-//! had committed the map's fences before it started; shards are immutable and identified by digest,
-//! so storing one twice is idempotent; and both of repair's metadata commands (slots are complete,
-//! shards are home) are checked against the current state, and against the epoch of the slot's last
-//! move, before they apply.
+//! `docs/adr/0005-repair.md`. In short: a scan of the stripe table counts only if every metadata
+//! group had committed the map's fences before it started; shards are immutable and identified by
+//! digest, so storing one twice is idempotent; and both of repair's metadata commands (slots are
+//! complete, shards are home) are checked against the current state, and against the epoch of the
+//! slot's last move, before they apply.
 //!
 //! A lost shard is usually reconstructed by a node that has another shard of its stripe ([`help`]).
 //!

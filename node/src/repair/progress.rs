@@ -33,7 +33,7 @@ impl Counters {
         self.remaining.store(shards, Ordering::Relaxed);
     }
 
-    /// Records that `shards` more are now at their homes.
+    /// Records that `shards` more shards are now at their homes.
     pub(super) fn record_in_place(&self, shards: usize) {
         let subtract = |remaining: u64| Some(remaining.saturating_sub(shards as u64));
         // Cannot fail: the closure always returns `Some`.

@@ -104,8 +104,8 @@ impl Job {
                         context
                             .store(shard_to_repair, record, &mut repaired, &mut failed)
                             .await;
-                        // Plain moves have their own rate limit, so their latency is not a load
-                        // signal.
+                        // Moves of shards that are not lost have their own rate limit, so their
+                        // latency is not a load signal.
                         latency = shard_to_repair
                             .override_target
                             .map(|_| (RepairMethod::Copied, started.elapsed()));
@@ -278,9 +278,9 @@ impl RepairContext {
     }
 
     /// Reconstructs the lost shards from ten others, and stores those that match their digests; the
-    /// rest stay in `lost`. A mismatch from ten verified inputs means that one was already wrong
-    /// when it was checksummed. That is most likely parity, so retries use all data shards and
-    /// different parity each time.
+    /// rest stay in `lost_shards`. A mismatch from ten verified inputs means that one was already
+    /// wrong when it was checksummed. That is most likely parity, so retries use all data shards
+    /// and different parity each time.
     async fn compute(
         &self,
         row: &StripeRow,

@@ -2,7 +2,7 @@
 //! finds.
 //!
 //! Invariant: a slot is reported as complete only if every row of the last scan has its shard on
-//! the slot's disk, and that scan started after every index group had committed the map's fences
+//! the slot's disk, and that scan started after every metadata group had committed the map's fences
 //! (the log entries that record the map change in that group). Rows added meanwhile were written
 //! under this map, to that disk.
 
@@ -83,7 +83,7 @@ impl<'a> Round<'a> {
             .map(|job| job.needed.len() as u64)
             .sum::<u64>();
         if shards == 0 {
-            // The survey was a full scan, and found no row with a possibly missing shard.
+            // The count came from a full scan, which found no row with a possibly missing shard.
             self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full)
                 .await?;
             return Ok(self.finish(map.epoch, FailedShards::default()));
@@ -258,7 +258,7 @@ fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
     }
 }
 
-/// Returns whether the row lists `target` as a possible holder of this copy.
+/// Returns whether the row lists `disk_id` as a possible holder of this copy.
 fn references(map: &ClusterMap, row: &StripeRow, target: TargetId, key: &ShardKey) -> bool {
     row.digests[key.index.get()] == key.digest
         && !map.is_lost(target)

@@ -1,14 +1,14 @@
-//! Spreads misplaced shards whose home disks are full, and of which one node holds too many, to
-//! other nodes with free space, least redundant stripes first.
+//! Spreads misplaced shards to other nodes with free space, if their home disks are full and one
+//! node holds too many shards of the stripe. The least redundant stripes come first.
 //!
 //! As in all repair, the receiving node creates the copy, with no coordinator: the moves follow
 //! from the stripe's row and the nodes' reported disk usage ([`ClusterMap::respread_misplaced`]).
 //! If two nodes disagree, both make a copy; the first commit wins, and the other copy is garbage.
 //!
 //! A copy that no row references yet is garbage too. So it is verified again with tombstoning
-//! paused ([`Target::pin`](crate::store::Target::pin)) until the commit returns. A commit that
-//! arrives after its node died may reference a copy that was tombstoned meanwhile; scrub then finds
-//! it missing, and has it rebuilt.
+//! paused ([`DiskStore::pin`](crate::store::DiskStore::pin)) until the commit returns. A commit
+//! that arrives after its node died may reference a copy that was tombstoned meanwhile; scrub then
+//! finds it missing, and has it rebuilt.
 
 use super::assignment::NeededShard;
 use super::rebuild::{Job, JobResult, RepairContext};
@@ -30,8 +30,8 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled, StripeRow, Target
 
 /// Maximum number of stripes spread per scan.
 const BATCH_STRIPES: usize = 1024;
-/// A disk has space if more than 1/N of it, plus `FREE_SHARDS_MIN` shards, is free. The rest is
-/// reserved for shards whose home it is.
+/// A disk has space if more than 1/N of it, plus `FREE_SHARDS_MIN` shards, is free. That margin is
+/// reserved for shards whose home is this disk.
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 

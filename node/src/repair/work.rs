@@ -33,7 +33,7 @@ pub(super) struct RoundScheduler<'a> {
     jobs: JoinSet<JobResult>,
     /// Sum of the shard sizes of the stripes being repaired.
     bytes_in_flight: usize,
-    /// Per index group: shards that are home, but still have overrides.
+    /// Per metadata group: shards that are home, but still have overrides.
     overrides_to_clear: BTreeMap<MetaGroupId, Vec<DisplacedShard>>,
     pub(super) failed: FailedShards,
     rate_refreshed_at: Option<Instant>,
@@ -81,8 +81,8 @@ impl<'a> RoundScheduler<'a> {
         &self.context
     }
 
-    /// Scans once per rank except the last, most urgent first. A final scan covers all ranks, since
-    /// a row's rank may have changed.
+    /// Scans the stripe table once for each rank except the least urgent, most urgent first. A
+    /// final scan covers all ranks, since a row's rank may have changed.
     pub(super) async fn scan_all(
         &mut self,
         assignment: &Assignment<'_>,
@@ -225,7 +225,7 @@ impl<'a> RoundScheduler<'a> {
         self.clear_overrides(CLEAR_OVERRIDES_BATCH).await
     }
 
-    /// Clears the overrides of repaired shards, for each group that has at least `at_least`.
+    /// Clears the overrides of repaired shards, for each group that has at least `min_batch`.
     async fn clear_overrides(&mut self, at_least: usize) -> Result<(), RoundError> {
         for (&group, shards) in &mut self.overrides_to_clear {
             if shards.len() < at_least {

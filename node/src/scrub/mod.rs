@@ -3,8 +3,8 @@
 //!
 //! Each disk has its own scrubber. A cycle first compares the stripe table with the disk's index,
 //! to find missing shards, and then reads every indexed copy, to find damaged ones. Findings are
-//! marked on the disk ([`Target::damaged`]) for repair. A scheduled cycle is spread over most of
-//! [`ScrubConfig::cycle`]; a cycle that an operator requested runs as fast as
+//! marked on the disk ([`DiskStore::damaged_keys`]) for repair. A scheduled cycle is spread over
+//! most of [`ScrubConfig::cycle`]; a cycle that an operator requested runs as fast as
 //! [`ScrubConfig::bytes_per_second`] allows. While a disk serves requests, scrub takes at most a
 //! quarter of its time.
 //!
@@ -32,7 +32,7 @@ use tokio::sync::watch;
 
 /// A node's scrubbers. Dropping it stops them.
 pub struct Scrub {
-    /// Dropped first, since the scrubbers wait on `requested`.
+    /// Dropped first, since the scrubbers wait on `latest_request`.
     _scrubbers: BackgroundTask,
     open_disks: watch::Receiver<Targets>,
     counters: Arc<Counters>,

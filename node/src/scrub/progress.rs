@@ -52,8 +52,8 @@ impl Counters {
         }
     }
 
-    /// Sums all disks. Only those in service count towards completing a request. The caller fills
-    /// in `left`.
+    /// Sums the counters of all disks. Only disks in service count towards completing a request.
+    /// The caller fills in the number of shards that await repair.
     pub(super) fn progress(
         &self,
         requested: u64,

@@ -16,7 +16,7 @@ const VERSION: u8 = 2;
 pub(super) enum Phase {
     /// The stripe table is compared with the index.
     Table,
-    /// Copies are being read in key order; the last one read, if any.
+    /// The copies are being verified in key order. Holds the key of the last one verified, if any.
     Copies(Option<ShardKey>),
     /// No cycle is running.
     #[default]
@@ -27,15 +27,15 @@ pub(super) enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ScrubState {
     pub(super) phase: Phase,
-    /// The current time.
+    /// The disk's current uptime.
     pub(super) uptime_s: u64,
     /// When the current cycle started.
     pub(super) started_s: u64,
     /// When the last cycle ended.
     pub(super) ended_s: Option<u64>,
-    /// The latest request that this cycle covers.
+    /// The number of the latest operator request that this cycle covers.
     pub(super) request: u64,
-    /// The latest request that was completed.
+    /// The number of the latest operator request that was completed.
     pub(super) completed_request: u64,
     /// Bytes that the cycle has read.
     pub(super) bytes_read: u64,
@@ -134,8 +134,8 @@ impl ScrubState {
     }
 }
 
-/// Uses multiples of the golden ratio, whose fractional parts are evenly spread for any number of
-/// disks.
+/// Staggers disks by multiples of the golden ratio, whose fractional parts are evenly spread for
+/// any number of disks.
 fn first_cycle_delay(target: TargetId, cycle: Duration) -> Duration {
     let share = target.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle)

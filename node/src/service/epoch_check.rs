@@ -1,16 +1,16 @@
 //! Rejects requests that were made with an outdated cluster map.
 //!
-//! This does not protect data: shards are found by name and digest, and the index groups correct
+//! This does not protect data: shards are found by name and digest, and the metadata groups correct
 //! commits made with an old map. It only saves work, since repair would have to move a shard stored
 //! on a slot's former disk. Few requests are therefore rejected, and most epochs (a node went down
 //! or returned, a slot completed, other nodes' slots moved) reject none:
 //!
-//! - a *store* is rejected if its disk has lost a slot, or stopped accepting new shards, since the
-//!   sender's epoch;
-//! - a *fetch* of an existing shard is never rejected. For an absent shard, the error distinguishes
-//!   a missing shard from a moved slot;
-//! - any request for an unknown disk is rejected if the sender's map is older than this node's,
-//!   since the disk was replaced.
+//! - A *store* is rejected if its disk lost a slot or stopped taking shards since the sender's
+//!   epoch.
+//! - A *fetch* of an existing shard is never rejected.
+//! - A *fetch* of an absent shard gets an error that distinguishes a missing shard from a moved
+//!   slot.
+//! - A request for an unknown (replaced) disk is rejected if the sender's map is older than ours.
 //!
 //! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map
 //! refresh and retry suffices.
@@ -158,7 +158,7 @@ mod tests {
 
     const LOCAL_TARGET: TargetId = TargetId(1);
 
-    /// A cluster in which each node has one target with the same id.
+    /// Builds a cluster in which each node has one disk with the same id.
     fn cluster(nodes: u32) -> ClusterMap {
         let mut map = ClusterMap {
             epoch: Epoch(5),
@@ -217,7 +217,7 @@ mod tests {
             "others' troubles"
         );
         // Doubling the cluster takes slots from every node; a single new node might take only the
-        // poisoned target's.
+        // poisoned disk's slots.
         advance_epoch(&epoch_check, &mut map, |map| {
             (15..=28).for_each(|id| join(map, id));
             map.groups = rebalance(&map.groups, map);

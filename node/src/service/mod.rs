@@ -126,7 +126,7 @@ impl NodeState {
     }
 
     /// Returns the last topology from the metadata service or, if there has been none since
-    /// startup, the newest one on the open targets.
+    /// startup, the newest one on the open disks.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         let live = self.topology.read().clone();
         live.or_else(|| {

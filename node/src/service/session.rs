@@ -2,11 +2,10 @@
 //!
 //! A single task owns all state. It handles peer messages and storage responses in sequence, and
 //! never waits for a disk. Each slot cycles: granted → written by the peer → sealed (the peer can
-//! no longer change it) → verified → passed in place to the target's thread → acknowledged together
+//! no longer change it) → verified → passed in place to the disk's thread → acknowledged together
 //! with its next grant. No data is copied.
 //!
-//! Invariant: a successful `Stored` is sent only with the [`Durable`] from the target's group
-//! commit.
+//! Invariant: a successful `Stored` is sent only with the [`Durable`] from the disk's group commit.
 
 mod compute;
 
@@ -39,8 +38,8 @@ const FETCHES_MAX: usize = 256;
 const VERIFIES_MAX: usize = 4;
 /// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
-/// Maximum number of completions held instead of awaited. The peer's next message confirms them
-/// more cheaply.
+/// Maximum number of send completions that are kept without being awaited. The peer's next message
+/// confirms those sends more cheaply than waiting would.
 const DEFERRED_COMPLETIONS_MAX: usize = 16;
 /// Largest fetch whose completion may be deferred, since that also holds its buffer.
 const DEFERRED_BYTES_MAX: usize = 64 << 10;
@@ -60,7 +59,7 @@ pub(super) struct Session {
     slots: Vec<Option<Grant<Open>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
-    /// Fetches waiting for memory, in order. `lease` is for the first one.
+    /// Fetches waiting for memory, in order. `pending_lease` is for the first one.
     waiting_fetches: VecDeque<Fetch>,
     lease: Option<LeaseFuture>,
     fetches_in_flight: usize,
@@ -115,8 +114,8 @@ impl Session {
         }
     }
 
-    /// Serves the peer until it disconnects or violates the protocol, or the node stops. `memory`
-    /// backs its slots.
+    /// Serves the peer until it disconnects or violates the protocol, or the node stops.
+    /// `slot_buffers` back the peer's slots.
     pub(super) async fn run(mut self, memory: Vec<Buffer>, mut stopped: watch::Receiver<bool>) {
         let result = match self.grant_slots(memory).await {
             Ok(()) => self.serve(&mut stopped).await,
@@ -189,7 +188,7 @@ impl Session {
     }
 
     /// Handles a record written to a slot: revokes the grant, verifies the record and passes it to
-    /// the target.
+    /// the disk.
     async fn on_record(&mut self, value: u32, bytes: u32) -> Result<(), SessionError> {
         let slot = u16::try_from(value).map_err(|_| SessionError::Protocol("no such slot"))?;
         let grant = self.slots.get_mut(usize::from(slot)).and_then(Option::take);

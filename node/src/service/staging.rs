@@ -10,8 +10,9 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 /// Minimum size of the registered memory: enough for a slot and a fetch of the largest shard.
 pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(SHARD_BYTES_MAX));
 
-/// The registered memory and its number of free staging slots. The last quarter is handed out one
-/// slot per peer, so that many more peers can connect than can get their full allowance.
+/// The registered memory and its number of free staging slots. The last quarter of the slots is
+/// handed out one per peer, so that late peers can still connect when there is no longer enough for
+/// a full allowance.
 #[derive(Clone)]
 pub(super) struct Staging {
     pub(super) domain: Domain,

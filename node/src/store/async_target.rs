@@ -1,5 +1,5 @@
-//! Async wrappers for a target: jobs on its storage threads, and blocking access to its index and
-//! directory.
+//! Async wrappers for a disk's store: jobs on its storage threads, and blocking access to its index
+//! and directory.
 //!
 //! Invariant: a job that gets no response because its thread is gone was not executed.
 
@@ -36,7 +36,7 @@ impl<M: RecordMemory> Target<M> {
         Err(ShardError::Overloaded)
     }
 
-    /// Calls [`Target::store`] and waits until the record is durable.
+    /// Calls [`Self::store`] and waits until the record is durable.
     pub async fn store_async(&self, record: Verified<M>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         // A send error means that the caller has gone away.
@@ -47,7 +47,7 @@ impl<M: RecordMemory> Target<M> {
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// Calls [`Target::fetch_with`] and waits for the blocks.
+    /// Calls [`Self::fetch_with`] and waits for the blocks.
     pub async fn fetch_async(
         &self,
         options: ReadOptions,
@@ -62,7 +62,7 @@ impl<M: RecordMemory> Target<M> {
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// Calls [`Target::verify`] and waits for the result.
+    /// Calls [`Self::verify`] and waits for the result.
     pub async fn verify_async(&self, key: ShardKey) -> Result<(), ShardError> {
         let (sender, receiver) = oneshot::channel();
         self.verify(
@@ -74,7 +74,7 @@ impl<M: RecordMemory> Target<M> {
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// Calls [`Target::delete`] and waits until the tombstones are durable.
+    /// Calls [`Self::delete`] and waits until the tombstones are durable.
     pub async fn delete_async(&self, keys: Vec<ShardKey>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         self.delete(keys, Box::new(|result| drop(sender.send(result))));

@@ -2,7 +2,7 @@
 //!
 //! `space` selects victims only if fewer segments will be in use afterwards, so compaction
 //! terminates. Live records are read, verified and appended again (`moves`); tombstones that are
-//! still needed move too, and the rest are dropped. I/O is rate-limited unless the target is nearly
+//! still needed move too, and the rest are dropped. I/O is rate-limited unless the disk is nearly
 //! full.
 //!
 //! While the index is incomplete, liveness is unknown, so the thread scans segments into the index
@@ -48,7 +48,7 @@ pub(super) struct Compactor<D: Disk, M> {
 struct Attempt {
     /// Number of live records that remained.
     records: u64,
-    /// The segment order after which the attempt is repeated regardless.
+    /// The attempt is repeated in any case once the log's next segment order has passed this value.
     retry_at_order: u64,
 }
 
@@ -98,7 +98,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    /// Waits for the next poll. Returns false if the target is stopping or poisoned.
+    /// Waits for the next poll. Returns false if the disk is stopping or poisoned.
     fn wait(&self) -> bool {
         let mut state = self.shared.space.lock();
         if !state.stopping && state.gap.is_none() {

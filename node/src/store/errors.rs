@@ -1,20 +1,20 @@
-//! Errors from opening or creating a target.
+//! Errors from opening or creating a disk.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use tenfour_types::{ClusterId, NodeId, TargetId};
 use thiserror::Error;
 
-/// Failure to open or create a target.
+/// Failure to open or create a disk.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// A known target's directory has no superblock: the disk was wiped or is not mounted.
+    /// A known disk's directory has no superblock: the disk was wiped or is not mounted.
     #[error(
         "the directory has no superblock, although the cluster knows this disk: check that it is \
          mounted. A wiped disk needs a new target id"
     )]
     Missing,
-    /// Creation failed because the directory already holds a target.
+    /// Creation failed because the directory is already initialised as a disk.
     #[error("the directory already contains disk {target}")]
     Exists { target: TargetId },
     /// Creation failed because the directory has segments but no superblock.
@@ -31,13 +31,13 @@ pub enum OpenError {
         found: ClusterId,
         expected: ClusterId,
     },
-    /// The directory belongs to another target or node.
+    /// The directory belongs to another disk or node.
     #[error("the directory contains disk {} of node {}, expected disk {} of node {}", found.1, found.0, expected.1, expected.0)]
     WrongTarget {
         found: (NodeId, TargetId),
         expected: (NodeId, TargetId),
     },
-    /// Another process has the target open.
+    /// Another process has the disk open.
     #[error("the disk is in use by another process")]
     InUse,
     /// Written by a newer version.

@@ -230,8 +230,8 @@ enum Trust {
     Payload,
 }
 
-/// Corrects the checksums of a record's stamp, header, digest and tombstones, and also its block
-/// table unless that is trusted.
+/// Corrects the checksums of a record's stamp, header, digest and tombstones. With
+/// [`DigestSource::Payload`], also recomputes its block table.
 fn with_valid_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
     let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {

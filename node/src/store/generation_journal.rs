@@ -31,7 +31,7 @@ pub(super) struct GenerationJournal<F> {
 }
 
 impl<F> GenerationJournal<F> {
-    /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another target.
+    /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another disk.
     pub(super) fn read<D: Disk<File = F>>(
         disk: &D,
         target_generation: u64,
@@ -42,8 +42,8 @@ impl<F> GenerationJournal<F> {
         }
     }
 
-    /// Opens the journal for writing, recreating it if it lacks the `newest` generation. If that
-    /// fails, the file is removed.
+    /// Opens the journal for writing, recreating it if it lacks the generation of `newest_header`.
+    /// If that fails, the file is removed.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,

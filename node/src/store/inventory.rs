@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_types::shard_service::ShardError;
 
-/// Lets [`Target`] use the shared state independently of the disk type.
+/// Lets [`DiskStore`] use the shared state independently of the disk type.
 pub(super) trait Inventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
     fn mark_missing(&self, key: ShardKey);
@@ -74,17 +74,17 @@ impl<M> Target<M> {
         result.map(|()| keys)
     }
 
-    /// Adds a shard that should be here, but is not, to [`Target::damaged`].
+    /// Adds a shard that should be here, but is not, to [`Self::damaged_keys`].
     pub fn mark_missing(&self, key: ShardKey) {
         self.view.mark_missing(key);
     }
 
-    /// Removes a shard that no stripe references from [`Target::damaged`].
+    /// Removes a shard that no stripe references from [`Self::damaged_keys`].
     pub fn mark_unreferenced(&self, key: &ShardKey) {
         self.view.mark_unreferenced(key);
     }
 
-    /// Returns the value last passed to [`Target::save_value`]. It may be older after a power loss,
+    /// Returns the value last passed to [`Self::save_value`]. It may be older after a power loss,
     /// and is gone if the index was lost.
     pub fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.view.load_value(name)
@@ -101,8 +101,8 @@ impl<M> Target<M> {
         self.view.next_sequence()
     }
 
-    /// Returns the number of stores and fetches since the target was opened. Background tasks use
-    /// it to detect foreground load.
+    /// Returns the number of stores and fetches since the disk was opened. Background tasks use it
+    /// to detect foreground load.
     pub fn requests(&self) -> u64 {
         self.view.health().requests.load(Ordering::Relaxed)
     }

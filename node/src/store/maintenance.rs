@@ -20,10 +20,10 @@ use tenfour_types::bugs::{Bug, is_planted};
 const ZEROES_BYTES: usize = 256 << 10;
 /// Minimum amount zeroed per flush.
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
-/// Interval between directory checks, and between a full target's checks for free space.
+/// Interval between directory checks, and between a full disk's checks for free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the index may fail writes without a stated cause, despite being reopened, before it
-/// counts as corrupt.
+/// How long index writes may keep failing with no reported cause, although the index was reopened,
+/// before the index counts as corrupt.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
@@ -170,8 +170,8 @@ impl<D: Disk> Maintenance<D> {
         self.shared.update_free_segments()
     }
 
-    /// Checks the next segment's header if startup no longer reads them all. Rewrites it if both
-    /// copies are bad, since an index rebuild would miss the segment.
+    /// Checks one segment's header per call, in rotation, if startup no longer reads them all.
+    /// Rewrites the header if both copies are bad, since an index rebuild would miss the segment.
     fn check_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
@@ -187,7 +187,7 @@ impl<D: Disk> Maintenance<D> {
         self.next_header_check = header.number.saturating_add(1);
         let files = match self.shared.disk.open(&file_name(header.number)) {
             Err(error) if is_out_of_descriptors(&error) => return Err(error),
-            // Reads of its shards will detect this.
+            // Reads of the segment's shards will detect the error.
             Err(_) => return Ok(()),
             Ok(file) => [file],
         };
@@ -406,7 +406,8 @@ impl<D: Disk> Maintenance<D> {
         })
     }
 
-    /// Hands a prepared segment to the appender. `free` is the number of other free segments.
+    /// Hands a prepared segment to the appender. `free_segments` is the number of other free
+    /// segments.
     fn publish(&self, header: SegmentHeader, head: WriteHead<D::File>, free: u64) {
         let mut state = self.shared.space.lock();
         let is_new = !state.start_generation(header);

@@ -1,5 +1,5 @@
-//! A disk's record of its metadata service: the state mark, and each index group's applied index at
-//! the last query.
+//! A disk's record of its metadata service: the state mark, and each metadata group's applied index
+//! at the last query.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -32,7 +32,7 @@ const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_BYTES;
 pub struct MetadataIncarnation {
     /// The service's `StateMark`.
     pub mark: u128,
-    /// Each index group's applied log index, which must never decrease.
+    /// Each metadata group's applied log index, which must never decrease.
     pub applied: BTreeMap<MetaGroupId, u64>,
 }
 

@@ -1,8 +1,8 @@
-//! A target: one disk's shards, stored as a log of segments with a rebuildable index.
+//! A disk's shard store: a log of segments with a rebuildable index.
 //!
-//! Five threads do a target's work: `appender` (group commit), `reader` (two, so that long reads do
+//! Five threads do a disk's work: `appender` (group commit), `reader` (two, so that long reads do
 //! not delay short ones), `maintenance` (zeroing ahead, checkpoints) and `compact` (space
-//! reclamation). [`Target`] is the handle that submits jobs to them without waiting. It knows
+//! reclamation). [`DiskStore`] is the handle that submits jobs to them without waiting. It knows
 //! nothing about connections. Formats: `docs/ON_DISK.md`.
 //!
 //! Invariant: a store succeeds only with a [`Durable`], which only a completed group commit
@@ -72,13 +72,13 @@ use tenfour_types::{ClusterId, Level, NodeId, TargetId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use view::TargetView;
 
-/// Maximum number of queued jobs for a target's appender, and for its readers.
+/// Maximum number of queued jobs for a disk's appender, and for its readers.
 const QUEUE_JOBS_MAX: usize = 4096;
 /// Maximum segment size. A segment's record count must stay below the gap that a restart leaves in
 /// the sequence numbers.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
-/// A target's identity and size limits.
+/// A disk's identity and size limits.
 #[derive(Clone, Copy, Debug)]
 pub struct TargetSettings {
     pub cluster: ClusterId,
@@ -86,7 +86,7 @@ pub struct TargetSettings {
     pub target: TargetId,
     /// Maximum total size of the segments; at least two segments.
     pub capacity_bytes: u64,
-    /// Segment size for a new target. An existing target keeps its own.
+    /// Segment size for a new disk. An existing disk keeps its own.
     pub segment_bytes: u32,
 }
 
@@ -95,13 +95,13 @@ pub struct TargetSettings {
 pub struct ReadOptions {
     /// The caller verifies the blocks against the returned table. They are verified here only if
     /// the copy is known to be damaged; a caller that finds damage reports it with
-    /// [`Target::verify`].
+    /// [`DiskStore::verify`].
     pub unverified: bool,
     /// Gives client reads priority over this one, without starving it.
     pub background: bool,
 }
 
-/// An open target. Dropping it closes it cleanly.
+/// The shard store of one open disk. Dropping it closes the disk cleanly.
 pub struct Target<M> {
     append_queue: Arc<Queue<AppendJob<M>>>,
     read: Arc<Lanes<M>>,
@@ -110,7 +110,7 @@ pub struct Target<M> {
     settings: TargetSettings,
     /// Held shared while relying on a copy's presence, and exclusively while tombstoning copies.
     lock_for_tombstoning: RwLock<()>,
-    /// Cached contents of the target's `topology` file.
+    /// Cached contents of the disk's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
 }
 
@@ -123,8 +123,8 @@ struct Threads {
 }
 
 impl<M: RecordMemory> Target<M> {
-    /// Initialises an empty directory as a target. The caller must ensure that the id was never
-    /// used: an empty directory cannot stand in for a known target.
+    /// Initialises an empty directory as a new disk. The caller must ensure that the id was never
+    /// used: an empty directory cannot replace a known disk.
     pub fn create<D: Disk>(
         disk: D,
         settings: TargetSettings,
@@ -149,7 +149,7 @@ impl<M: RecordMemory> Target<M> {
         )
     }
 
-    /// Opens an existing target, and scans all unindexed segments.
+    /// Opens an existing disk, and scans all unindexed segments.
     pub fn open<D: Disk>(
         disk: D,
         settings: TargetSettings,
@@ -159,7 +159,7 @@ impl<M: RecordMemory> Target<M> {
     }
 
     /// Like `open`, but reports progress. If more than `segments_max` segments need scanning, they
-    /// are scanned in the background while the target serves ([`Target::rebuild_progress`]).
+    /// are scanned in the background while the disk serves ([`Self::rebuild_progress`]).
     pub fn open_with_progress<D: Disk>(
         disk: D,
         settings: TargetSettings,
@@ -340,7 +340,7 @@ impl<M: RecordMemory> Target<M> {
         self.fetch_with(ReadOptions::default(), range, memory, callback);
     }
 
-    /// Like [`Target::fetch`], with options.
+    /// Like [`Self::fetch`], with options.
     pub fn fetch_with(
         &self,
         options: ReadOptions,
@@ -415,8 +415,8 @@ impl<M> Target<M> {
         self.lock_for_tombstoning.read().await
     }
 
-    /// Must be held from before the deleter's final metadata query until the tombstones are
-    /// written.
+    /// Acquires the exclusive tombstoning lock. The deleter must hold it from before its final
+    /// metadata query until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.lock_for_tombstoning.write().await
     }
@@ -459,12 +459,12 @@ impl<M> Target<M> {
         self.view.dead_bytes()
     }
 
-    /// Returns the bytes moved by compaction since the target was opened.
+    /// Returns the bytes moved by compaction since the disk was opened.
     pub fn moved_bytes(&self) -> u64 {
         self.view.compaction_counters().1.load(Ordering::Relaxed)
     }
 
-    /// Sets the compaction rate limit, which applies unless the target is nearly full. 0 means
+    /// Sets the compaction rate limit, which applies unless the disk is nearly full. 0 means
     /// unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
         self.view
@@ -481,7 +481,7 @@ impl<M> Target<M> {
         }
     }
 
-    /// Returns the target's health and usage.
+    /// Returns the disk's health and usage.
     pub fn status(&self) -> TargetStatus {
         let (shards, used_bytes) = self.view.totals();
         let health = self.view.health();

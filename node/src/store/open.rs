@@ -1,4 +1,4 @@
-//! Target recovery: finds the segments, their contents and the end of the log.
+//! Disk recovery: finds the segments, their contents and the end of the log.
 //!
 //! It reads the superblock, the index up to its checkpoint, and the segment headers that the
 //! checkpoint lacks, and then replays what was written since. A crash at any point changes nothing

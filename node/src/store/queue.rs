@@ -52,8 +52,8 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Creates a queue with the same capacity as `other`, whose background jobs also yield to
-    /// `other`.
+    /// Creates a queue with the same capacity as `sibling_queue`. Its background jobs also yield to
+    /// the foreground jobs of `sibling_queue`.
     pub(super) fn sibling(other: &Arc<Self>) -> Self {
         Self {
             sibling: Some(Arc::clone(other)),
@@ -109,7 +109,7 @@ impl<T> Queue<T> {
         true
     }
 
-    /// Like `take`, but does not wait.
+    /// Like `take_batch`, but does not wait.
     pub(super) fn try_take(&self, batch: &mut Vec<T>, limit: usize) {
         let is_sibling_active = self.is_sibling_busy(BUSY_WINDOW);
         self.state

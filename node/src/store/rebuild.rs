@@ -123,7 +123,8 @@ impl<M> Target<M> {
 }
 
 impl<F> Space<F> {
-    /// Returns whether records may be appended. If so, that holds until [`Space::end_append`].
+    /// Returns whether records may be appended. If so, they may be until [`Space::end_append`] is
+    /// called.
     pub(super) fn begin_append(&self) -> bool {
         let mut state = self.lock();
         state.is_appending = !state.is_rebuilding;

@@ -11,7 +11,7 @@
 //!
 //! A tombstone identifies its copy by segment generation and sequence, so that it does not delete a
 //! later copy of the same shard, and can be dropped once that generation has ended. Invariant: a
-//! [`Verified`] holds a record whose header, table and payload are consistent.
+//! [`VerifiedRecord`] holds a record whose header, table and payload are consistent.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
@@ -119,8 +119,8 @@ pub struct Verified<M> {
 }
 
 impl<M: RecordMemory> Verified<M> {
-    /// Verifies the record at the start of `memory`, of which `bytes` were received. The caller
-    /// must have exclusive access to the memory.
+    /// Verifies the record at the start of `memory`, of which the first `received_bytes` were
+    /// received. The caller must have exclusive access to the memory.
     pub fn verify(mut memory: M, bytes: usize) -> Result<Self, (M, ShardError)> {
         match check(&memory, bytes) {
             Ok(header) => {

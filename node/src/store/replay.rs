@@ -127,8 +127,9 @@ impl<'a, D: Disk> Replay<'a, D> {
         (state.dirty, state.checkpoints_headers) = (unsummarised, generations_below.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
-        // A full disk may have consumed orders for generations that never started. If one were
-        // reused, the next start would assume that the checkpoint covers it.
+        // A full disk may have consumed order numbers for generations that never started. If one of
+        // those numbers were reused, the next start would assume that the checkpoint covers that
+        // generation.
         state.next_order = state.next_order.max(generations_below.unwrap_or(0));
         Ok(Self {
             disk,
@@ -142,8 +143,9 @@ impl<'a, D: Disk> Replay<'a, D> {
     }
 
     /// Replays the checkpoint's gap and everything after the checkpoint, in write order. If that is
-    /// more than `segments_max` segments, they are left for backfill: this only finds the end of
-    /// the log, and replays what followed a checkpoint that already has a gap.
+    /// more than `segments_max` segments, they are left for backfill. In that case this method only
+    /// finds the end of the log or, if the checkpoint already has a gap, replays only the records
+    /// after the checkpoint.
     pub(super) fn run(&mut self, segments_max: usize) -> Result<Option<LogEnd>, OpenError> {
         let mut headers: Vec<SegmentHeader> = self
             .state
@@ -153,8 +155,8 @@ impl<'a, D: Disk> Replay<'a, D> {
             .collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.from.order;
-        // A preallocated segment may be empty. The one that may be torn is the last with records,
-        // or else the one that was active at the checkpoint.
+        // A preallocated segment may be empty. The segment that may hold a torn write is the last
+        // one with records, or else the one that was active at the checkpoint.
         let first = headers
             .iter()
             .position(|header| header.order == self.from.order)
@@ -206,7 +208,7 @@ impl<'a, D: Disk> Replay<'a, D> {
                 offset,
             });
         }
-        // Treat that segment as full: recovery would not look for records appended to it.
+        // Treat the previous segment as full: recovery would not look for records appended to it.
         Ok(previous_segment
             .map(|header| LogEnd {
                 number: header.number,
@@ -215,7 +217,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             .or(end))
     }
 
-    /// Records a gap from the checkpoint to the end of the log in the `newest` segment.
+    /// Records a gap from the checkpoint to the end of the log in `newest_segment`.
     fn defer_to_backfill(
         &mut self,
         newest: Option<&SegmentHeader>,

@@ -263,8 +263,8 @@ pub(super) fn spawn(
     let (target, span) = (health.target, target_span(health.target, &health.dir));
     let run = move || {
         let _span = span.entered();
-        // Unwinding is safe: shared state is behind locks that it releases, and the target is taken
-        // out of service.
+        // Unwinding is safe: it releases the locks that guard the shared state, and the disk is
+        // taken out of service.
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             let literal = panic.downcast_ref::<&str>().copied();
             on_panic(

@@ -1,5 +1,5 @@
-//! The superblock identifies the target that a directory belongs to. Its file holds two copies, and
-//! is written once, when the target is created.
+//! The superblock identifies the disk that a directory belongs to. Its file holds two copies, and
+//! is written once, when the disk is created.
 //!
 //! ```text
 //!      0  magic "tenfour!" | 8 version u16 | 10 zero [6] | 16 cluster [16] | 32 target u32 | 36 node u32 |
@@ -7,8 +7,8 @@
 //!   4096  second copy
 //! ```
 //!
-//! Invariant: a directory without a superblock is never mistaken for an existing target. Only
-//! [`create`] accepts one, and its caller guarantees that the target id has never been used.
+//! Invariant: a directory without a superblock is never mistaken for an existing disk. Only
+//! [`create`] accepts one, and its caller guarantees that the disk id has never been used.
 
 use super::errors::OpenError;
 use super::fields::Fields;

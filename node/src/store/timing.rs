@@ -9,10 +9,10 @@ use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Number of concurrent reader threads.
+/// Maximum number of concurrent operations of one kind, which is the number of reader threads.
 const THREADS: usize = 2;
 
-/// Times one kind of operation, of which up to [`THREADS`] run at once.
+/// Times one kind of operation, of which up to [`CONCURRENT_OPS_MAX`] run at once.
 #[derive(Default)]
 pub(super) struct OpTimer {
     times: Histogram,

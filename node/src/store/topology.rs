@@ -1,4 +1,4 @@
-//! The file `topology` of a target: the addresses of the cluster's nodes and metadata replicas, for
+//! A disk's `topology` file: the addresses of the cluster's nodes and metadata replicas, for
 //! restoring lost metadata.
 //!
 //! ```text

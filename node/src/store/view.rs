@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_types::shard_service::{ShardError, Topology};
 
-/// The part of the shared state that [`Target`](super::Target) uses, independent of the disk type.
+/// The part of the shared state that [`DiskStore`](super::DiskStore) uses, independent of the disk
+/// type.
 pub(super) trait TargetView: Inventory {
     fn health(&self) -> &Health;
     fn totals(&self) -> (u64, u64);

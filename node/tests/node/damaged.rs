@@ -11,7 +11,7 @@ use tenfour_types::shard_service::ShardError;
 /// Long enough to rebuild a damaged index on any machine.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Retries `operation` until the target stops returning `Overloaded`.
+/// Retries `operation` until the disk stops returning `Overloaded`.
 pub fn retry_while_busy<T>(
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
@@ -30,7 +30,7 @@ pub fn retry_while_busy<T>(
     }
 }
 
-/// Like `retry_while_busy`, but also waits for a complete index: during a rebuild, the target may
+/// Like `retry_while_busy`, but also waits for a complete index: during a rebuild, the disk may
 /// return deleted shards.
 pub fn after_rebuild<T>(
     target: &TestTarget,

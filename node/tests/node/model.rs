@@ -1,6 +1,6 @@
-//! Model test of a target against a map, with random stores, deletions, reopens, lost indexes and
-//! power cuts. Acknowledged shards must be present, unacknowledged ones intact or absent, and no
-//! others may appear.
+//! Model test of a disk store against a map, with random stores, deletions, reopens, lost indexes
+//! and power cuts. Acknowledged shards must be present, unacknowledged ones intact or absent, and
+//! no others may appear.
 
 use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
 use crate::support::{
@@ -29,7 +29,7 @@ enum Step {
     Reopen {
         index: bool,
     },
-    /// Inverts 16 bytes of an index file, while the target is closed or open.
+    /// Inverts 16 bytes of an index file, while the disk is closed or open.
     Flip {
         file: usize,
         offset: u64,
@@ -58,7 +58,7 @@ struct Model {
     old_index: Option<PathBuf>,
     copies: u32,
     level: Level,
-    /// Number of segments read at startup before the target serves requests.
+    /// Number of segments read at startup before the disk serves requests.
     foreground_segments: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Shared test helpers for records, targets and waiting.
+//! Shared test helpers for records, disks and waiting.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -102,8 +102,8 @@ pub fn open<D: Disk>(disk: D, settings: TargetSettings) -> Result<TestTarget, Op
     Target::open(disk, settings, Arc::new(|_| {}))
 }
 
-/// Opens a target, reading at most `foreground_segments` unindexed segments before serving. The
-/// rest are indexed in the background.
+/// Opens a disk, reading at most `foreground_segments` unindexed segments before serving. The rest
+/// are indexed in the background.
 pub fn open_early<D: Disk>(
     disk: D,
     settings: TargetSettings,
@@ -225,7 +225,7 @@ impl Fixture {
     }
 
     /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts
-    /// empty, or as a copy of `index_from`.
+    /// empty, or as a copy of `index_source`.
     pub fn cut_power(&mut self, seed: u64, index_from: Option<&Path>) {
         self.index_dirs += 1;
         let index = self.dir.path().join(format!("index-{}", self.index_dirs));
@@ -261,7 +261,7 @@ pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
     }
 }
 
-/// Removes the directory of a running target, retrying if the target creates a file meanwhile.
+/// Removes the directory of an open disk, retrying if the store creates a file meanwhile.
 pub fn remove_dir(dir: &Path) {
     while let Err(error) = std::fs::remove_dir_all(dir) {
         assert_eq!(

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 /// Connections per pool.
 const CONNECTIONS_MAX: usize = 8;
-/// Head start of each server over the next one in [`first_success`].
+/// Delay between the starts of successive attempts in [`first_success`].
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The client side of a broker's protocol.

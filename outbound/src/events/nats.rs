@@ -189,7 +189,7 @@ impl Protocol for Nats {
                 servers.push(member);
             }
         }
-        // The first credentials apply to all servers.
+        // The credentials of the first URL that has any apply to all servers.
         let credentials = servers
             .iter()
             .find_map(|server| server.credentials.as_deref());
@@ -280,7 +280,7 @@ impl Connection {
         }
     }
 
-    /// Reads the next response, and replies to the server's pings on the way.
+    /// Reads the next response, and replies to any server pings that precede it.
     async fn read(&mut self) -> io::Result<Response> {
         loop {
             let line = read_line(&mut self.stream).await?;

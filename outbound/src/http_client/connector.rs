@@ -21,7 +21,8 @@ use tower_service::Service;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Has no `source`, so that the innermost cause of a failed request names the proxy.
+/// A failure to connect through a proxy. It has no `source`, so that the innermost cause of a
+/// failed request names the proxy.
 #[derive(Debug, thiserror::Error)]
 enum ProxyError {
     #[error("proxy {0} is not supported: its URL must start with http://")]

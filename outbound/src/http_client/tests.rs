@@ -176,7 +176,7 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
     }
 }
 
-/// Opens no connection.
+/// This test opens no connection.
 #[test]
 fn exceptions_and_local_hosts_are_not_proxied() {
     let is_proxied = |exceptions: &str, host: &str| {

@@ -37,7 +37,7 @@ fn cluster(nodes: u32, racks: u32) -> ClusterMap {
     map
 }
 
-/// Returns the lowest node tolerance of any row, based on the slots' targets.
+/// Returns the lowest node tolerance of any placement group, based on the slots' disks.
 fn min_tolerance(map: &ClusterMap) -> Option<usize> {
     let survives = |row: &tenfour_placement::PlacementGroup| {
         node_tolerance(row.slots.iter().filter_map(|slot| map.node_of(slot.target)))

@@ -12,8 +12,8 @@ use tenfour_types::{Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
 
 const TOTAL: usize = 14;
 
-/// Returns a cluster with the given number of targets per node. Node *i* is in rack *i* mod
-/// `racks`, and all weights are 1000.
+/// Returns a cluster with the given number of disks per node. Node *i* is in rack *i* mod `racks`,
+/// and all weights are 1000.
 fn cluster(targets_of_nodes: &[u32], racks: u32) -> ClusterMap {
     let mut map = ClusterMap {
         epoch: Epoch(1),
@@ -86,7 +86,7 @@ fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<TargetId, usize>
     loads
 }
 
-/// Returns the largest relative deviation of a target's load from its weighted share.
+/// Returns the largest relative deviation of a disk's load from its weighted share.
 fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
     let usable = |target: &Target| {
         target.state == TargetState::Up && map.nodes[&target.node].state != NodeState::Out
@@ -495,7 +495,7 @@ fn default_group_count_is_a_bounded_power_of_two() {
     assert_eq!(recommended(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
 }
 
-/// Hashes all targets and sources of a table.
+/// Hashes all disks and sources of a table.
 fn digest(rows: &[PlacementGroup]) -> u64 {
     let slots = rows.iter().flat_map(|row| &row.slots);
     let ids = slots.flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
@@ -629,8 +629,9 @@ fn indexes(positions: &[usize]) -> Vec<ShardIndex> {
         .collect()
 }
 
-/// Chooses substitutes for some shards of a row, using their own targets only as a last resort.
-/// Targets in `avoid` are never chosen, and their nodes count as holding one more shard.
+/// Chooses substitutes for some shards of a placement group, using their own disks only as a last
+/// resort. Disks in `avoided_disks` are never chosen, and their nodes count as holding one more
+/// shard.
 fn substitutes(
     map: &ClusterMap,
     group: GroupId,
@@ -861,8 +862,8 @@ proptest! {
                     prop_assert!(map.is_usable(target));
                     all[index.get()] = target;
                 }
-                // No substitute could move to a node with two fewer shards, or to such a target on
-                // the same node.
+                // No substitute could move to a node with two fewer shards, or to a disk with two
+                // fewer shards on the same node.
                 let on_node = |node| all.iter().filter(|&&target| map.node_of(target) == node).count();
                 let on_target = |id| all.iter().filter(|&&target| target == id).count();
                 for &(_, chosen) in &substitutes {

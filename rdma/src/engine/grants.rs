@@ -79,8 +79,8 @@ impl Entry {
         };
         let (sender, receiver) = oneshot::channel();
         guard.end(Box::new(move || match memory {
-            // If the sealer stopped waiting, the buffer is dropped with the error and returns to
-            // its pool.
+            // If the caller of `seal` stopped waiting, the buffer is dropped with the error and
+            // returns to its pool.
             Memory::Writable(buffer) if sealing => drop(sender.send(buffer)),
             memory => drop(memory),
         }));
@@ -95,7 +95,7 @@ pub(crate) enum GrantKey {
     /// Assigned and checked by the device.
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     Device(u64, Box<dyn Permission>),
-    /// Like a device key, but without a guard.
+    /// Like a device key, but without a revocation handle.
     #[cfg(test)]
     Fixed(u64),
 }
@@ -114,7 +114,8 @@ enum Memory {
     Readable(Frozen),
     /// An incoming WRITE is in progress.
     InUse(Owner),
-    /// Device memory. The guard holds its registration, and the engine cannot access it.
+    /// Device memory. The revocation handle holds its registration, and the engine cannot access
+    /// it.
     OnDevice { _keepalive: Option<Keepalive> },
 }
 
@@ -346,8 +347,8 @@ impl GrantTable {
         let ended = slot.remove();
         drop(state);
         if let Memory::InUse(Owner::Sealer(sender)) = ended.memory {
-            // If the sealer stopped waiting, the buffer is dropped with the error and returns to
-            // its pool.
+            // If the caller of `seal` stopped waiting, the buffer is dropped with the error and
+            // returns to its pool.
             drop(sender.send(buffer));
         }
     }

@@ -126,7 +126,7 @@ async fn seal_spares_newer_grant_with_same_key() {
             .await
             .is_err()
     );
-    // The key is now free, and the sealer has not run yet.
+    // The key is now free, and the `seal` future has not been polled again yet.
     drop(incoming);
     let newer = grant();
     drop(seal.await);
@@ -202,8 +202,8 @@ fn grants_are_capped_and_ranges_checked() {
 }
 
 proptest! {
-    /// An access succeeds only within the range and with the granted right, and maps to the right
-    /// bytes.
+    /// An access succeeds only within the range and with the granted access right, and maps to the
+    /// correct bytes.
     #[test]
     fn bounds_are_exact(start in 0usize..4096, length in 0usize..4096, offset in -4200i64..4200, bytes in 0u32..4200) {
         let end = (start + length).min(4096);

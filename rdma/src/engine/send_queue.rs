@@ -33,7 +33,7 @@ pub(crate) enum Operation {
 /// Where an operation's result is delivered.
 #[derive(Debug)]
 pub(crate) enum Completer {
-    /// Reported by the operation posted after it (one chain, one completion).
+    /// Has no completion of its own: the next operation in the chain reports the result.
     ByNext,
     Unit(oneshot::Sender<Result<(), OperationError>>),
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
@@ -44,7 +44,8 @@ pub(crate) struct PendingOperation {
     pub(crate) sequence: u64,
     pub(crate) operation: Operation,
     pub(crate) done: Completer,
-    /// End of its descriptor in the provider's ring, once written there.
+    /// Position just past this operation's descriptor in the provider's ring, once the descriptor
+    /// has been written.
     pub(crate) ring_end: Option<u64>,
 }
 
@@ -84,7 +85,8 @@ pub(crate) struct SendState {
     /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) posted: u64,
     pub(crate) failed: bool,
-    /// The oldest operation at the last check, and when it was first seen at the head.
+    /// Sequence number of the operation that was at the head of the queue at the last check, and
+    /// when it was first seen there.
     oldest: Option<(u64, Instant)>,
 }
 

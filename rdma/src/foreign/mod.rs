@@ -5,13 +5,14 @@
 //! A foreign domain has its own protection domain and pool, so foreign peers share nothing with the
 //! cluster's connections. By default it grants no access: READs and WRITEs are *posted locally* and
 //! target the peer's memory. Local memory can be exposed to a single peer
-//! ([`ForeignPair::expose_to_write`](crate::ForeignPair::expose_to_write),
-//! [`ForeignPair::expose_to_read`](crate::ForeignPair::expose_to_read)) for exactly as long as the
-//! returned value lives. A queue pair created for that has its own protection domain, so its keys
-//! are useless to other peers.
+//! ([`ForeignPair::expose_for_write`](crate::ForeignPair::expose_for_write),
+//! [`ForeignPair::expose_for_read`](crate::ForeignPair::expose_for_read)) for exactly as long as
+//! the returned value lives. A queue pair created for that has its own protection domain, so its
+//! keys are useless to other peers.
 //!
 //! A peer with a dynamically connected (DC) target is reached without any exchange
-//! ([`ForeignDomain::reach`](crate::ForeignDomain::reach)), on devices that support DC.
+//! ([`ForeignDomain::connect_dc_target`](crate::ForeignDomain::connect_dc_target)), on devices that
+//! support DC.
 //!
 //! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control,
 //! messages and retries.
@@ -50,11 +51,11 @@ pub struct ForeignConfig {
 pub struct PairAddress {
     /// The queue pair's number: 24 bits.
     pub number: u32,
-    /// The GID of its port. All zeros means the local GID.
+    /// The GID of its port. All zeros means the same GID as the local port.
     pub gid: [u8; 16],
     /// The first packet sequence number that it sends: 24 bits.
     pub psn: u32,
-    /// Its device's port.
+    /// The port number on its device.
     pub port: u8,
     /// The port's local identifier; zero on Ethernet.
     pub lid: u16,
@@ -64,11 +65,11 @@ pub struct PairAddress {
 /// connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DynamicTarget {
-    /// Its number: 24 bits.
+    /// The DC target number: 24 bits.
     pub number: u32,
     /// The DC access key.
     pub key: u64,
-    /// The GID of its port, if that has one.
+    /// The GID of the target's port, if the port has one.
     pub gid: Option<[u8; 16]>,
     /// The port's local identifier; zero on Ethernet.
     pub lid: u16,
@@ -121,7 +122,8 @@ pub enum ForeignError {
     /// Connecting to the peer's queue pair failed.
     #[error("failed to connect to the peer's queue pair: {0}")]
     Peer(io::Error),
-    /// The device does not support this kind of queue pair, or none that reaches the peer.
+    /// The device does not support this kind of queue pair, or no device that supports it can reach
+    /// the peer.
     #[error("{0}")]
     NotSupported(String),
     /// The queue pair is already connected, or has failed.

@@ -56,7 +56,7 @@ impl UnauthenticatedPeers {
 }
 
 impl State {
-    /// Registers a peer as the most recently active, and returns its number.
+    /// Registers a peer as the most recently active, and returns its sequence number.
     fn add(&mut self, peer: Arc<Notify>) -> u64 {
         let number = self.next_number;
         self.next_number += 1;

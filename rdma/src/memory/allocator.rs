@@ -4,8 +4,8 @@
 //! Best fit reuses pages, so that the untouched end of a pool stays out of the resident set. The
 //! allocator only counts pages, and never touches memory.
 //!
-//! Invariant: `by_page` and `by_size` hold the same runs, which are non-empty, disjoint and never
-//! adjacent.
+//! Invariant: `runs_by_page` and `runs_by_size` hold the same runs, which are non-empty, disjoint
+//! and never adjacent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -57,7 +57,7 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Like `create_large`, with each partition preferring its NUMA node.
+    /// Like `create_with_transparent_huge_pages`, with each partition preferring its NUMA node.
     #[cfg(feature = "verbs")]
     pub(super) fn create_near(
         name: &str,
@@ -71,8 +71,8 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Like `create_near`, but uses reserved huge pages if there are enough, which speeds up
-    /// address translation for devices and CPUs. Such memory is fully resident immediately, and
+    /// Like `create_on_numa_nodes`, but uses reserved huge pages if there are enough, which speeds
+    /// up address translation for devices and CPUs. Such memory is fully resident immediately, and
     /// `shm` peers reject it.
     #[cfg(feature = "verbs")]
     pub(super) fn create_for_devices(

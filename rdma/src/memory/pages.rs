@@ -97,8 +97,8 @@ impl Drop for Pages {
 }
 
 impl PagePool {
-    /// Creates a pool of at least `bytes`, partitioned over the NUMA `nodes`. `map` creates the
-    /// memory.
+    /// Creates a pool of at least `bytes`, partitioned over the NUMA `nodes`. `create_mapping` maps
+    /// the memory.
     pub(super) fn create(
         bytes: usize,
         nodes: &[usize],
@@ -127,7 +127,7 @@ impl PagePool {
     }
 
     /// Leases `count` pages if they are free and no other lease is waiting. Prefers the NUMA node
-    /// `numa_node`, or else the caller's.
+    /// `numa_node`, or else that of the calling thread.
     pub(super) fn try_lease(
         self: &Arc<Self>,
         count: u32,
@@ -202,8 +202,8 @@ impl PagePool {
         };
         self.reclaim();
         match guard.receiver.as_mut() {
-            // The sender is never dropped unused: it is in the queue of a pool that `self` keeps
-            // alive.
+            // The sender is never dropped without sending: it is in the queue of a pool that `self`
+            // keeps alive.
             Some(receiver) => receiver.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
         }
@@ -226,7 +226,8 @@ impl PagePool {
         let _ = self.reclaim.set(Box::new(reclaim));
     }
 
-    /// Must be called without locks, since freed pages come back through `release`.
+    /// Runs the shortage callback. Must be called without locks, since freed pages are returned
+    /// through `release`, which takes the state lock.
     fn reclaim(&self) {
         if let Some(reclaim) = self.reclaim.get() {
             reclaim();

@@ -34,8 +34,8 @@ impl Pool {
         })
     }
 
-    /// Like `create_near`, but uses reserved huge pages if there are enough. `shm` peers cannot map
-    /// it.
+    /// Like `create_on_numa_nodes`, but uses reserved huge pages if there are enough. `shm` peers
+    /// cannot map such a pool.
     #[cfg(feature = "verbs")]
     pub(crate) fn create_for_devices(
         name: &str,

@@ -76,8 +76,8 @@ impl HostRegion {
     /// # Safety
     ///
     /// Nothing else may access these bytes until the buffer, and everything made from it, is
-    /// dropped. If that cannot be prevented, their contents are unspecified; no memory management
-    /// decision ever depends on them.
+    /// dropped. If the caller cannot prevent such access, the contents of the bytes are
+    /// unspecified; no memory management decision ever depends on them.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .checked_len(&range)

@@ -12,8 +12,8 @@
 //! 4096 ring        RING_BYTES, indexed by position modulo RING_BYTES
 //! ```
 //!
-//! Each word has its own cache line. There is no consumer index: an entry is free once its
-//! operation is completed.
+//! Each word has its own cache line. There is no consumer index: a ring entry is free once its
+//! operation has completed.
 
 use super::peer::PeerMapping;
 use crate::memory::Mapping;
@@ -76,8 +76,8 @@ impl OwnControl {
         let start = (position % RING_BYTES) as usize;
         let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start));
         for (start, part) in [(start, head), (0, &tail[..tail.len().min(start)])] {
-            // SAFETY: `start + part.len() <= RING_BYTES` by the split, so that the target lies in
-            // our mapping; no Rust reference to ring bytes exists anywhere (the peer copies them
+            // SAFETY: the split ensures `start + part.len() <= RING_BYTES`, so the destination lies
+            // in our mapping. No Rust reference to ring bytes exists anywhere (the peer copies them
             // out with raw pointers).
             unsafe {
                 let target = self.mapping.base().as_ptr().add(RING_OFFSET + start);

@@ -52,8 +52,8 @@ impl Doorbell {
         }
     }
 
-    /// Wakes the peer if it is asleep, at most once per sleep. The peer always sees earlier writes,
-    /// because it checks again after announcing its sleep (both sides store, fence, load).
+    /// Wakes the peer if it is asleep, at most once per sleep. No wake-up is lost: the peer checks
+    /// for work again after announcing its sleep, and both sides store, fence, then load.
     pub(super) fn ring(&self, peer: &PeerControl) {
         fence(Ordering::SeqCst);
         let sleep = peer.load(ControlWord::Sleeping);

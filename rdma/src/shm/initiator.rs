@@ -12,7 +12,7 @@ use std::sync::atomic::{Ordering, fence};
 /// Producer state of our ring. Locked only while the send queue is locked.
 #[derive(Default)]
 pub(super) struct Ring {
-    /// Total bytes written to the ring; `freed` is the total released.
+    /// Total bytes written to the ring; `freed_bytes` is the total released.
     produced: u64,
     freed: u64,
     /// Sequence number of the newest operation in the ring.
@@ -66,7 +66,7 @@ impl ShmLink {
 
     /// Processes the peer's completions and rejections.
     pub(super) fn drain(&self) {
-        // Load the status first: once it is set, the count is final.
+        // Load the status first: once it is set, the completed count is final.
         let status = self.peer.load(ControlWord::Status);
         let completed = self.peer.load(ControlWord::Completed);
         let (drained, should_wake_peer) = {
@@ -94,7 +94,8 @@ impl ShmLink {
         }
     }
 
-    /// Completes operations up to `completed`, copying the data of READs from the peer's pool.
+    /// Completes operations up to `completed_count`, copying the data of READs from the peer's
+    /// pool.
     fn complete(
         &self,
         state: &mut SendState,

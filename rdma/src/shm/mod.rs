@@ -9,8 +9,8 @@
 //! peer dies for any reason.
 //!
 //! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one
-//!   copy, and an initiator whose grant was revoked can never touch the target, however late it
-//!   runs.
+//!   copy, and an initiator whose grant was revoked can never touch the destination, however late
+//!   it runs.
 //! - READ: the responder checks the grant and pins the immutable bytes. The initiator copies them
 //!   from the responder's pool and reports that it is done, which unpins them. This takes one copy;
 //!   the pin also ends if the initiator dies.
@@ -23,8 +23,8 @@
 //! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A
 //! malicious peer harms only itself.
 //!
-//! An eventfd is signalled only if the other end has announced that it sleeps, and once per sleep;
-//! a completion signals it only if it is awaited.
+//! An eventfd is signalled only if the other end has announced that it is sleeping, and at most
+//! once per sleep. A completion signals the eventfd only if the completion is awaited.
 //!
 //! Invariant: memory that the peer may be copying from is not reused until the operation completes,
 //! the peer reports that it has stopped, or the peer is dead.

@@ -9,7 +9,8 @@ use std::os::fd::BorrowedFd;
 use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// `f_type` of a memfd with normal pages. Other kinds can fault if huge pages run out.
+/// `f_type` of a memfd backed by normal pages. A hugetlb memfd is rejected, because accessing it
+/// can fault if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
 /// After this many bytes are copied, the mapping's pages are released, since they would otherwise
 /// count toward our resident set. Faulting them in again costs a few per cent of the copy.
@@ -78,9 +79,9 @@ impl PeerMapping {
             return false;
         }
         // SAFETY: the source range was just checked to lie in the mapping, which is sealed against
-        // shrinking; the target is a unique reference to our own memory, which no peer's file
-        // backs, so that they do not overlap. No Rust reference to the source exists; another
-        // process may write to it, and any value it takes is acceptable.
+        // shrinking. The destination is a unique reference to our own memory, which is not backed
+        // by any peer's file, so the two do not overlap. No Rust reference to the source exists;
+        // another process may write to it, and any value that we read is acceptable.
         unsafe {
             std::ptr::copy_nonoverlapping(
                 self.base.as_ptr().add(offset),

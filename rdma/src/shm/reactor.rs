@@ -18,7 +18,8 @@ use std::time::Instant;
 
 /// Bytes copied before completions are announced and the task yields.
 const YIELD_BYTES: usize = 512 << 10;
-/// Nominal cost of each operation, so that a stream of empty ones also yields.
+/// Nominal cost of each operation, counted toward `YIELD_BYTES`, so that a stream of empty
+/// operations also yields.
 const OPERATION_BYTES: usize = 4 << 10;
 /// Number of spin polls between yields.
 const POLLS_PER_YIELD: u32 = 8;
@@ -34,12 +35,12 @@ pub(super) async fn run(link: Arc<ShmLink>) {
 
 struct Reactor<'a> {
     link: &'a ShmLink,
-    /// Bytes consumed from the peer's ring; `completed` counts their operations.
+    /// Bytes consumed from the peer's ring; `completed_count` counts their operations.
     consumed: u64,
     completed: u64,
-    /// The value of `completed` at the last check for whether to wake the peer.
+    /// The value of `completed_count` at the last check for whether to wake the peer.
     notified: u64,
-    /// READ sources that the peer may still be copying, oldest first. `unpinned` counts those
+    /// READ sources that the peer may still be copying, oldest first. `unpinned_count` counts those
     /// already released.
     pinned: VecDeque<Frozen>,
     unpinned: u64,
@@ -122,7 +123,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Executes the next operation. `available` is the number of unconsumed bytes in the ring.
+    /// Executes the next operation. `available_bytes` is the number of unconsumed bytes in the
+    /// ring.
     async fn execute_next(&mut self, available: u64) -> Result<(), OperationError> {
         let malformed = OperationError::RemoteOperation;
         let mut encoded = [0; DESCRIPTOR_BYTES];
@@ -318,7 +320,8 @@ impl<'a> Reactor<'a> {
     async fn stop(&mut self) {
         let link = self.link;
         link.own_control.store(ControlWord::Closed, STOPPED);
-        // Few wake-ups remain, so ring unconditionally and stop announcing sleeps.
+        // Only a few more wake-ups are needed, so ring the doorbell unconditionally and stop
+        // announcing sleeps.
         link.doorbell.ring_always();
         while !self.peer_gone && link.peer.load(ControlWord::Closed) != STOPPED {
             tokio::select! {

@@ -22,9 +22,10 @@ use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::net::UnixListener;
 
-/// Control block, pool and eventfd.
+/// Number of file descriptors that each end sends: control block, pool and eventfd.
 const EXPORTS: usize = 3;
-/// More than expected, so that excess descriptors can be detected.
+/// Capacity of the receive buffer, in descriptors. Larger than `EXPORT_COUNT`, so that excess
+/// descriptors can be detected.
 const EXPORTS_MAX: usize = 8;
 
 /// Unvalidated file descriptors received from a peer.

@@ -1,5 +1,5 @@
 //! Tests with a malicious peer, whose control block, ring and pool hold arbitrary, changing data.
-//! The link may fail, but nothing worse may happen.
+//! The link may fail, but it must not panic, hang, leak memory or write without a grant.
 #![cfg(test)]
 
 use super::control::{CONTROL_BYTES, ControlWord, OwnControl, RING_BYTES, STOPPED};
@@ -278,7 +278,8 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
     assert_eq!(pool.free_bytes(), 4096);
 }
 
-/// Decreasing counters are not work: the reactor sleeps, and the link stays connected.
+/// Counters that decrease must not count as pending work: the reactor sleeps, and the link stays
+/// connected.
 #[tokio::test]
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();

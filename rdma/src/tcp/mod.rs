@@ -98,15 +98,16 @@ impl TcpLink {
         self.stream.as_fd()
     }
 
-    /// Enters the error state, sends the peer `last` (by default `Bye`), and lets the tasks end.
+    /// Enters the error state, sends the peer `final_frame` (by default `Bye`), and lets the tasks
+    /// end.
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,
         oldest_operation_error: OperationError,
         last: Option<Frame>,
     ) {
-        // A TCP peer never reads our memory, so the buffers are freed immediately, except for a
-        // partly written frame's.
+        // A TCP peer never reads our memory, so the buffers are freed immediately, except for the
+        // payload of a partly written frame.
         if let Some(pending_buffers) = self.queue_pair.fail(reason, oldest_operation_error) {
             drop(pending_buffers);
             self.outbox.finish(last.unwrap_or(Frame::Bye));

@@ -76,7 +76,7 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
             );
         }
     }
-    // On timeout the peer has kept the stream open, and it is closed abruptly.
+    // If this times out, the peer has kept its side open; the stream is then closed abruptly.
     let _ = timeout(DRAIN_TIME.scaled(), reader.drain()).await;
 }
 
@@ -86,7 +86,8 @@ struct Reader<'a> {
     input: Box<[u8]>,
     start: usize,
     end: usize,
-    /// Sequence of the peer's last executed request; `acknowledged` is the last one reported to it.
+    /// Sequence number of the peer's last executed request; `last_acknowledged` is the last one
+    /// reported to the peer.
     executed: u64,
     acknowledged: u64,
     since_yield: usize,

@@ -1,5 +1,5 @@
 //! Tests with a malicious peer that sends arbitrary bytes after a valid setup. The link may fail,
-//! but nothing worse may happen.
+//! but it must not panic, hang, leak memory or write without a grant.
 #![cfg(test)]
 
 use super::frame::{Frame, HEADER_BYTES};

@@ -119,7 +119,7 @@ impl Outbox {
         });
     }
 
-    /// Drops all frames that have not started sending, and queues the last frame.
+    /// Drops all frames that have not started sending, and queues `final_frame`.
     pub(super) fn finish(&self, last: Frame) {
         let mut state = self.state.lock();
         if state.finished {
@@ -135,13 +135,14 @@ impl Outbox {
         state.finished = true;
     }
 
-    /// Waits until a write on another thread has released the buffers that it sent. The peer can
-    /// respond before `writev(2)` returns here.
+    /// Waits until a socket write on another thread has released the buffers that it sent. This is
+    /// needed because the peer's response can arrive before that thread's `writev(2)` returns.
     pub(super) fn wait_for_write(&self) {
         drop(self.state.lock());
     }
 
-    /// Returns whether the peer's requests have exceeded `FRAMES_MAX`.
+    /// Returns whether our responses to the peer's requests have overflowed the queue
+    /// (`FRAMES_MAX`).
     pub(super) fn overflowed(&self) -> bool {
         self.state.lock().overflowed
     }
@@ -154,7 +155,8 @@ impl Outbox {
         self.writer_wakeup.notify_one();
     }
 
-    /// Writes as much as the socket accepts now. The reader reports a broken stream.
+    /// Writes as much as the socket accepts now. Write errors are not returned, because the reader
+    /// detects a broken stream.
     pub(super) fn flush(&self, stream: &TcpStream) {
         let mut state = self.state.lock();
         if !state.blocked && state.write(stream) == Progress::Blocked {
@@ -290,7 +292,7 @@ pub(super) async fn run(link: &TcpLink) {
             }
         }
     }
-    // On timeout the peer is not reading, and the stream is cut off.
+    // If this times out, the peer is not reading; the remaining output is then discarded.
     let _ = timeout(LINGER.scaled(), drain(link)).await;
     outbox.state.lock().abort();
     // Fails only if the stream is already broken.

@@ -86,8 +86,9 @@ impl WindowBinding {
     }
 }
 
-/// Increments the key's low eight bits, as `ibv_inc_rkey` does. The user chooses them, and they
-/// must change with each bind; an old key becomes valid again after 255 others.
+/// Increments the key's low eight bits, as `ibv_inc_rkey` does. The application, not the device,
+/// chooses those bits, and they must change with each bind. An old key becomes valid again after
+/// 255 other keys.
 fn next_key(key: u32) -> u32 {
     (key & !0xff) | (key.wrapping_add(1) & 0xff)
 }

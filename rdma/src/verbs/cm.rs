@@ -31,14 +31,15 @@ use tokio::io::unix::AsyncFd;
 
 /// Default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
 const ACK_TIMEOUT: u8 = 16;
-/// Upper bound on slow machines: 2^20, or 4.3 s per attempt.
+/// Upper bound for the scaled timeout on slow machines: 4.096 µs × 2^20, or 4.3 s per attempt.
 const ACK_TIMEOUT_MAX: u8 = 20;
 /// Transport retry count. Never 7, which Soft-RoCE treats as infinite.
 pub(super) const RETRIES: u8 = 6;
 /// Receiver-not-ready retry count. Credits keep the receiver ready; retries cover a receive that is
 /// posted slightly late.
 pub(super) const RNR_RETRIES: u8 = 6;
-/// `RDMA_OPTION_ID`, its `TOS` and its `ACK_TIMEOUT`.
+/// The values of `RDMA_OPTION_ID`, `RDMA_OPTION_ID_TOS` and `RDMA_OPTION_ID_ACK_TIMEOUT` in
+/// librdmacm.
 const OPTION_LEVEL_ID: c_int = 0;
 const OPTION_TOS: c_int = 0;
 const OPTION_ACK_TIMEOUT: c_int = 3;
@@ -78,7 +79,7 @@ impl AsFd for Channel {
 
 impl Drop for Channel {
     fn drop(&mut self) {
-        // SAFETY: created by us, and its id is gone.
+        // SAFETY: we created the channel, and its id has already been destroyed.
         unsafe { rdma_destroy_event_channel(self.0.as_ptr()) }
     }
 }
@@ -100,7 +101,8 @@ pub(super) enum Event {
     Other,
 }
 
-/// One end of a connection, or a listener. An id from a request does not have its own channel yet.
+/// An RDMA CM id: one end of a connection, or a listener. An id that arrives with a connection
+/// request does not have its own event channel yet.
 #[derive(Debug)]
 pub(super) struct CmId(NonNull<rdma_cm_id>);
 
@@ -139,7 +141,7 @@ impl Drop for CmId {
     }
 }
 
-/// An id with its own event channel.
+/// An RDMA CM id with its own event channel.
 pub(super) struct Cm {
     pub(super) id: CmId,
     /// Declared after `id`, which must be destroyed first.
@@ -262,7 +264,7 @@ impl Cm {
         }
     }
 
-    /// Connects the id's queue pair, allowing `reads` outstanding READs in each direction. The
+    /// Connects the id's queue pair, allowing `max_reads` outstanding READs in each direction. The
     /// result is an `Established` or `Rejected` event.
     pub(super) fn connect(&self, greeting: Greeting, reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();

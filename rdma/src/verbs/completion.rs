@@ -2,7 +2,7 @@
 //! on each channel, and dispatches completions to their connections.
 //!
 //! A caller that waits for a completion may also poll directly (`poll_all`); a lock preserves the
-//! order. If a spin time is set, the task keeps polling for that long after the last completion
+//! order. If `busy_poll` is set, the task keeps polling for that long after the last completion
 //! before it sleeps.
 //!
 //! Invariant: each queue's completions are handled sequentially, in queue order.
@@ -33,7 +33,8 @@ pub(super) trait HandleCompletion: Send + Sync {
     fn complete(&self, completion: &ibv_wc);
 }
 
-/// A device's connections, by the number in their work request ids.
+/// A device's connections, keyed by the connection number in the upper 32 bits of their work
+/// request ids.
 #[derive(Default)]
 pub(super) struct LinkTable {
     by_number: RwLock<HashMap<u32, Weak<dyn HandleCompletion>>>,

@@ -1,7 +1,7 @@
 //! Open RDMA devices. librdmacm opens each once per process, and closes a removed device when it is
 //! no longer used.
 //!
-//! Invariant: a device stays open as long as any object created from it.
+//! Invariant: a device stays open as long as any object created from it exists.
 
 use super::return_code::check;
 use rdma_sys::{

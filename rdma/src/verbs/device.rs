@@ -1,5 +1,5 @@
-//! The devices that a domain uses. On each, it has its own protection domain, one registration of
-//! its pool, and memory for messages.
+//! The RDMA devices that a domain uses. On each device, the domain has its own protection domain,
+//! one registration of its pool, and memory for messages.
 //!
 //! Devices are found by listen or connect address. With a single device, the pool is registered
 //! when the domain is opened; otherwise on each device's first use. Keys are specific to a device.

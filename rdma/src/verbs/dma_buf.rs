@@ -23,7 +23,7 @@ fn resolve_register_fn() -> Option<RegisterFn> {
     })
 }
 
-/// Registers `bytes` starting at offset `from`, which peers then see at `address`.
+/// Registers `bytes` bytes of `memory`, starting at offset `start`. Peers see them at `address`.
 pub(super) fn register(
     domain: &Arc<ProtectionDomain>,
     memory: &DmaBuf,

@@ -353,7 +353,8 @@ impl CompletionChannel {
         Ok(channel)
     }
 
-    /// Takes one event, and returns its queue's number, or `None` if there is no event.
+    /// Takes one event, and returns the number of its completion queue, or `None` if there is no
+    /// event.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut number) = (null_mut(), null_mut());
         // SAFETY: a live channel; the queue of an event lives until its events are acknowledged,

@@ -41,8 +41,8 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Set in the low half of a work request id for a receive, whose other bits are then its slot. For
-/// a send, they are the low bits of its number.
+/// Marks a receive in the low half of a work request id. The other bits of that half hold a
+/// receive's slot, or the low bits of a send's number.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
 /// One end of a connection over a device.
@@ -146,8 +146,8 @@ impl VerbsLink {
             bytes: bytes as u32,
             key: match host {
                 None => self.device.region.local_key(),
-                // `prepare` registers the memory before posting; otherwise the device rejects the
-                // request.
+                // `register_host_memory` registers the memory before posting; otherwise the device
+                // rejects the request.
                 Some(host) => self.device.host_key(host).unwrap_or(0),
             },
         };

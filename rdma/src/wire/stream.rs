@@ -76,8 +76,8 @@ impl Sealer {
 pub struct Opener(Protocol<tls::Opener, record::Opener>);
 
 impl Opener {
-    /// Passes the next authenticated plaintext to `take`, and returns the number of bytes that it
-    /// consumed, or 0 at the end of the stream.
+    /// Passes the next authenticated plaintext to `consume`, and returns the number of bytes that
+    /// it consumed, or 0 at the end of the stream.
     ///
     /// `receive` reads ciphertext from the stream, and its errors are returned. After `WouldBlock`
     /// the call can be repeated. A modified record fails with `InvalidData`.
@@ -96,7 +96,7 @@ impl Opener {
         }
     }
 
-    /// Like [`Opener::read_with`], but copies the plaintext to `into`.
+    /// Like [`Opener::read_with`], but copies the plaintext to `buf`.
     pub fn read(
         &mut self,
         into: &mut [u8],

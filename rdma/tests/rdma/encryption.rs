@@ -15,8 +15,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 const SHORT_DELAY: Duration = Duration::from_millis(5);
-/// Bytes that the initiator sends before its first record: the opening with the hello `fabric`, the
-/// proof and the setup.
+/// Bytes that the initiator sends before its first record: the handshake's first message (with the
+/// hello `fabric`), its proof of the cluster key, and the `Setup` message.
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
 /// Offset of the encryption offer within the preamble.
 const OFFER_OFFSET: usize = 48 + 32 + 59;
@@ -56,7 +56,7 @@ impl DomainPair {
         address
     }
 
-    /// Connects through `via`, and returns the client's end and the server's end.
+    /// Connects to `address`, and returns the client's end and the server's end.
     async fn connect(&mut self, via: SocketAddr) -> Result<(Connection, Connection), ConnectError> {
         let (client, via) = (self.client.clone(), Endpoint::Tcp(via));
         let connecting =
@@ -74,7 +74,7 @@ impl DomainPair {
     }
 }
 
-/// Transfers `text` with every kind of operation, and as messages in both directions.
+/// Transfers `payload` with every kind of operation, and as messages in both directions.
 async fn exercise_all_operations(
     domains: &DomainPair,
     client: &Connection,

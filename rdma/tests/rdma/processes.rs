@@ -75,7 +75,8 @@ impl Drop for Parent {
     }
 }
 
-/// Not a real test: the entry point of the peer process. Returns immediately unless `PEER` is set.
+/// Not a real test: the entry point of the peer process. Returns immediately unless `PEER_ENV_VAR`
+/// is set.
 #[test]
 fn peer() {
     let Ok(task) = std::env::var(PEER) else {

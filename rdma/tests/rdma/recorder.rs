@@ -15,7 +15,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Starts a proxy that forwards to `to`.
+    /// Starts a proxy that forwards to `upstream`.
     pub async fn in_front_of(to: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let recorder = Self {
@@ -35,7 +35,7 @@ impl Recorder {
         recorder
     }
 
-    /// Counts the distinct 8-byte chunks of `text` that appear unencrypted in the capture.
+    /// Counts the distinct 8-byte chunks of `payload` that appear unencrypted in the capture.
     pub fn count_leaked_chunks(&self, text: &[u8]) -> usize {
         let captured = self.captured.lock().unwrap();
         assert!(

@@ -67,7 +67,7 @@ impl Greeting {
         self
     }
 
-    /// Whether its sender can encrypt the connection.
+    /// Whether the greeting's sender can encrypt the connection.
     pub fn can_encrypt(&self) -> bool {
         self.nonce.ends_with(&ENCRYPTION_MARKER)
     }

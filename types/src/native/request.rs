@@ -38,7 +38,7 @@ pub enum ToGateway {
         messages: u32,
     },
     /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over
-    /// encrypted connections; every gateway that supports those also knows this message.
+    /// encrypted connections; every gateway that supports encryption also supports this message.
     RequestWithKey {
         /// Unique among the connection's outstanding requests.
         id: u32,
@@ -162,7 +162,7 @@ pub enum Operation {
         precondition: Precondition,
         /// Expected checksum of the completed object.
         checksum: Option<Checksum>,
-        /// Whether that is a full-object checksum, as opposed to a composite one.
+        /// Whether `checksum` is a full-object checksum, as opposed to a composite one.
         full_object: Option<bool>,
         /// Expected size of the completed object.
         size: Option<u64>,

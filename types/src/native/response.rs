@@ -184,7 +184,7 @@ pub enum Entry {
         etag: ETag,
         /// Milliseconds since the Unix epoch.
         modified_ms: u64,
-        /// The kinds of its checksums.
+        /// The algorithms of the object's checksums.
         checksums: Vec<ChecksumKind>,
     },
     /// A prefix shared by several keys, up to and including the delimiter.

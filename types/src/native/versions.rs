@@ -13,7 +13,7 @@ pub enum VersionSelector<'a> {
     /// The current version.
     #[default]
     None,
-    /// The current version, with version ids in the responses to writes. A listing returns all
+    /// The current version, and responses to writes report the version id. A listing returns all
     /// versions.
     Report,
     /// The version with this id.

@@ -63,7 +63,7 @@ impl HeaderLookup for [(&str, String)] {
     }
 }
 
-/// Asks to connect a client's queue pair for many transfers.
+/// A request to connect a client's queue pair for many transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connect {
     pub queue_pair: QueuePairToken,
@@ -216,7 +216,7 @@ pub struct Ready {
     pub session: SessionId,
     /// The cookie from `Prepare`.
     pub cookie: u32,
-    /// The client's queue pair number, if it was not given before.
+    /// The client's queue pair number, if it was not sent in `Prepare`.
     pub queue_pair: Option<u32>,
     /// Address of the client's memory; only for a GET.
     pub address: u64,

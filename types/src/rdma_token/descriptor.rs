@@ -22,7 +22,7 @@ pub struct DcDescriptor {
     pub key: u32,
     /// The port's local identifier.
     pub lid: u16,
-    /// The target's number: 24 bits.
+    /// The DC target number (DCTN), 24 bits.
     pub target: u32,
     /// The port's GID, if the GID flag is set.
     pub gid: Option<[u8; 16]>,

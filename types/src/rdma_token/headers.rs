@@ -35,7 +35,7 @@ pub const ETAG: &str = "x-amz-rdma-etag";
 
 /// Connects a queue pair, for many transfers.
 pub const CONNECT_PATH: &str = "/.s3rdma-rc/connect";
-/// Ends such a connection.
+/// Closes a connection that was set up through [`CONNECT_PATH`].
 pub const DISCONNECT_PATH: &str = "/.s3rdma-rc/disconnect";
 /// Negotiates one transfer.
 pub const PREPARE_PATH: &str = "/.hipobj-rc/prepare";

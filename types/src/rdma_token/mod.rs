@@ -39,7 +39,7 @@ pub enum Token {
 /// Why a descriptor is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TokenError {
-    /// It matches no known format.
+    /// The descriptor matches no known format.
     #[error(
         "unrecognized RDMA descriptor ({characters} characters in {fields} fields): expected \
          cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or \
@@ -115,7 +115,7 @@ fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
     Ok((number("address", address)?, number("size", bytes)?))
 }
 
-/// Parses a hexadecimal number whose digit count is within `digits`.
+/// Parses a hexadecimal number whose length is within `digit_count`.
 pub(crate) fn parse_hex(text: &str, digits: std::ops::RangeInclusive<usize>) -> Option<u64> {
     let is_number =
         digits.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());

@@ -325,7 +325,7 @@ fn invalid_control_requests_report_the_error() {
         parse_with_header(TOKEN, Some(&dc_pair)),
         Err(ControlError::NotReliable)
     );
-    // All zeros means the gateway's own device.
+    // An all-zero GID means the gateway's own device.
     assert!(
         parse_with_header(TOKEN, Some(&"0".repeat(88)))
             .is_ok_and(|prepare| prepare.queue_pair.is_blank())

@@ -179,7 +179,7 @@ fn invalid_request(text: impl Into<String>) -> ApiError {
     ApiError::new("InvalidRequest", 400, text.into())
 }
 
-/// Parses the `parse_limit` query parameter, which must be in `1..=max`.
+/// Parses the `limit` query parameter, which must be in `1..=max`.
 fn parse_limit(
     parameters: &super::call::Parameters,
     default: usize,

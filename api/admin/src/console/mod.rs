@@ -198,8 +198,8 @@ fn redirect(location: &str) -> HttpResponse {
     response
 }
 
-/// Sandboxes a stored object, so that it cannot access a session when opened in the console's
-/// origin.
+/// Sandboxes a stored object, so that it cannot access the console's sign-in session when a browser
+/// opens it in the console's origin.
 pub(crate) fn add_sandbox_headers(headers: &mut HeaderMap) {
     headers.insert(
         CONTENT_SECURITY_POLICY,

@@ -93,9 +93,9 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             }
             Err(error) => return Err(error.into()),
         }
-        // The change may conflict with an earlier attempt of itself whose response was lost.
-        // Resubmitting is then a no-op, and the response confirms that the change is in effect on
-        // all gateways.
+        // The conflict may be with an earlier submission of this same change, whose response was
+        // lost. Resubmitting is then a no-op, and its response confirms that the change is in
+        // effect on all gateways.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);

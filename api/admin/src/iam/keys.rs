@@ -107,7 +107,7 @@ pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().optional_text("UserName", user))
 }
 
-/// Adds the last use of the requested access key to the response.
+/// Adds the time, service and region of the access key's last use to the response.
 pub(super) async fn with_last_use(
     backend: &dyn Backend,
     call: &Call,

@@ -6,7 +6,7 @@ use super::{
     accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
 };
 
-/// The name, target resource type and handler of each operation.
+/// The name, resource kind and handler of each operation.
 pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     ("CreateUser", User, Change(users::create)),
     ("GetUser", User, Read(users::get)),

@@ -219,7 +219,7 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Returns the ARN in a parameter. Ignored for create calls, whose resource has no ARN yet.
+    /// Returns the ARN in a parameter, or `None` for create calls, whose resource has no ARN yet.
     fn existing_resource_arn(&self, parameter: &str) -> Option<String> {
         let is_create = matches!(
             &*self.call.action,

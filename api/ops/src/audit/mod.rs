@@ -148,7 +148,7 @@ impl AuditLog {
         self.log.is_some() || self.recent_requests.is_some()
     }
 
-    /// Whether new requests may be served. With `OnFailure::Refuse`, returns false while their log
+    /// Whether new requests may be served. With `OnFailure::Reject`, returns false while their log
     /// lines could be lost.
     pub fn accepts_requests(&self) -> bool {
         self.log

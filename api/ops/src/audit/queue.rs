@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 /// Capacity of the queue; about 30,000 typical lines.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// With `OnFailure::Refuse`, new requests are rejected above this size, which leaves space for the
+/// With `OnFailure::Reject`, new requests are rejected above this size, which leaves space for the
 /// lines of those in flight.
 const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 

@@ -164,7 +164,8 @@ impl WriteEncryption {
                     KeyUse::authorize(backend, access, &encryption, permission::MULTIPART_ACTIONS)
                         .await?,
                 );
-                // The context was already returned when the upload was created.
+                // Omit the encryption context from the response: it was already returned when the
+                // upload was created.
                 let encryption = Encryption {
                     context: None,
                     ..encryption

@@ -74,7 +74,7 @@ pub(super) struct KeyUse {
 }
 
 impl KeyUse {
-    /// Authorizes the use, and records it for later checks.
+    /// Authorizes `actions` on the key, and keeps what is needed to recheck them later.
     pub(super) async fn authorize(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -89,7 +89,7 @@ impl KeyUse {
         })
     }
 
-    /// Reauthorizes the use against `config`.
+    /// Reauthorizes the actions against `config`.
     pub(super) fn check(
         &self,
         config: &Config,

@@ -46,7 +46,8 @@ impl Source for KeyedSource<'_> {
         self.data_key.map(|(key, _)| key)
     }
 
-    /// A plaintext MD5 would allow confirming a guess of the contents without the key.
+    /// True except with SSE-S3, because a plaintext MD5 would let a reader without the key confirm
+    /// a guess of the contents.
     fn hides_md5(&self) -> bool {
         self.data_key
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)

@@ -131,7 +131,7 @@ impl Lifecycle {
             .map(|rule| rule.filter.prefix.clone().unwrap_or_default())
             .collect();
         prefixes.sort_unstable();
-        // After sorting, the extensions of a prefix directly follow it.
+        // After sorting, a prefix is directly followed by the longer prefixes that start with it.
         prefixes.dedup_by(|next, kept| next.starts_with(kept.as_str()));
         prefixes
     }

@@ -143,7 +143,7 @@ impl AccessRequest {
     }
 
     /// Like [`Self::with_condition_keys`], but first drops the existing keys that start with one of
-    /// the lower-case prefixes in `ignored`. This keeps headers that the operation ignores from
+    /// the lower-case `ignored_prefixes`. This keeps headers that the operation ignores from
     /// satisfying a condition.
     pub fn replacing_condition_keys(
         &self,
@@ -206,7 +206,7 @@ impl AccessRequest {
         matches!(self.details.object, ObjectState::Absent)
     }
 
-    /// Returns whether the decision assumed attributes other than `object`, or assumed that the
+    /// Returns whether the decision assumed other attributes than `attributes`, or assumed that the
     /// object was absent.
     pub fn is_stale_for(&self, object: &Attributes) -> bool {
         match &self.details.object {

@@ -37,7 +37,7 @@ impl<'a> StoredPolicy<'a> {
         Some(Self { text, ids })
     }
 
-    /// Returns the document to store at cluster feature level `level`.
+    /// Returns the document to store at `feature_level`.
     pub fn to_document(&self, level: Level) -> String {
         if self.ids.is_empty() || level < PRINCIPAL_IDS_LEVEL {
             return self.text.to_owned();

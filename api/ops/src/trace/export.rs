@@ -90,7 +90,7 @@ impl Tracer {
         Ok(Self(Some(shared)))
     }
 
-    /// Starts a trace if the request is sampled. `parent` returns the client's trace context.
+    /// Starts a trace if the request is sampled. `get_parent` returns the client's trace context.
     pub fn start_trace(&self, parent: impl FnOnce() -> Option<TraceParent>) -> Option<Arc<Trace>> {
         let shared = self.0.as_ref()?;
         let parent = parent();

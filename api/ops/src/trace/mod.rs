@@ -88,7 +88,7 @@ pub fn current() -> Option<Arc<Trace>> {
     CURRENT.try_with(Arc::clone).ok()
 }
 
-/// Runs `work` with `trace_id` as the current trace.
+/// Runs `work` with `trace` as the current trace.
 pub fn sync_scope<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
     match trace {
         Some(trace) => CURRENT.sync_scope(trace.clone(), work),

@@ -2,8 +2,8 @@
 //! cancelled.
 //!
 //! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared, and revoked
-//! when the immediate data of the client's WRITE signals completion. A WRITE of exactly the
-//! object's length, into a buffer of exactly that length, has covered every byte.
+//! when the immediate data of the client's WRITE signals completion. The buffer is exactly as long
+//! as the object, so a WRITE of that length has overwritten every byte of it.
 //!
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 

@@ -64,7 +64,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Chunks are unsigned if `signer` is `None`. With `expects_trailers`, signed trailers must
+    /// Chunks are unsigned if `verifier` is `None`. With `expects_trailers`, signed trailers must
     /// follow.
     pub fn new(signer: Option<ChunkVerifier>, expects_trailers: bool) -> Self {
         Self {

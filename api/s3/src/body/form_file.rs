@@ -63,7 +63,7 @@ impl FileScanner {
         self.is_complete.then_some(self.emitted_bytes)
     }
 
-    /// Returns an upper bound on the file size, given that the body has `unread` more bytes.
+    /// Returns an upper bound on the file size, given that the body has `unread_bytes` more bytes.
     pub fn size_max(&self, unread: u64) -> u64 {
         let received_bytes = self.emitted_bytes + self.pending.len() as u64;
         self.size().unwrap_or(

@@ -123,8 +123,8 @@ pub struct FormFile {
 }
 
 impl BodySource<Incoming> {
-    /// Opens the file of a form upload. A file above the `sizes` range fails with
-    /// [`SourceError::TooLong`], and a file below it with [`SourceError::Truncated`].
+    /// Opens the file of a form upload. A file larger than `size_range` allows fails with
+    /// [`SourceError::TooLong`], and a smaller one with [`SourceError::Truncated`].
     pub fn from_form(
         file: FormFile,
         sizes: &RangeInclusive<u64>,

@@ -1,7 +1,7 @@
 //! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams
 //! like the body of a PUT.
 //!
-//! s3s would buffer the whole file in memory, so it is given a [`placeholder`] request to route,
+//! s3s would buffer the whole file in memory, so it is given a [`placeholder_request`] to route,
 //! and the real form is passed in the request's extensions.
 
 use crate::body::form_file::FileScanner;
@@ -261,7 +261,8 @@ mod tests {
          name=\"file\"; filename=\"C:\\b\\c d.png\"\r\nContent-Type: image/png\r\nContent-Length: \
          4\r\n\r\n\r\n--\r\n--x--\r\n";
 
-    /// Returns the key of `FORM` with `file` as the file's disposition parameters.
+    /// Returns the `key` field of `FORM`, with `file_disposition` as the file's disposition
+    /// parameters.
     fn key(file: &str) -> Option<String> {
         let form = FORM.replace("name=\"file\"; filename=\"C:\\b\\c d.png\"", file);
         Form::parse(form.as_bytes())?.fields.remove("key")

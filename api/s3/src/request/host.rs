@@ -4,7 +4,7 @@
 //! The prefix is honoured only under the configured domain. Elsewhere only path-style addressing
 //! applies, and a virtual-hosted request would be misread: ListObjects would become ListBuckets,
 //! and DeleteObject would become DeleteBucket. Outside the domain, requests whose host starts with
-//! a bucket's name are therefore rejected ([`MisaddressedRequests`]).
+//! a bucket's name are therefore rejected ([`MisaddressedRequestHandler`]).
 
 use super::signature::RequestRules;
 use crate::errors::{self, Rejection, to_s3_error};
@@ -160,7 +160,7 @@ pub fn check_list_buckets(
 
 /// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the
 /// host is within the domain. All later requests to that host would be treated as misaddressed
-/// ([`MisaddressedRequests`]).
+/// ([`MisaddressedRequestHandler`]).
 pub fn check_host_conflict(
     bucket: &BucketName,
     headers: &HeaderMap,

@@ -128,8 +128,8 @@ fn resembles(name: &str, known: &str, allows_typos: bool) -> bool {
     is_within_edit_distance(&name, &known, edits)
 }
 
-/// Whether at most `edits` insertions, deletions, substitutions and transpositions turn `a` into
-/// `b`.
+/// Whether at most `max_edits` insertions, deletions, substitutions and transpositions turn `a`
+/// into `b`.
 fn is_within_edit_distance(a: &[u8], b: &[u8], edits: usize) -> bool {
     match (a, b) {
         ([], rest) | (rest, []) => rest.len() <= edits,

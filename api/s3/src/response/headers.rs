@@ -38,7 +38,7 @@ pub fn transport_value_for(front_end: &'static str, transports: Transports) -> H
     value.unwrap_or(HeaderValue::from_static(front_end))
 }
 
-/// Returns the value of the [`TRANSPORT`] header, or `None` if no shards were transferred.
+/// Returns the value of [`TRANSPORT_HEADER`], or `None` if no shards were transferred.
 pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
     let text = (!transports.is_empty()).then(|| format!("http; fabric={transports}"))?;
     HeaderValue::from_str(&text).ok()

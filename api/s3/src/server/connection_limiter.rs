@@ -53,7 +53,7 @@ pub struct ResponseBody {
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter for `count` connections, with a minimum of one.
+    /// Creates a limiter for `max_connections` connections, with a minimum of one.
     pub fn new(count: usize) -> Arc<Self> {
         let free = Arc::new(Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS)));
         Arc::new(Self {

@@ -24,7 +24,7 @@ const WINDOW: Duration = Duration::from_secs(20);
 const WINDOW_BYTES_MIN: usize = 640 << 10;
 /// Maximum time that writes may block when no other connection is waiting.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// Number of shortage checks per window, once a client has stalled.
+/// How many times per window a stalled socket checks whether other connections are waiting.
 const CHECKS_PER_WINDOW: u32 = 20;
 
 /// How long to read and discard the remainder of a request after the response is sent.

@@ -106,7 +106,7 @@ impl Tls {
     async fn reload(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let read_task = tokio::task::spawn_blocking(move || files.read());
-        // The runtime is shutting down.
+        // The task fails only if the runtime is shutting down.
         let Ok(pem) = read_task.await else {
             return Ok(false);
         };

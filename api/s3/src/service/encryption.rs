@@ -34,7 +34,7 @@ const NONE: &str = "NONE";
 
 impl Operations {
     /// Returns whether SSE-C keys are accepted: over TLS, or if plaintext is explicitly allowed.
-    /// Behind a trusted proxy, the client's connection to the proxy counts.
+    /// Behind a trusted proxy, this depends on the client's connection to the proxy.
     fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
         let is_tls = extensions
             .get::<RequestContext>()

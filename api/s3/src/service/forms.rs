@@ -33,8 +33,8 @@ use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
-    /// The form is in the request's extensions, with its signature verified; s3s saw only
-    /// [`form::placeholder`].
+    /// Takes the form, whose signature is already verified, from the request's extensions. s3s was
+    /// given only [`form::placeholder`] as the body.
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
@@ -131,8 +131,8 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. The source reports a file size outside the allowed range as
-/// too long or truncated.
+/// Maps a write error to an S3 error. A file whose size is outside the allowed range shows up as
+/// `SourceError::TooLong` or `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
     source: &dyn Source,

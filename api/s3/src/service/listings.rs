@@ -234,7 +234,7 @@ impl Operations {
             .map_or_else(|| bucket_owner.clone(), |id| self.user_dto(id))
     }
 
-    /// Returns the user who started an upload. That user is recorded only if different from the
+    /// Returns the user who started an upload. The initiator is stored only if it differs from the
     /// upload's owner.
     fn initiator(&self, upload_headers: &tenfour_types::Headers, owner: &Owner) -> Initiator {
         let Owner { id, display_name } = upload::initiator(upload_headers)

@@ -76,9 +76,9 @@ impl Operations {
 }
 
 /// Validates the target bucket, which must have the same owner as the source bucket and must not
-/// deny log delivery. Root owns the buckets of all IAM users, so a common owner does not isolate
-/// teams. Therefore the target must also allow log delivery, or the requester must be allowed to
-/// write the logs.
+/// deny log delivery. The root user owns the buckets of all IAM users, so the same-owner check
+/// alone would let one team write into another's bucket. Therefore the target must also allow log
+/// delivery, or the requester must be allowed to write the logs.
 fn check_target(
     config: &Config,
     access: &AccessRequest,

@@ -350,8 +350,8 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Returns whether the cached policies allow a deletion. Screens unsigned requests, since each
-    /// denial in [`delete::delete_many`] may query the metadata service.
+    /// Returns whether the cached policies allow a deletion. Used to pre-check anonymous requests,
+    /// since each denial in [`delete::delete_many`] may query the metadata service.
     fn may_delete(&self, access: &AccessRequest, identifier: &ObjectIdentifier) -> bool {
         let actions = actions::for_operation("DeleteObject", identifier.version_id.is_some())
             .unwrap_or_default();

@@ -138,8 +138,8 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
-/// Opens the request body, and also returns whether it has signed chunks. `default_kinds` are the
-/// checksums to compute if the client chose none.
+/// Opens the request body, and also returns whether it has signed chunks. `default_checksum_kinds`
+/// are the checksums to compute if the client chose none.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_kinds: &[ChecksumKind],

@@ -134,7 +134,8 @@ pub(crate) fn count_rejection(counters: &TokenCounters, error: &errors::Rejectio
 
 impl Operations {
     /// Stores a request's body, received over HTTP or RDMA. Also returns the response headers that
-    /// report the transport. `default_kinds` are the checksums to compute if the client chose none.
+    /// report the transport. `default_checksum_kinds` are the checksums to compute if the client
+    /// chose none.
     pub(super) async fn store<T>(
         &self,
         request: &S3Request<T>,
@@ -308,8 +309,8 @@ impl Operations {
     }
 }
 
-/// Checks that the payload is unsigned or signed as empty, so that the signature does not claim
-/// bytes other than those stored.
+/// Checks that the payload is unsigned or has the SHA-256 of an empty body, so that the signature
+/// does not cover bytes that differ from those stored.
 fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
         return Err(to_s3_error(errors::rejection(

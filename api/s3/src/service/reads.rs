@@ -60,7 +60,7 @@ fn build_read_request<T>(
     })
 }
 
-/// Returns the opened object, or a 304 error.
+/// Returns the opened object, or a 304 Not Modified error.
 fn object_or_not_modified(outcome: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
     match outcome {
         ReadOutcome::Reading(requested_range, object) => Ok((requested_range, object)),

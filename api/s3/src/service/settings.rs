@@ -1,6 +1,6 @@
-//! Handlers for bucket settings that have no effect in this server. Settings that need no action
-//! are stored and returned; the others are rejected. Reading an unset setting returns the same
-//! response as S3, because bucket management tools query every setting.
+//! Handlers for bucket settings that have no effect in this server. A setting that requires nothing
+//! of the server is stored and returned; any other is rejected. Reading an unset setting returns
+//! the same response as S3, because bucket management tools query every setting.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom, to_s3_error};

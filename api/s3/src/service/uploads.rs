@@ -268,7 +268,8 @@ impl Operations {
         }
     }
 
-    /// Fills in the result of a repeated completion from the object, since the upload is gone.
+    /// Fills in the encryption and checksum for a retried completion. They are read from the
+    /// object, since the upload no longer exists.
     async fn fill_from_object(
         &self,
         access: &AccessRequest,

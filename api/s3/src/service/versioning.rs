@@ -90,7 +90,8 @@ impl Operations {
         let input = request.input.clone();
         if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
             let unversioned_response = self.list_unversioned(request).await?;
-            // The listing may have revealed that versioning has been enabled in the meantime.
+            // The listing refreshes a stale configuration, so check whether versioning was enabled
+            // in the meantime.
             if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
                 return Ok(unversioned_response);
             }

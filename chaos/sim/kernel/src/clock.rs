@@ -43,7 +43,7 @@ unsafe extern "C" fn clock_gettime(clock_id: libc::clockid_t, into: *mut libc::t
         tv_sec: (reading / 1_000_000_000) as i64,
         tv_nsec: (reading % 1_000_000_000) as i64,
     };
-    // SAFETY: the caller guarantees that `into` is valid for writes.
+    // SAFETY: the caller guarantees that `out_time` is valid for writes.
     unsafe { into.write(time) };
     0
 }

@@ -256,7 +256,7 @@ impl World {
         0
     }
 
-    /// Returns up to `max_events` ready events, or `None` if `set` is not an epoll instance.
+    /// Returns up to `max_events` ready events, or `None` if `epoll_id` is not an epoll instance.
     pub fn collect_events(
         &mut self,
         set: usize,

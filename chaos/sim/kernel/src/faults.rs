@@ -43,7 +43,7 @@ pub fn slow_down(machine: Machine, latency_ns: u64) {
     with_world(|world| world.network.set_extra_latency(machine, latency_ns));
 }
 
-/// Limits each of a machine's links to `rate` bytes per second; 0 removes the limit.
+/// Limits each of a machine's links to `bytes_per_second`; 0 removes the limit.
 pub fn throttle(machine: Machine, rate: u64) {
     with_world(|world| world.network.set_bandwidth_limit(machine, rate));
 }

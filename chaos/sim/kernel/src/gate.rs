@@ -1,9 +1,9 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
-//! While [`CLOSED`] is set, the kernel raises a signal for each `syscall` instruction instead of
-//! executing it, whether the instruction is in the standard library, in glibc or in a crate's own
-//! assembly. Only the gate, the assembly stub below, is exempt. No call can therefore be missed: an
-//! unsimulated call aborts the run and prints its number.
+//! While [`INTERCEPTING`] is set, the kernel raises a signal for each `syscall` instruction instead
+//! of executing it, whether the instruction is in the standard library, in glibc or in a crate's
+//! own assembly. Only the gate, the assembly stub below, is exempt. No call can therefore be
+//! missed: an unsimulated call aborts the run and prints its number.
 //!
 //! A signal costs more than most simulated calls, so the libc wrappers that the servers use most
 //! are overridden here to enter the simulation directly.
@@ -75,7 +75,7 @@ pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
 pub type Handler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
 
 /// Installs the `SIGSYS` handler. Afterwards, system calls of threads that called
-/// [`register_thread`] are simulated while the gate is closed.
+/// [`register_thread`] are simulated while interception is on.
 pub fn enable() -> bool {
     install(libc::SIGSYS, on_sigsys)
 }

@@ -44,7 +44,8 @@ impl CpuList {
         let Some(cpu) = self.0.get(slot % self.count()) else {
             return;
         };
-        // SAFETY: as above. A failure only makes the simulation slower.
+        // SAFETY: `cpu_set_t` is plain data, and the size passed is its size. A failure only makes
+        // the simulation slower.
         unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
             libc::CPU_SET(*cpu, &mut set);

@@ -4,9 +4,9 @@
 //! The servers, including the standard library, run on it unchanged and cannot see the real
 //! machine. The seed fully determines a run. This crate does not depend on tenfour.
 //!
-//! The entry points are [`init`], which creates the simulated world, and [`start`], which runs a
-//! program on one machine. `gate` intercepts system calls, `syscalls` dispatches them, `threads` is
-//! the scheduler, and [`faults`] injects faults.
+//! The entry points are [`init`], which creates the simulated world, and [`start_process`], which
+//! runs a program on one machine. `gate` intercepts system calls, `syscalls` dispatches them,
+//! `threads` is the scheduler, and [`faults`] injects faults.
 //!
 //! Registers and system call numbers are those of x86-64; on other architectures the crate is
 //! empty.

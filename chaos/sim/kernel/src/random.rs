@@ -25,12 +25,12 @@ impl Random {
         ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u64
     }
 
-    /// Returns a number in `first..end`, or `first` if that range is empty.
+    /// Returns a number in `start..end`, or `start` if that range is empty.
     pub fn between(&mut self, first: u64, end: u64) -> u64 {
         first + self.below(end.saturating_sub(first).max(1))
     }
 
-    /// Returns true with probability `1 / times`.
+    /// Returns true with probability `1 / n`.
     pub fn once_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }

@@ -157,8 +157,8 @@ impl Threads {
         woken
     }
 
-    /// Queues the current thread on a futex word. `is_join` means that the real kernel changes the
-    /// word, rather than another thread.
+    /// Queues the current thread on the futex word at `address`. `is_join` means that the real
+    /// kernel changes the word, rather than another thread.
     pub fn sleep_on(&mut self, word: usize, is_join: bool) {
         self.futex_waiters
             .entry(word)

@@ -1,6 +1,6 @@
 //! The global state of the simulated world, and access to it.
 //!
-//! Only one thread runs at a time, so no lock is needed; [`with`] asserts that it is not
+//! Only one thread runs at a time, so no lock is needed; [`borrow_world`] asserts that it is not
 //! re-entered.
 
 use super::descriptors::Descriptors;
@@ -99,7 +99,8 @@ pub fn init(world: World) {
     unsafe { *WORLD.0.get() = Some(world) };
 }
 
-/// Runs `work` with exclusive access to the world. `work` must not block or call `with` again.
+/// Runs `work` with exclusive access to the world. `work` must not block or call `borrow_world`
+/// again.
 pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
     assert!(
         !BORROWED.swap(true, Ordering::Relaxed),
@@ -112,7 +113,7 @@ pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
     result
 }
 
-/// Like [`with`], but returns `None` if the world is already borrowed. For signal handlers.
+/// Like [`borrow_world`], but returns `None` if the world is already borrowed. For signal handlers.
 pub fn try_with<T>(work: impl FnOnce(&mut World) -> T) -> Option<T> {
     (!BORROWED.load(Ordering::Relaxed)).then(|| with(work))
 }

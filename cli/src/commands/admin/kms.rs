@@ -105,7 +105,7 @@ pub enum KmsCommand {
         /// Key id.
         id: String,
         /// Waiting period, measured in cluster time. During it the key cannot be used, and
-        /// `cancel-deletion` keeps it.
+        /// `cancel-deletion` can still cancel the deletion.
         #[arg(long, value_name = "TIME", default_value_t = WAIT_DEFAULT)]
         wait: Period,
         /// Repeat the key id to skip the confirmation prompt.

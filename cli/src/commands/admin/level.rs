@@ -10,7 +10,7 @@ use tenfour_report::level::to_text;
 pub struct LevelArguments {
     #[command(flatten)]
     which: ClusterArguments,
-    /// Raise the cluster to the highest level that all processes support now, instead of a minute
+    /// Raise the cluster now to the highest level that all processes support, instead of a minute
     /// after the last old process stops.
     #[arg(long)]
     raise: bool,

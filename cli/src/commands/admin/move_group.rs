@@ -35,7 +35,7 @@ pub struct MoveGroupArguments {
     /// Cancel the move in progress.
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
-    /// Whether groups move automatically to replicas that host fewer.
+    /// Whether groups move automatically to replicas that host fewer groups.
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with_all = ["group", "cancel"])]
     spread: Option<String>,
     #[command(flatten)]

@@ -1,9 +1,8 @@
 //! `tenfour admin replica`: adds, replaces and removes metadata replicas.
 //!
 //! A new replica catches up as a learner before it votes, and the replica that it replaces leaves
-//! in the same membership change. At every step the voters are thus the intended ones, and fault
-//! tolerance is that of either the old or the new membership. Every command can be rerun after an
-//! interruption.
+//! in the same membership change. At every step, the voters and the fault tolerance are therefore
+//! those of either the old or the new membership. Every command can be rerun after an interruption.
 
 use super::move_group;
 use anyhow::{Context, Result, bail};
@@ -94,7 +93,7 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 .await
                 .with_context(|| no_replica_message(&address))?;
             // A replica that has not rejoined since a restore is only a learner, so check all
-            // members. If `new` already votes, this may be a rerun after an interruption.
+            // members. If `new_replica` already votes, this may be a rerun after an interruption.
             if !is_member(&status, old) && !voters.contains(&new) {
                 bail!("{}", unknown_replica_message(old, &voters));
             }
@@ -249,7 +248,7 @@ fn check_no_other_learner(
     }
 }
 
-/// Returns how many of `voters` voters can fail without losing the majority.
+/// Returns how many of `voter_count` voters can fail without losing the majority.
 fn tolerated_losses(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }

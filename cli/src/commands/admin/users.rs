@@ -20,7 +20,7 @@ use tenfour_ops::requester::directory;
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
-/// Maximum number of concurrent last-use queries per index group.
+/// Maximum number of concurrent last-use queries per metadata group.
 const QUERY_CONCURRENCY: usize = 32;
 /// Maximum number of attempts when a change conflicts with concurrent identity changes.
 const ATTEMPTS_MAX: usize = 10;
@@ -298,8 +298,8 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns the time of last use of each access key. Omits keys that were never used or whose index
-/// group does not respond.
+/// Returns the time of last use of each access key. Omits keys that were never used or whose
+/// metadata group does not respond.
 async fn fetch_last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut groups: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config
@@ -318,8 +318,8 @@ async fn fetch_last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<Strin
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-/// Queries one index group. Stops at the first error, since each query to a leaderless group takes
-/// long to time out.
+/// Queries one metadata group. Stops at the first error, since each query to a leaderless group
+/// takes a long time to time out.
 async fn fetch_last_uses_in_group(
     metadata: &Metadata,
     group: MetaGroupId,

@@ -86,8 +86,8 @@ impl UsedIds {
     }
 }
 
-/// Assigns the host entry. `base` is `cluster.toml` from a replica's host; `config` has the hosts
-/// that have joined since.
+/// Assigns the host entry. `base_config` is `cluster.toml` from a replica's host; `config` has the
+/// hosts that have joined since.
 pub fn assign(
     base: &str,
     config: &Config,

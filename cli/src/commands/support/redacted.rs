@@ -65,7 +65,8 @@ fn redact_url(text: &str) -> String {
     let (authority, path) = rest
         .find(['/', '?', '#'])
         .map_or((rest, ""), |index| rest.split_at(index));
-    // An unescaped `/`, `?` or `#` in a password would make its first part look like the host.
+    // An unescaped `/`, `?` or `#` in a password would make the start of the password look like the
+    // host.
     if path.contains('@') {
         return format!("{scheme}://{REDACTED_PLACEHOLDER}");
     }

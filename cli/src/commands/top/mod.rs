@@ -19,7 +19,7 @@ use tenfour_report::cluster_status;
 use tenfour_report::units::Period;
 use tokio::time::{Instant, sleep};
 
-/// Nodes report their disk metrics twice a second.
+/// Minimum sampling interval. Nodes report their disk metrics only twice a second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Clears the screen and scrollback, and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[3J\x1b[H";

@@ -31,11 +31,11 @@ pub(super) struct Rates {
     /// Names of the gateways on this machine.
     pub(super) gateways: Vec<String>,
     pub(super) operations: Vec<OperationRate>,
-    /// Covers the last one to two minutes.
+    /// The slowest requests of the last one to two minutes.
     pub(super) slowest_requests: Vec<SlowRequest>,
-    /// Slowest first.
+    /// Disks, slowest first.
     pub(super) disks: Vec<DiskRate>,
-    /// Slowest first.
+    /// Metadata replicas, slowest first.
     pub(super) replicas: Vec<ReplicaRate>,
 }
 

@@ -132,7 +132,7 @@ fn request_row(slow: &SlowRequest) -> Vec<String> {
     ]
 }
 
-/// Replaces control characters, and truncates to `PATH_MAX` characters.
+/// Replaces control characters, and truncates to `PATH_CHARS_MAX` characters.
 fn sanitize_path(text: &str) -> String {
     let mut sanitized: String = text
         .chars()

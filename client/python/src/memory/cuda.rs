@@ -12,16 +12,16 @@ use pyo3::types::{IntoPyDict, PyDict};
 use std::ffi::CStr;
 use tenfour_client::native::CudaMemory;
 
-/// `kDLCUDA` and `kDLCUDAManaged`
+/// DLPack's device types `kDLCUDA` and `kDLCUDAManaged`.
 const CUDA_DEVICE_TYPES: [i32; 2] = [2, 13];
-/// `DLPACK_FLAG_BITMASK_READ_ONLY`
+/// DLPack's `DLPACK_FLAG_BITMASK_READ_ONLY`.
 const READ_ONLY_FLAG: u64 = 1;
 const CAPSULE_NAME: &CStr = c"dltensor";
 const VERSIONED_CAPSULE_NAME: &CStr = c"dltensor_versioned";
 /// The CUDA stream to wait on if an array specifies no stream.
 const DEFAULT_STREAM: u64 = 1;
 
-/// `DLTensor`
+/// Mirrors `DLTensor` in `dlpack.h`.
 #[repr(C)]
 struct Tensor {
     data: u64,
@@ -36,7 +36,7 @@ struct Tensor {
     byte_offset: u64,
 }
 
-/// `DLManagedTensorVersioned`
+/// Mirrors `DLManagedTensorVersioned` in `dlpack.h`.
 #[repr(C)]
 struct VersionedTensor {
     major: u32,
@@ -154,7 +154,8 @@ impl CudaArray {
         }))
     }
 
-    /// See "CUDA Array Interface" in Numba's documentation, up to version 3.
+    /// Reads an array's `__cuda_array_interface__`, up to version 3. See "CUDA Array Interface" in
+    /// Numba's documentation.
     fn from_array_interface(
         object: &Bound<'_, PyAny>,
         interface: &Bound<'_, PyDict>,

@@ -111,7 +111,7 @@ impl Fixture {
         (listener, Self::with_config(config).await)
     }
 
-    /// The next request that arrives at the gateway.
+    /// Receives the next request at the mock gateway.
     async fn next_request(&self, opener: &mut Opener) -> (u32, Operation) {
         let Ok(Received::Message(frame)) = self.gateway.recv().await else {
             panic!("a message")

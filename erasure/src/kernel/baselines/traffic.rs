@@ -20,7 +20,7 @@ pub(crate) enum Traffic {
     Bits512(Detected),
 }
 
-/// Proof of CPU support; only [`Traffic::all`] constructs it.
+/// Proof of CPU support; only [`TrafficGenerator::all`] constructs it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Detected(());
 

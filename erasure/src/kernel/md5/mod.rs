@@ -123,6 +123,7 @@ trait Words: Copy {
     /// Number of streams.
     const LANES: usize;
 
+    /// Broadcasts `value` to all lanes.
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn same(value: u32) -> Self;
@@ -268,7 +269,7 @@ macro_rules! four_steps {
     };
 }
 
-/// This function and the next three give the message word of each step in the four rounds.
+/// `round_1_word` to `round_4_word` return the index of the message word that a step uses.
 const fn identity(step: usize) -> usize {
     step % 16
 }

@@ -44,9 +44,9 @@ impl FullBackupTask {
         Some((self.number(), result.ok().and_then(Result::err)))
     }
 
-    /// Cancels a throttled backup if incremental backups have become impossible, as after a group
-    /// split, and returns its number. Otherwise there would be no new backup until the throttled
-    /// one completed, and no increment could build on it.
+    /// Cancels a throttled backup if incremental backups have become impossible, as after a
+    /// metadata group split, and returns its number. Otherwise there would be no new backup until
+    /// the throttled one completed, and no increment could build on it.
     pub(super) fn cancel_if_blocking(&mut self, can_take_increment: bool) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_increment && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())

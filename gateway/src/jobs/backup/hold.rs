@@ -29,7 +29,7 @@ pub(super) struct BackupHold {
 }
 
 impl BackupHold {
-    /// Renews the lease, and releases data that was replaced before the `newest` backup.
+    /// Renews the lease, and releases data that was replaced before `newest_backup`.
     pub(super) async fn advance(
         &mut self,
         gateway: &Gateway,

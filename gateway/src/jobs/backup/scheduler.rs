@@ -30,7 +30,7 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// released.
 const RETENTION_INTERVALS: u32 = 6;
 /// The timeout of a full backup grows with each consecutive abandoned attempt, up to this factor.
-/// Otherwise backups that are slower than expected would never complete.
+/// Otherwise a backup that is slower than expected would always time out.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// Lowest expected backup rate.
 const MIN_BYTES_PER_SECOND: u64 = 20 << 20;
@@ -216,8 +216,8 @@ impl SchedulerTask {
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
-    /// Advances or releases the backup lease. Data held for attempts before the first complete
-    /// backup expires in the same way.
+    /// Advances the backup lease, or releases it if the newest backup is too old. Data that is held
+    /// for attempts before the first complete backup expires in the same way.
     async fn backup_hold(&mut self, series: &Series) {
         let (now, backups) = (Instant::now(), &series.state.backups);
         let is_fresh = self.observed.is_fresh(now);

@@ -69,8 +69,8 @@ impl Series {
         }
     }
 
-    /// Returns the newest backup and its log position in each index group, if an increment can
-    /// build on it.
+    /// Returns the newest backup and its log position in each metadata group other than group 0, if
+    /// an increment can build on it.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
         let newest = self
             .state

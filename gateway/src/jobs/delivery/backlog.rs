@@ -27,8 +27,7 @@ pub(super) enum BacklogAction {
 
 /// This gateway's view of a backlog.
 pub(super) struct BacklogState {
-    /// All events below this number are delivered. `last_progress_at` is when the number last
-    /// advanced.
+    /// All events below this number are delivered.
     delivered_below: u64,
     last_progress_at: Instant,
     /// Whether this gateway was the last to advance the backlog.

@@ -1,4 +1,4 @@
-//! Delivers events from the index groups' outboxes: each at least once, and in order per key.
+//! Delivers events from the metadata groups' outboxes: each at least once, and in order per key.
 //!
 //! An outbox has one *backlog* per event target, so an unavailable target delays only its own
 //! events. Backlogs are distributed among the live gateways. Two gateways may briefly deliver the
@@ -386,7 +386,8 @@ impl Worker<'_> {
         })
     }
 
-    /// Sends events in order until one fails, skipping over rejected events that are overdue.
+    /// Sends events in order until one fails. A rejected event that is overdue (see
+    /// [`RejectedEvents::is_overdue`]) does not stop the lane.
     async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<Counters>) =
             (&self.gateway.shared.events, &self.gateway.shared.counters);

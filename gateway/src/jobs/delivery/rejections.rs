@@ -3,8 +3,8 @@
 //!
 //! Whether the target accepts other events is observed, not inferred from the status code. A target
 //! with a wrong token or address rejects everything, in which case all events wait until its
-//! configuration is fixed. If only events behind a rejected one remain, they are tried out of
-//! order, one more on each attempt.
+//! configuration is fixed. If all remaining events are queued behind a rejected event, they are
+//! tried out of order, one more on each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -86,12 +86,12 @@ impl RejectedEvents {
         to_drop
     }
 
-    /// Returns the dropped events below this number.
+    /// Returns the dropped events with numbers below `limit`.
     pub(super) fn dropped_below(&self, below: u64) -> Vec<u64> {
         self.dropped.range(..below).copied().collect()
     }
 
-    /// Forgets all events below this number.
+    /// Forgets all events with numbers below `limit`.
     pub(super) fn trim_below(&mut self, below: u64) {
         self.waiting = self.waiting.split_off(&below);
         self.dropped = self.dropped.split_off(&below);

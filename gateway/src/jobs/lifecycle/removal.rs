@@ -108,8 +108,8 @@ impl Removal {
         };
         // Make the removal conditional on the tags, since with other tags no rule might apply.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
-        // The group decides whether a delete marker is created, but notification rules distinguish
-        // the two event kinds.
+        // The metadata group decides whether a delete marker is created, but the event kind must be
+        // predicted here, because notification rules distinguish the two kinds.
         let leaves_marker = is_object && bucket.has_versions();
         let kind = if leaves_marker {
             EventKind::ExpiredMarkerCreated

@@ -1,4 +1,4 @@
-//! One lifecycle round over an index group, bucket by bucket and page by page.
+//! One lifecycle round over a metadata group, bucket by bucket and page by page.
 //!
 //! After each page, the scan pauses for a multiple of the time that the page took, so it puts less
 //! load on a busy group.
@@ -21,8 +21,8 @@ use tenfour_types::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Pause after a page, as a multiple of its query time. `REMOVAL_PAUSE_FACTOR` does the same for
-/// removals.
+/// Pause after a page, as a multiple of its query time. `REMOVAL_PAUSE_FACTOR` is the equivalent
+/// for the time spent on removals.
 const PAGE_PAUSE_FACTOR: u32 = 9;
 const REMOVAL_PAUSE_FACTOR: u32 = 1;
 /// Maximum pause between pages.
@@ -228,7 +228,7 @@ impl<'a> Round<'a> {
         Ok((response.response, started.elapsed()))
     }
 
-    /// Commits the removals from a page of `rows` rows, and then pauses.
+    /// Commits the removals from a page of `row_count` rows, and then pauses.
     async fn remove(
         &mut self,
         bucket_rules: &BucketWithRules,

@@ -292,8 +292,8 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.slow_disk(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
-    // Whether the shard assigned to disk `target` is stored there; `None` if the stripe has no
-    // shard on that disk.
+    // Whether the shard assigned to `disk` is stored there; `None` if the stripe has no shard on
+    // that disk.
     let is_at_home = |row: &StripeRow, target| {
         let index =
             ShardIndex::all().find(|index| map.home(row, *index) == Some(TargetId(target)))?;
@@ -794,8 +794,8 @@ impl Codec for FaultyCodec {
     }
 }
 
-/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first `lost` data
-/// shards.
+/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first `lost_shards`
+/// data shards.
 async fn store_with_faulty_codec(
     parity: usize,
     lost: usize,

@@ -17,8 +17,8 @@ fn fill_disks(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
     disks.for_each(|id| cluster.disks[&id].set_faults(full));
 }
 
-/// Stores objects until some stripe has `displaced` shards on substitutes, or a PUT is rejected.
-/// Returns the rejection, if any.
+/// Stores objects until some stripe has `displaced_shards` shards on substitutes, or a PUT is
+/// rejected. Returns the rejection, if any.
 async fn store_until(
     cluster: &Cluster,
     gateway: &Gateway,

@@ -98,7 +98,7 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     );
 }
 
-/// Returns an access request as root.
+/// Returns an `AccessRequest` for the root user.
 fn root_access() -> AccessRequest {
     Requester::new("root", "secret").access_request(BucketName::new("bucket").unwrap(), None)
 }

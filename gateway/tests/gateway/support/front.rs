@@ -7,7 +7,7 @@ use tenfour_gateway::Gateway;
 use tenfour_s3::{HttpConfig, ServeError, Server};
 use tokio::task::JoinHandle;
 
-/// Binds S3 and the admin routes in front of a gateway.
+/// Binds an HTTP server that serves S3 and the admin routes for a gateway.
 pub async fn open_http(gateway: Gateway, config: HttpConfig) -> Result<Server, ServeError> {
     let config = config.with_counters(gateway.counters());
     Server::bind(Arc::new(gateway), config, &AdminConfig::default()).await

@@ -86,8 +86,8 @@ impl Cluster {
         })
     }
 
-    /// Starts nodes that listen on shared memory and TCP. `register` can alter the endpoints that a
-    /// node registers in the map.
+    /// Starts nodes that listen on shared memory and TCP. `alter_endpoints` can change the
+    /// endpoints that a node registers in the map.
     pub async fn start_hybrid(
         nodes: u32,
         register: impl Fn(u32, Vec<String>) -> Vec<String>,
@@ -354,7 +354,7 @@ impl Body {
         }
     }
 
-    /// Declares `missing` more bytes than the body has.
+    /// Declares a size that is `missing_bytes` larger than the body.
     pub fn truncated(mut self, missing: u64) -> Self {
         self.size += missing;
         self

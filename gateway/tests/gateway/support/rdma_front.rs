@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 pub struct RdmaFront {
     pub shm: Endpoint,
     pub tcp: Endpoint,
-    /// Set only in the virtual machine with an RDMA device.
+    /// Set only when running in the test VM, which has an RDMA device.
     pub verbs: Option<Endpoint>,
     pub status: RdmaServerStatus,
     _dir: tempfile::TempDir,
@@ -106,7 +106,7 @@ impl RdmaFront {
     }
 }
 
-/// Scales timeouts up in the emulated virtual machine.
+/// Scales timeouts up when running in the emulated test VM (`tools/with-rxe`).
 pub fn scale_timeouts() {
     if std::env::var_os("RXE_GUEST").is_some() {
         TimeScale::try_from(10.0).unwrap().set_for_process();

@@ -17,7 +17,7 @@ const REPLY_HEADER: &str = "x-amz-rdma-reply";
 const DC_TOKEN: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
-/// A queue pair as hipObject sends it.
+/// Returns a queue pair descriptor as hipObject sends it.
 fn queue_pair() -> String {
     let mut gid = [0; 16];
     gid[10..].copy_from_slice(&[0xff, 0xff, 10, 77, 0, 1]);
@@ -46,7 +46,7 @@ fn put(path: &str, token: &str) -> TestRequest {
         .header(TOKEN_HEADER, token)
 }
 
-/// Status, S3 code, and `x-amz-rdma-reply`.
+/// Returns the response's HTTP status, S3 error code and `x-amz-rdma-reply` header.
 fn outcome(response: &TestResponse) -> (u16, String, Option<&str>) {
     let reply = response
         .headers

@@ -1,6 +1,6 @@
 //! Transfers data over a real RDMA device with our client, using both public protocols, and
 //! verifies the data over plain HTTP.
-// Without verbs, the dropped values have no destructor.
+// Without the `verbs` feature, the values that these tests drop have no destructor.
 #![allow(clippy::drop_non_drop)]
 
 use super::{TOKEN_HEADER, create_upload, outcome, put, read_over_http, send_ok, with_bucket};
@@ -587,14 +587,15 @@ async fn vanished_client_fails_only_its_own_transfer() {
         drop(exposed);
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
-        // A client prepares but never sends ready. Its grant is revoked, and the memory released.
+        // A client sends the `prepare` request but never the `ready` request. Its grant is revoked,
+        // and the memory is released.
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
         let prepared = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
         assert!(server.tokens.used_bytes() >= 1 << 20);
         wait_for_sessions_to_end(&server).await;
         prepared.assert_cannot_write().await;
-        // A client sends ready, but never writes.
+        // A client sends the `ready` request, but never writes.
         let silent_transfer =
             PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
         let response = silent_transfer.ready(&server).await;

@@ -2,10 +2,10 @@
 //! buckets, users and leases.
 //!
 //! A change that requests are authorized against (a bucket, a user) raises the [`ConfigVersion`],
-//! and is acknowledged only after every index group has committed a fence: a log entry that records
-//! the change in that group. A gateway that compares the version in an index group's response with
-//! its own therefore notices every change acknowledged before its request started, without querying
-//! group 0.
+//! and is acknowledged only after every metadata group has committed a fence: a log entry that
+//! records the change in that group. A gateway that compares the version in a metadata group's
+//! response with its own therefore notices every change acknowledged before its request started,
+//! without querying group 0.
 
 #![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 
@@ -44,11 +44,11 @@ use tenfour_types::{
 /// A change to group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Creates the cluster, with index groups 1 to `index_groups`, and distributes the key slots
+    /// Creates the cluster, with metadata groups 1 to `index_groups`, and distributes the key slots
     /// among them.
     Bootstrap {
         cluster: ClusterId,
-        /// Number of index groups; at least 1.
+        /// Number of metadata groups besides group 0; at least 1.
         index_groups: u16,
         /// The first user.
         root: Option<User>,
@@ -82,7 +82,7 @@ pub enum ClusterCommand {
         created_ms: u64,
     },
     /// Starts deleting a bucket: after the fence, commits to this incarnation are rejected. The
-    /// reply is [`ClusterDone::Closing`]. Closing a bucket that is already closing joins the
+    /// reply is [`ClusterSuccess::Closing`]. Closing a bucket that is already closing joins the
     /// current round.
     CloseBucket { bucket: BucketId },
     /// Finishes closing a bucket: removes it if every group found it empty, and otherwise reopens
@@ -110,11 +110,11 @@ pub enum ClusterCommand {
     /// Ends the lease of a gateway that has stopped or disappeared. After the fence, commits under
     /// it are rejected.
     EndLease { lease: LeaseId },
-    /// Records that an index group has committed all fences up to `number` (internal: sent by the
+    /// Records that a metadata group has committed all fences up to `number` (internal: sent by the
     /// fence driver).
     FenceDone { group: MetaGroupId, number: u64 },
     /// Allocates the id of a disk that replaces a lost disk on the same node. The reply is
-    /// [`ClusterDone::Target`], and stays the same until the new disk is registered. The
+    /// [`ClusterSuccess::Disk`], and stays the same until the new disk is registered. The
     /// registration poisons the lost disk in the same epoch, so that its slots move only once.
     ReplaceTarget {
         node: NodeId,
@@ -122,7 +122,7 @@ pub enum ClusterCommand {
         target: TargetId,
     },
     /// Records that repair has found every shard of these slots on the disk, so the slots' previous
-    /// disks are no longer needed. Repair must have used a map whose fences all index groups had
+    /// disks are no longer needed. Repair must have used a map whose fences all metadata groups had
     /// committed. Slots that have moved since are skipped.
     SlotsRepaired {
         target: TargetId,
@@ -130,8 +130,8 @@ pub enum ClusterCommand {
         epoch: Epoch,
         slots: Vec<(GroupId, ShardIndex)>,
     },
-    /// Replaces the state mark, provided that the current one is `replaces`. The reply is
-    /// [`ClusterDone::StateMark`], with the mark then in effect. A state that is restored over a
+    /// Replaces the state mark, provided that the current one is `expected_mark`. The reply is
+    /// [`ClusterSuccess::StateMark`], with the mark then in effect. A state that is restored over a
     /// newer one must get a new mark before nodes connect to it.
     SetStateMark {
         /// The expected current mark; `None` if there is none yet.
@@ -142,7 +142,7 @@ pub enum ClusterCommand {
     /// level is ignored. This is the only command allowed before `Bootstrap`, so that a new cluster
     /// starts at its level.
     RaiseLevel { level: Level },
-    /// Allocates a number for a metadata backup. The reply is [`ClusterDone::Backup`].
+    /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::Backup`].
     BeginBackup {
         /// The last allocated number that the caller knows:
         /// [`Backups::last_started`](super::Backups::last_started).
@@ -150,7 +150,7 @@ pub enum ClusterCommand {
     },
     /// Records that a backup is completely stored.
     FinishBackup { backup: BackupInfo },
-    /// Requests that every node verify all its shards now. The reply is [`ClusterDone::Scrub`].
+    /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::Scrub`].
     Scrub,
     /// Admits nodes that registered after the placement groups were created, or cancels their
     /// drain, so that slots move to them. All are admitted in one epoch, so that slots move only
@@ -170,7 +170,7 @@ pub enum ClusterCommand {
         epoch: Epoch,
         moves: Vec<SlotMove>,
     },
-    /// Makes all index groups reject commits with shards on a drained node, so that a scan after
+    /// Makes all metadata groups reject commits with shards on a drained node, so that a scan after
     /// the reply finds every shard that the node will ever hold. Rejected while any slot needs the
     /// node; undone by `AdmitNodes`.
     CloseNode { node: NodeId },
@@ -198,9 +198,9 @@ pub enum ClusterCommand {
     },
     /// Changes IAM users, groups, roles and policies.
     ChangeIdentities { change: IdentityChange },
-    /// Distributes a bucket's quota among the index groups. Rejected if the quota has been changed
-    /// or redistributed in the meantime. Before raising one group's share, the caller must ensure
-    /// that the others have given up theirs.
+    /// Distributes a bucket's quota among the metadata groups. Rejected if the quota has been
+    /// changed or redistributed in the meantime. Before raising one group's share, the caller must
+    /// ensure that the others have given up theirs.
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
@@ -209,8 +209,8 @@ pub enum ClusterCommand {
         /// A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Starts splitting an index group: its replicas copy it, and half of its keys then pass to a
-    /// new group. The reply is [`ClusterDone::Group`].
+    /// Starts splitting a metadata group: its replicas copy it, and half of its keys then pass to a
+    /// new group. The reply is [`ClusterSuccess::Group`].
     SplitGroup { group: MetaGroupId },
     /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
     /// (internal: sent by the replica).
@@ -241,11 +241,11 @@ pub enum ClusterCommand {
         /// 0 disables automatic splitting; `None` restores the default.
         objects: Option<u64>,
     },
-    /// Like `BeginBackup`, for a full backup, which may take hours while other backups complete.
+    /// Like `StartBackup`, for a full backup, which may take hours while other backups complete.
     BeginFullBackup { after: u64 },
     /// Like `FinishBackup`, for a full or incremental backup of a series.
     FinishSeriesBackup(FinishedBackup),
-    /// Starts moving an index group between replicas: the new replica becomes a learner, and then
+    /// Starts moving a metadata group between replicas: the new replica becomes a learner, and then
     /// replaces the old one as a voter. From the first move on, group 0 tracks which replicas host
     /// which group.
     MoveGroup {
@@ -255,8 +255,8 @@ pub enum ClusterCommand {
         /// The destination replica, which must be a member of group 0.
         to: u64,
     },
-    /// Records an index group's current voters, and ends the move that led to them (internal: sent
-    /// by the leader).
+    /// Records a metadata group's current voters, and ends the move that led to them (internal:
+    /// sent by the leader).
     GroupLocated {
         group: MetaGroupId,
         replicas: BTreeSet<u64>,
@@ -265,8 +265,8 @@ pub enum ClusterCommand {
     },
     /// Cancels the current move, unless the new replica is already a voter.
     CancelMove,
-    /// Enables or disables automatic moves of index groups to replicas that host fewer groups. From
-    /// then on, group 0 tracks which replicas host which group.
+    /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
+    /// From then on, group 0 tracks which replicas host which group.
     SpreadGroups { is_enabled: bool },
 }
 
@@ -300,11 +300,11 @@ pub enum ClusterDone {
 }
 
 /// Identifies a lineage of metadata states to the nodes. A service that was restored, or that lost
-/// everything and started over, has a different mark. Nodes delete shards only on the authority of
-/// a state with the mark that they know.
+/// its state and was reinitialised, has a different mark. A node deletes shards only if the
+/// metadata service presents the mark that the node knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StateMark {
-    /// Random.
+    /// A random id.
     pub mark: u128,
     /// Set by an operator to make this state authoritative for all shards, including those written
     /// under another mark.
@@ -360,13 +360,13 @@ impl std::fmt::Debug for User {
 pub enum ClusterQuery {
     /// Buckets, users and slots.
     Config,
-    /// The map, if it is newer than `known`.
+    /// The map, if it is newer than `known_epoch`.
     Map {
         known: Epoch,
     },
     /// The cluster's identity and health.
     Status,
-    /// Buckets, users and slots, if they are newer than `known`.
+    /// Buckets, users and slots, if they are newer than `known_version`.
     ConfigSince {
         known: ConfigVersion,
     },
@@ -381,7 +381,7 @@ pub enum ClusterQuery {
     LeaseAlive {
         lease: LeaseId,
     },
-    /// Queries the backups that predate the restore of this state.
+    /// Queries the highest backup number that may predate the restore of this state.
     BackupsBefore,
     /// Whether a node was removed from the cluster.
     WasRemoved {
@@ -391,22 +391,23 @@ pub enum ClusterQuery {
     Removed,
     /// The split in progress, and the threshold for automatic splits.
     Splits,
-    /// The map's changes since `known`, or the whole map if that is too old.
+    /// The map's changes since `known_epoch`, or the whole map if that is too old.
     MapSince {
         known: Epoch,
     },
     /// The disks' usage, as last reported by their nodes.
     Targets,
-    /// The changes to buckets, users and slots since `known`, or all of them if that is too old.
+    /// The changes to buckets, users and slots since `known_version`, or all of them if that is too
+    /// old.
     ConfigChangesSince {
         known: ConfigVersion,
     },
     /// The backups of the metadata, and how they build on each other.
     BackupSeries,
-    /// Queries the replicas that host each index group.
+    /// Queries the replicas that host each metadata group.
     Locations,
-    /// Asks the leader to commit the cluster time now, ahead of its regular interval. The time
-    /// still comes from the nodes' clocks.
+    /// Requests that the leader commit the cluster time now, ahead of its regular interval. The
+    /// time still comes from the nodes' clocks.
     RefreshTime,
     /// A page of all entries of the config.
     ConfigPage {
@@ -463,17 +464,17 @@ pub enum ClusterResponse {
     /// For `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach
     /// back to the caller's version.
     ConfigBatch(Option<ConfigBatch>),
-    /// For `Config`, `ConfigSince` and `ConfigChangesSince` from
-    /// [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on: the config may not fit into a
-    /// response.
+    /// For `Config`, `ConfigSince` and `ConfigChangesSince`, from feature level
+    /// [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on: the config may not fit into one
+    /// response, so it must be fetched in pages.
     ConfigIsPaged,
 }
 
 /// The operator's limits on slot moves that are not caused by data loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RebalanceRate {
-    /// Maximum number of slots moving at once. 0 starts no new moves; `None` derives it from the
-    /// size of the table.
+    /// Maximum number of slots moving at once. 0 starts no new moves; `None` derives the limit from
+    /// the size of the placement table.
     pub slots: Option<u32>,
     /// Read rate limit per node. 0 means unlimited; `None` uses the node's configuration.
     pub bytes_per_second: Option<u64>,
@@ -496,7 +497,7 @@ pub struct ClusterStatus {
     pub map: Arc<ClusterMap>,
     /// Live leases, with their holders.
     pub leases: Vec<(LeaseId, String)>,
-    /// Index groups that have not yet committed the newest fence.
+    /// Metadata groups that have not yet committed the newest fence.
     pub fences_pending: Vec<MetaGroupId>,
     /// Time since the leader last heard from each node.
     pub silent_ms: BTreeMap<NodeId, u64>,

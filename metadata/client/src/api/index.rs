@@ -1,9 +1,8 @@
-//! Commands and queries of the index groups (1..n), which hold objects, uploads and the stripe
-//! table.
+//! Commands and queries of metadata groups 1..n, which hold objects, uploads and the stripe table.
 //!
-//! A fence is a numbered decision of group 0 (the cluster configuration group) that every index
-//! group commits in order. An override records that a shard is stored on a disk other than its
-//! home, the disk that its placement group assigns.
+//! A fence is a numbered decision of group 0 (the cluster configuration group) that every other
+//! metadata group commits in order. An override records that a shard is stored on a disk other than
+//! its home, the disk that its placement group assigns.
 
 mod lifecycle;
 mod rejection;
@@ -33,7 +32,7 @@ use tenfour_types::{
     TargetId, UploadId, VersionId, VersionRef,
 };
 
-/// A change to an index group.
+/// A change to one of metadata groups 1..n.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexCommand {
     /// Atomically stores `manifest` as the object, and adds its stripe rows. The manifest's body
@@ -98,18 +97,18 @@ pub enum IndexCommand {
         number: u64,
         fence: Fence,
     },
-    /// Advances a lease's watermark: replies below it are discarded, and data replaced before every
-    /// reader's floor is released.
+    /// Advances a lease's watermark. Stored replies below the watermark are discarded, and replaced
+    /// data is released once no reader can still see it (`Watermark::reads_below`).
     Watermark {
         lease: LeaseId,
         watermark: Watermark,
     },
-    /// Removes the overrides of shards that repair has stored at their home. Sent by a node without
-    /// a lease, and its reply is not recorded. A shard is skipped if its override has changed or
-    /// its slot has moved since.
+    /// Removes the overrides of shards that repair has stored on their home disk. Nodes send this
+    /// command without a lease, so its reply is not recorded. A shard is skipped if its override
+    /// has changed or its slot has moved in the meantime.
     ClearOverrides {
-        /// Epoch of the map that defines the homes; no later than the epoch that this group is
-        /// fenced to.
+        /// Epoch of the map that defines the home disks; no later than the last epoch that this
+        /// group has committed in a fence.
         epoch: Epoch,
         shards: Vec<DisplacedShard>,
     },
@@ -176,7 +175,8 @@ pub enum IndexCommand {
         target: String,
         /// Events below this number are removed.
         below: u64,
-        /// The error of the next event's delivery; empty if there was none.
+        /// The error from the last attempt to deliver the oldest remaining event; empty if there
+        /// was none.
         error: String,
         /// Numbers of the removed events that were dropped rather than delivered.
         dropped: Vec<u64>,
@@ -184,14 +184,14 @@ pub enum IndexCommand {
     /// Records the progress of this group's lifecycle scan. Sent by a gateway without a lease, and
     /// its reply is not recorded. Ignored if later progress is already known.
     RecordLifecycle(LifecycleRound),
-    /// Adds the next rows to their buckets' usage (internal: repeated by the group's leader until
-    /// all are counted).
+    /// Adds the next batch of rows to their buckets' usage counters (internal: repeated by the
+    /// group's leader until all rows are counted).
     CountUsage {
         /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// Rebinds a version to a new copy of its data, changing nothing else. Rejected if its extents
-    /// are no longer `from`.
+    /// Points a version at a new copy of its data, changing nothing else. Rejected if the version's
+    /// extents no longer equal `from`.
     Repack {
         bucket: BucketId,
         key: ObjectKey,
@@ -248,15 +248,15 @@ pub struct DisplacedShard {
     pub target: TargetId,
 }
 
-/// A numbered decision of the cluster configuration group (group 0), which every index group
-/// commits in order.
+/// A numbered decision of the cluster configuration group (group 0), which every other metadata
+/// group commits in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fence {
     /// Buckets or users changed. Commands authorized under an earlier version must be authorized
     /// again.
     Config(ConfigVersion),
-    /// A new map epoch. Shards written under an earlier one get overrides if their slot has moved.
-    /// The moves precede it in `Moves` fences.
+    /// A new map epoch. Shards written under an earlier epoch get overrides if their slot has
+    /// moved. The slot moves are sent before this fence, in `Moves` fences.
     Epoch(Epoch),
     /// A batch of an epoch's slot moves, followed by its `Epoch` fence.
     Moves {
@@ -278,7 +278,7 @@ pub enum Fence {
     /// Commits with shards on these disks are rejected; such shards were written under a map in
     /// which the disks still had slots.
     TargetsClosed(Vec<TargetId>),
-    /// Reverses `TargetsClosed`.
+    /// Reverses `DisksClosed`.
     TargetsOpened(Vec<TargetId>),
     /// The cluster time, as agreed by a majority of machines, in milliseconds since the Unix epoch.
     /// It never decreases.
@@ -295,7 +295,7 @@ pub enum Fence {
     SplitStarted {
         parent: MetaGroupId,
         child: MetaGroupId,
-        /// The key slots that leave, in order.
+        /// The key slots that move to the child, in order.
         slots: Vec<u16>,
     },
     /// The split was cancelled, and the keys stay.
@@ -325,10 +325,11 @@ pub struct SlotMove {
     pub to: TargetId,
 }
 
-/// A gateway's progress in one index group.
+/// A gateway's progress in one metadata group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Watermark {
-    /// Every command of the lease below this sequence is decided, and its reply was seen.
+    /// Every command of the lease below this sequence number has completed, and the gateway has
+    /// received its reply.
     pub commands_below: u64,
     /// Every stripe of the lease below this counter is committed or abandoned.
     pub stripes_below: u64,
@@ -404,7 +405,7 @@ pub struct Part {
     pub extents: Vec<Extent>,
 }
 
-/// A linearizable read of an index group.
+/// A linearizable read of one of metadata groups 1..n.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexQuery {
     /// An object's manifest, and the segments of a byte range.
@@ -414,8 +415,8 @@ pub enum IndexQuery {
         /// The half-open byte range whose segments are returned; `None` for HEAD.
         range: Option<(u64, u64)>,
     },
-    /// Further segments of a version that is being read, even if it has been replaced since (until
-    /// the reader's watermark passes).
+    /// Further segments of a version that is being read. A replaced version remains available until
+    /// the reader's watermark passes the replacement.
     Segments {
         bucket: BucketId,
         key: ObjectKey,
@@ -425,8 +426,9 @@ pub enum IndexQuery {
     },
     /// One page of a listing, of this group's keys only.
     List(ListRequest),
-    /// This group's uploads in progress after (key, upload), up to `limit` and `LIST_KEYS_MAX`. Of
-    /// their headers, only the storage class is returned.
+    /// This group's uploads in progress, starting after the (key, upload id) in `after`; at most
+    /// `limit` or `LIST_KEYS_MAX`, whichever is lower. Of their headers, only the storage class is
+    /// returned.
     Uploads {
         bucket: BucketId,
         prefix: String,
@@ -459,8 +461,8 @@ pub enum IndexQuery {
     StripesWithOverrides { after: Option<StripeId>, limit: u32 },
     /// The states of the first [`STRIPE_STATES_MAX`] of these stripes, in order.
     StripeStates { stripes: Vec<StripeId> },
-    /// The oldest data that is waiting to be released; for lease holders, whose readers may be
-    /// blocking it.
+    /// The oldest replaced data that is waiting to be released. Lease holders query this because
+    /// their readers may be blocking the release.
     PendingRelease,
     /// Like `Stripes`, but only rows that match a selector, each once.
     StripesAt {
@@ -503,7 +505,7 @@ pub enum IndexQuery {
     Versions(VersionsRequest),
     /// The cluster time, as known to this group.
     Time,
-    /// The oldest pending events for a target, and the backlogs of all targets.
+    /// The oldest pending events for an event target, and the backlogs of all event targets.
     Events { target: String, limit: u32 },
     /// The parts of a multipart object, by their original part numbers.
     ObjectParts {

@@ -1,9 +1,9 @@
 //! The metadata service's API: commands that change its state, queries that read it, and their
 //! responses.
 //!
-//! These are plain data types. Group 0 (the *cluster* group) holds the map, buckets, users and
-//! leases ([`cluster`]); groups 1..n (the *index* groups) hold objects, uploads and the stripe
-//! table of the keys whose slots map to them ([`index`]).
+//! These are plain data types. Group 0 holds the map, buckets, users and leases ([`cluster`]);
+//! metadata groups 1..n hold the objects, uploads and stripe table of the keys whose slots map to
+//! them ([`index`]).
 
 pub mod backup;
 pub mod cluster;
@@ -37,9 +37,9 @@ use tenfour_types::{CommandId, ConfigVersion};
 pub struct Envelope<C> {
     /// The reply is stored under this id until the lease's watermark passes it.
     pub id: CommandId,
-    /// The config version under which the sender authorized the command. An index group that is
-    /// fenced to a later one rejects it with [`IndexRejection::StaleConfig`], and the sender
-    /// authorizes it again.
+    /// The config version under which the sender authorized the command. A metadata group that is
+    /// fenced to a later one rejects the command with [`IndexRejection::StaleConfig`], and the
+    /// sender authorizes it again.
     pub config: ConfigVersion,
     pub command: C,
 }

@@ -31,8 +31,8 @@ pub struct GcProgress {
     pub copies_open: u64,
     /// In the last round: copies that are unknown to the metadata service. They are kept.
     pub copies_unknown: u64,
-    /// Disks on which collection is suspended, because their state mark differs from the metadata
-    /// service's.
+    /// Number of disks on which garbage collection is suspended, because the metadata state
+    /// recorded on the disk does not match the metadata service's.
     pub targets_barred: u32,
     /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
@@ -75,6 +75,5 @@ pub struct OfflineDisk {
     pub folder: String,
     /// The disk is still being opened, and will be served afterwards; its shards are not lost.
     pub is_late: bool,
-    /// A description of the cause.
     pub why: String,
 }

@@ -1,11 +1,11 @@
 //! Finds the backups needed to restore a point in time: a full one, and the increments on top of
 //! it.
 //!
-//! An increment holds all rows that changed between two log indexes of each index group, with their
-//! values at the later one. It can therefore be applied to any backup of the same series whose
-//! snapshot lies in that range: its original base, or a full backup that was being stored at the
-//! time. The chain with the fewest bytes is chosen, and another chain may bypass a missing or
-//! damaged backup.
+//! An increment holds all rows that changed between two log indexes of each of metadata groups
+//! 1..n, with their values at the later one. It can therefore be applied to any backup of the same
+//! series whose snapshot lies in that range: its original base, or a full backup that was being
+//! stored at the time. The chain with the fewest bytes is chosen, and another chain may bypass a
+//! missing or damaged backup.
 
 use super::Backup;
 use std::cmp::Reverse;
@@ -44,7 +44,7 @@ impl Chain {
     }
 }
 
-/// The total bytes to read, and the index of the previous backup.
+/// The total bytes to read for a chain, and the index of the previous backup in that chain.
 type ChainLink = (u64, Option<usize>);
 
 /// The best chain to each of a set of complete backups.
@@ -56,7 +56,7 @@ pub struct Chains<'a> {
 }
 
 impl<'a> Chains<'a> {
-    /// `complete` must contain only backups that have all their chunks.
+    /// `complete_backups` must contain only backups that have all their chunks.
     pub fn new(complete: impl IntoIterator<Item = &'a Backup>) -> Self {
         let mut backups: Vec<&Backup> = complete.into_iter().collect();
         // Ignore group 0: every backup contains all of it, so its position does not constrain the
@@ -171,8 +171,8 @@ mod tests {
     use crate::backup::{Catalogue, GroupSnapshot};
     use tenfour_types::{ClusterId, MetaGroupId, Wire};
 
-    /// Builds a backup of two index groups at these log indexes. With `since`, it is an increment
-    /// on the given parent.
+    /// Builds a backup of two metadata groups at these log indexes. `base` makes it an increment,
+    /// and holds the number and log indexes of its parent.
     fn backup(number: u64, applied: [u64; 2], since: Option<(u64, [u64; 2])>) -> Backup {
         let part = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),

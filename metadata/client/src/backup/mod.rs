@@ -29,9 +29,9 @@ pub fn chunk_stripe_id(backup: u64, number: u64) -> StripeId {
     }
 }
 
-/// The content of chunk 0: the backup's catalogue, and what it builds on.
+/// The content of chunk 0: the backup's catalogue, and the base that an increment builds on.
 ///
-/// Before level 3 (version 1 of the format) it is just a [`Catalogue`].
+/// Before feature level 3 (version 1 of the format), chunk 0 holds just a [`Catalogue`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
     pub catalogue: Catalogue,
@@ -40,8 +40,8 @@ pub struct Backup {
     pub series: u128,
     /// For an increment: the number of its base.
     pub parent: u64,
-    /// For an increment: the log index in each index group after which it holds the changes. Empty
-    /// for a full backup.
+    /// For an increment: the log index in each of metadata groups 1..n after which it holds the
+    /// changes. Empty for a full backup.
     pub since: Vec<(MetaGroupId, u64)>,
 }
 
@@ -94,7 +94,7 @@ pub struct Catalogue {
     pub number: u64,
     /// Snapshot time by the gateway's clock, in milliseconds since the Unix epoch. Informational.
     pub taken_ms: u64,
-    /// Group 0, then the index groups, in order.
+    /// Group 0, then the other metadata groups, in order.
     pub parts: Vec<GroupSnapshot>,
 }
 
@@ -109,7 +109,6 @@ pub struct GroupSnapshot {
     /// Log index of the snapshot.
     pub applied: u64,
     pub first_chunk: u64,
-    /// Number of chunks.
     pub chunks: u64,
     pub bytes: u64,
 }

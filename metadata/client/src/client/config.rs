@@ -1,4 +1,5 @@
-//! Refreshes a handle's config. Only a config that is consistent at one version is ever published.
+//! Refreshes the client's cached config. Only a config that is consistent at one version is ever
+//! cached.
 
 use crate::api::cluster::{ConfigBatch, ConfigEntry};
 use crate::api::{ClusterQuery, ClusterResponse, Config, Delta};
@@ -8,13 +9,13 @@ use tenfour_types::ConfigVersion;
 use tenfour_types::level::{CLUSTER_QUERIES, CONFIG_ENTRIES};
 use tenfour_types::limits::CONFIG_LOG_VERSIONS;
 
-/// How much of the config a handle loads and follows.
+/// How much of the config a client loads and keeps up to date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigScope {
-    /// Buckets, users, their settings, and the slots.
+    /// Buckets, users, their settings, and the assignment of key slots to metadata groups.
     Full,
-    /// The version and the slots, which suffice to route requests. Buckets and users may be
-    /// missing.
+    /// Only the config version and the assignment of key slots, which suffice to route requests.
+    /// Buckets and users may be missing.
     Slots,
 }
 
@@ -91,8 +92,8 @@ impl Metadata {
         Err(too_many_changes())
     }
 
-    /// Pages are read at different versions. Replaying the changes since the first page makes the
-    /// result consistent.
+    /// Loads the whole config page by page. Pages are read at different versions, so the changes
+    /// since the first page are replayed to make the result consistent.
     async fn load_pages(&self) -> Result<Config, MetadataError> {
         let (mut config, mut after, mut first_version) = (Config::default(), None, None);
         loop {
@@ -125,7 +126,8 @@ impl Metadata {
         }
     }
 
-    /// Below [`CONFIG_ENTRIES`], the config is one message, and changes are deltas of its encoding.
+    /// Fetches the config at feature levels below [`CONFIG_ENTRIES`], where it is sent as one
+    /// message, and changes are deltas of its encoding.
     async fn fetch_full_config(&self, cached: &Config) -> Result<ClusterResponse, MetadataError> {
         let version: ConfigVersion = cached.version;
         let mut query = ClusterQuery::ConfigChangesSince { known: version };

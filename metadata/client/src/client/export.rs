@@ -1,11 +1,11 @@
 //! A consistent snapshot of all Raft groups, read in chunks.
 //!
 //! **Why it is consistent.** The groups are linked only by fences: numbered decisions of group 0
-//! (the cluster configuration group), which each index group commits in order. All index groups are
-//! frozen first, then group 0. An index group's last fence never exceeds group 0's, and both only
+//! (the cluster configuration group), which each other metadata group commits in order. Groups 1..n
+//! are frozen first, then group 0. A group's last fence never exceeds group 0's, and both only
 //! increase, so if they are equal, no fence was created or committed between the two freezes, and
 //! the states match. If any differs (a process joined or left, or a bucket changed), all groups are
-//! frozen again. Index groups share no keys, and each has its own row for a stripe that they share
+//! frozen again. Groups 1..n share no keys, and each has its own row for a stripe that they share
 //! after a split, so the time between their freezes does not matter: an object written meanwhile is
 //! either completely in the snapshot or absent.
 
@@ -40,12 +40,12 @@ pub struct Export {
 }
 
 type Connections = [Result<Arc<Connection>, LinkError>];
-/// Log indexes of index groups.
+/// A log index for each of metadata groups 1..n.
 pub type LogPositions = BTreeMap<MetaGroupId, u64>;
 
 impl Metadata {
-    /// Freezes a consistent snapshot of all groups, and returns group 0 followed by the index
-    /// groups. It contains everything acknowledged before the call. Index groups are frozen on a
+    /// Freezes a consistent snapshot of all groups, and returns group 0 followed by groups 1..n.
+    /// The snapshot contains everything acknowledged before the call. Groups 1..n are frozen on a
     /// follower if possible.
     pub async fn export_all(&self) -> Result<Vec<Export>, MetadataError> {
         self.consistent_export(None)
@@ -53,8 +53,8 @@ impl Metadata {
             .ok_or_else(invalid_response)
     }
 
-    /// Like `export_all`, but with only the index groups' changes after `since`. Returns `None` if
-    /// no replica has them. Requires [`INCREMENTAL_BACKUPS`].
+    /// Like `export_all`, but groups 1..n export only their changes after `since`. Returns `None`
+    /// if no replica has those changes. Requires [`INCREMENTAL_BACKUPS`].
     pub async fn export_since(
         &self,
         since: &LogPositions,
@@ -118,8 +118,8 @@ impl Metadata {
         freeze(&self.dedicated_connections().await, group).await
     }
 
-    /// Uses separate connections, because the shared ones are closed at the first stall, which
-    /// would abort a long backup.
+    /// Opens a separate connection to each replica, because the shared connections are closed at
+    /// the first stall, which would abort a long backup.
     async fn dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
         join_all(
             self.shared
@@ -156,8 +156,8 @@ impl Metadata {
         Ok(Some(exports))
     }
 
-    /// Freezes an index group on any replica, preferring followers. Returns `None` if none has the
-    /// changes after `since`.
+    /// Freezes one of groups 1..n on any replica, preferring followers. Returns `None` if no
+    /// replica has the changes after `since`.
     async fn freeze_index(
         &self,
         connections: &Connections,

@@ -39,7 +39,8 @@ pub(super) async fn run(shared: Weak<Shared>) {
     let refresh_interval: Duration =
         REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
     let mut last_read = Instant::now();
-    // Discover the replicas immediately, for the sake of short-lived processes.
+    // Discover the replicas immediately, because a short-lived process may exit before its first
+    // poll returns.
     if let Some(shared) = shared.upgrade() {
         Metadata { shared }.discover_replicas().await;
     }

@@ -1,10 +1,10 @@
-//! Routes requests to index groups, including during a split.
+//! Routes requests to metadata groups 1..n, including during a split.
 //!
 //! Each response carries the version of the last split that its group knows. If this client's
-//! differs, a request for a key is sent to the key's current group. A response about a whole group
-//! is valid only if both versions match, since a new group's rows could otherwise be missing or
-//! duplicated. A scan over all groups has therefore seen all rows if the set of groups is unchanged
-//! at the end ([`Metadata::index_groups`]).
+//! version differs, a request for a key is sent to the key's current group. A response about a
+//! whole group is valid only if both versions match, since a new group's rows could otherwise be
+//! missing or duplicated. A scan over all groups has therefore seen all rows if the set of groups
+//! is unchanged at the end ([`Metadata::index_groups`]).
 //!
 //! A stripe's id names the group that it was written for, but after splits its objects may belong
 //! to several groups. Queries about its state, and repair's updates, therefore go to that group and
@@ -84,12 +84,12 @@ fn group_for_key(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Opti
 }
 
 impl Metadata {
-    /// Returns the index group of a key, according to the cached config.
+    /// Returns the metadata group of a key, according to the cached config.
     pub fn group_of(&self, bucket: BucketId, key: &ObjectKey) -> MetaGroupId {
         group_for_key(&self.config(), (bucket, key)).unwrap_or(MetaGroupId(1))
     }
 
-    /// All index groups.
+    /// Returns all metadata groups except group 0.
     pub fn index_groups(&self) -> Vec<MetaGroupId> {
         let mut groups = self.config().slots.clone();
         groups.sort_unstable();
@@ -103,9 +103,9 @@ impl Metadata {
         self.config().grouping.with_descendants(group)
     }
 
-    /// Commits a command to an index group. It is retransmitted under the same id to the current
-    /// leader until it is decided or the deadline passes, and redirected if its key has moved in a
-    /// split.
+    /// Commits a command to one of groups 1..n. The command is retransmitted under the same id to
+    /// the current leader until it is decided or times out, and redirected if its key has moved in
+    /// a split.
     pub async fn commit(
         &self,
         group: MetaGroupId,
@@ -150,7 +150,7 @@ impl Metadata {
             .unwrap_or(group)
     }
 
-    /// Reads an index group linearizably. A query about a key goes to the key's current group.
+    /// Reads one of groups 1..n linearizably. A query about a key goes to the key's current group.
     pub async fn query(
         &self,
         group: MetaGroupId,
@@ -221,7 +221,7 @@ impl Metadata {
         }
     }
 
-    /// Sends a query to all index groups. All responses reflect the same assignment of keys to
+    /// Sends a query to each of groups 1..n. All responses reflect the same assignment of keys to
     /// groups.
     pub async fn query_all(
         &self,

@@ -10,7 +10,8 @@ use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Overall timeout, which allows for the replica checking the token with the others.
+/// Overall timeout. It includes the time that the replica needs to verify the token with the other
+/// replicas.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error of a join request.
@@ -31,14 +32,14 @@ pub enum JoinError {
 
 /// The response to a join request. It has no `Debug`, because it may contain keys.
 pub struct JoinResponse {
-    /// Opaque data from the replica's process.
+    /// Opaque to this crate; supplied by the process that hosts the replica.
     pub payload: Vec<u8>,
     /// The local address from which this machine reached the replica.
     pub local_address: IpAddr,
 }
 
-/// Authenticates mutually with a replica by a token, and sends a request over the encrypted
-/// connection.
+/// Performs mutual authentication with a replica using a join token, and sends a request over the
+/// encrypted connection.
 pub async fn request_join(
     address: &HostPort,
     token: &JoinToken,

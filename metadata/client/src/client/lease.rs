@@ -1,9 +1,11 @@
-//! A gateway's lease: numbers commands and stripes, tracks which are undecided, and publishes
-//! watermarks.
+//! A gateway's lease: numbers commands and stripes, tracks which are undecided (have no known
+//! outcome yet), and publishes watermarks. Each command, stripe or read in progress is represented
+//! by a ticket.
 //!
 //! Invariant: a watermark never passes a command or stripe with an unknown outcome, or a read in
 //! progress. A ticket that is dropped undecided therefore holds the watermark back until the lease
-//! ends, either explicitly or when its holder acquires another, as a gateway does after a crash.
+//! ends, either explicitly or when its holder acquires another lease, as a gateway does after a
+//! crash.
 
 mod numbers;
 mod tickets;
@@ -27,15 +29,18 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, St
 use tickets::TicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// An idle lease publishes its read floor once in this many rounds.
+/// An idle lease publishes its read floor (the lowest log index that a read may still use) once in
+/// this many publish intervals.
 const IDLE_ROUNDS: u64 = 10;
-/// An idle lease publishes only if the group has advanced by this many entries, or a release is
-/// waiting for the lease.
+/// An idle lease publishes only if the group's log has advanced by this many entries, or if the
+/// lease is blocking the release of replaced data.
 const IDLE_ENTRIES: u64 = 64;
-/// Maximum number of watermarks per round for a group with pending releases. Each releases a
-/// bounded batch, and millions may be pending after a backup.
+/// Maximum number of watermarks per round for a group with pending releases. Each watermark
+/// releases a bounded batch of replaced data, and millions of entries may be pending after a
+/// backup.
 const RELEASE_BATCHES_MAX: usize = 32;
-/// A group that takes longer than this for a batch is busy, and gets no more in this round.
+/// A group that takes longer than this to release one batch is considered busy, and gets no further
+/// watermarks in this round.
 const RELEASE_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// A handle to a lease, shared between clones.
@@ -357,8 +362,8 @@ impl Shared {
     }
 
     /// Resends a watermark while more data can be released. The watermark is not advanced, so that
-    /// reads that have just completed get a round to register. Pauses for as long as each batch
-    /// took, to leave the group time for other work.
+    /// reads that have just received their response have one round to acquire a ticket. Pauses for
+    /// as long as each batch took, to leave the group time for other work.
     async fn drain_releases(
         &self,
         group: MetaGroupId,

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 
-/// Time to wait for a level that is about to be raised.
+/// How long to wait for the cluster feature level to be raised, in case that is about to happen.
 const RAISE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -52,8 +52,8 @@ impl Metadata {
         }
     }
 
-    /// Raises the cluster to the highest level that all its processes support. The error names
-    /// those that prevent it.
+    /// Raises the cluster to the highest feature level that all its processes support. The error
+    /// names the processes that prevent it.
     pub async fn raise_level(&self) -> Result<Level, MetadataError> {
         let status = self.refresh_level().await?;
         if !status.behind.is_empty() {

@@ -1,4 +1,4 @@
-//! Listing over all index groups: fetches one page from each, and merges them in key order.
+//! Listing over metadata groups 1..n: fetches one page from each, and merges them in key order.
 
 use crate::api::index::{IndexResponse, VersionListEntry, VersionPage, VersionsRequest};
 use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};

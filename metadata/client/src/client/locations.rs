@@ -1,4 +1,4 @@
-//! Locations and membership of index groups that run on only some of the replicas.
+//! Locations and membership of metadata groups that run on only some of the replicas.
 
 use crate::api::cluster::Locations;
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
@@ -13,7 +13,8 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Metadata {
-    /// Returns which replicas host each index group, or `None` if every replica hosts all.
+    /// Returns which replicas host each metadata group, or `None` if every replica hosts all
+    /// groups.
     pub async fn locations(&self) -> Result<Option<Locations>, MetadataError> {
         if self.refresh_level().await?.level < GROUPS_MOVE {
             return Ok(None);
@@ -95,7 +96,8 @@ impl Metadata {
             .await
     }
 
-    /// Like `change_voters_of`, but only if the membership is still that of log index `since`.
+    /// Like `change_voters_of`, but only if the membership is still the one committed at
+    /// `membership_index`.
     pub async fn change_voters_if_unchanged(
         &self,
         group: MetaGroupId,

@@ -14,14 +14,14 @@ use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 
 /// Timeout of a status request.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Initial delay before polling a lagging voter again; it doubles.
+/// Initial delay before polling a lagging voter again; doubled after each poll.
 const LAG_BACKOFF: Duration = Duration::from_millis(8);
 /// Timeout for learning a replica's id.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a digest, for which a replica reads all its tables.
+/// Timeout of a digest request, which makes a replica read all its tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time allowed for a new replica to catch up with one group, after which the call must be
-/// repeated.
+/// Time allowed for a new replica to catch up with one group. After a timeout, the caller must
+/// retry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a replica's pending flush of a group's tables has been waiting.
@@ -33,8 +33,8 @@ pub struct FlushWait {
 }
 
 impl Metadata {
-    /// Queries all known replicas concurrently. Voters that lag behind their leader get up to a
-    /// second to reach the position that it reported.
+    /// Queries all known replicas concurrently. A voter that lags behind its leader is given up to
+    /// a second to reach the index that the leader reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let known = self.shared.router.links();
@@ -246,9 +246,9 @@ impl Metadata {
             .await
     }
 
-    /// Returns the next group whose membership must be changed. After the last known one, refreshes
-    /// the config, because concurrent splits may have created groups with the old members. Groups
-    /// created later inherit the new ones.
+    /// Returns the next group whose membership must be changed. After the last known group,
+    /// refreshes the config, because concurrent splits may have created groups with the old
+    /// members. Groups created later inherit the new members.
     pub(super) async fn group_after(
         &self,
         group: MetaGroupId,

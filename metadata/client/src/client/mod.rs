@@ -64,7 +64,7 @@ pub struct MetadataConfig {
 }
 
 impl MetadataConfig {
-    /// Creates a configuration with the default deadline of 10 seconds.
+    /// Creates a configuration with the default timeout of 10 seconds.
     pub fn new(
         cluster: ClusterId,
         cluster_key: ClusterKey,
@@ -103,9 +103,9 @@ pub enum MetadataError {
          completes: run `tenfour admin level` to see what it is waiting for"
     )]
     Level {
-        /// The level that the request requires.
+        /// The feature level that the request requires.
         needed: Level,
-        /// The cluster's level.
+        /// The cluster's feature level.
         level: Level,
     },
     /// A group was split during a request to all groups; it had no effect. The client now knows the
@@ -150,7 +150,8 @@ impl Metadata {
         Self::connect_with(config, ConfigScope::Full)
     }
 
-    /// Like [`Metadata::connect`], but loads and follows only `scope` of the config.
+    /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that `scope`
+    /// selects.
     pub fn connect_with(
         config: MetadataConfig,
         scope: ConfigScope,
@@ -166,12 +167,12 @@ impl Metadata {
     }
 
     /// Creates a handle without contacting the cluster. Its map and config stay empty until
-    /// refreshed, and it loads only the config's slots.
+    /// refreshed, and it loads only the part of the config that is needed to route requests.
     pub fn unconnected(config: &MetadataConfig) -> Self {
         Self::unconnected_with(config, ConfigScope::Slots)
     }
 
-    /// Like [`Self::unconnected`], but loads `scope` of the config.
+    /// Like [`Self::unconnected`], but loads the part of the config that `scope` selects.
     pub fn unconnected_with(config: &MetadataConfig, scope: ConfigScope) -> Self {
         let shared = Shared {
             router: Router::new(config),
@@ -223,13 +224,14 @@ impl Metadata {
         self.shared.config.load_full()
     }
 
-    /// Sends a command to group 0 (the cluster configuration group), and returns once every index
-    /// group has committed the resulting fences. If a leader is lost, the command is retransmitted
-    /// under the same random id, so it is applied once.
+    /// Sends a command to group 0 (the cluster configuration group), and returns once every other
+    /// metadata group has committed the resulting fences. If a leader is lost, the command is
+    /// retransmitted under the same random id, so it is applied once.
     pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
         self.require_level(CLUSTER_COMMANDS.level_of(&command))
             .await?;
-        // Such a document might not fit into a Raft entry, so the state machine would never see it.
+        // An oversized document might not fit into a Raft entry, so the state machine could not
+        // reject it.
         if let ClusterCommand::ChangeBucket {
             change: BucketChange::Document {
                 text: Some(text), ..
@@ -284,8 +286,9 @@ impl Metadata {
 
     /// Sends a node's heartbeat. The timeout is short, since the next heartbeat follows anyway.
     ///
-    /// At level 1, a heartbeat with `is_opening` fails with [`MetadataError::Level`], because the
-    /// leader would take it to mean that the node is serving.
+    /// At feature level 1, a heartbeat with `is_opening` fails with
+    /// [`MetadataError::FeatureLevelTooLow`], because the leader would take it to mean that the
+    /// node is serving.
     pub async fn heartbeat(
         &self,
         heartbeat: Heartbeat,
@@ -318,7 +321,7 @@ impl Metadata {
     }
 
     /// Acquires a lease, and ends the earlier leases of `holder`, a gateway name that is unique and
-    /// stable across restarts. An empty name ends no leases.
+    /// stable across restarts. If `holder` is empty, no earlier lease is ended.
     pub async fn lease(&self, holder: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder).await
     }

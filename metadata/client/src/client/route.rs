@@ -112,9 +112,9 @@ impl Router {
             .await
     }
 
-    /// `timeout_error` is returned if a replica may have received the request without responding.
-    /// If it is [`MetadataError::OutcomeUnknown`], no later error is reported as a definite
-    /// failure.
+    /// Sends a request to the group's leader, retrying until `timeout`. Returns `timeout_error` if
+    /// a replica may have received the request without responding. If that error is
+    /// [`MetadataError::OutcomeUnknown`], no later error is reported as a definite failure.
     pub(super) async fn request<T: DeserializeOwned>(
         &self,
         kind: Kind,

@@ -19,7 +19,7 @@ impl Metadata {
         CLUSTER_QUERIES.level_of(&query) <= self.level() && self.cluster_query(query).await.is_ok()
     }
 
-    /// Waits up to a second for the time in `group` to reach `at_ms`. Returns whether it did.
+    /// Waits up to a second for the time in `group` to reach `time_ms`. Returns whether it did.
     pub async fn wait_for_time(&self, group: MetaGroupId, at_ms: u64) -> bool {
         let wait = async {
             loop {

@@ -29,7 +29,7 @@ const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
 /// Verifies the checksums of the table lists, and of each listed table's table of contents.
 /// Unlisted tables are ignored: a power cut leaves them half written, and fjall removes them.
-/// Blocks.
+/// Blocking.
 pub fn check_tables(database: &Path) -> io::Result<()> {
     for keyspace in entries(&database.join("keyspaces"))? {
         let table_ids = check_list(&keyspace)?;

@@ -43,9 +43,9 @@ pub enum Kind {
     GroupHeartbeats = 8,
     /// Peer: a leader confirms its leadership of a group. Requires feature level 3.
     ConfirmLeader = 9,
-    /// A command for an index group.
+    /// A command for one of metadata groups 1..n.
     Commit = 16,
-    /// A read of an index group.
+    /// A read of one of metadata groups 1..n.
     Query = 17,
     /// A command for the cluster configuration group (group 0).
     Cluster = 18,
@@ -152,7 +152,7 @@ impl Frame {
         )
     }
 
-    /// Appends a frame whose body is written by `fill`. On error, `out` is unchanged.
+    /// Appends a frame whose body is written by `write_body`. On error, `out` is unchanged.
     pub fn write_with(
         out: &mut Vec<u8>,
         id: u64,
@@ -278,7 +278,8 @@ impl FrameReader {
         }
     }
 
-    /// Appends received data to the buffer, and returns its size; 0 only at the end of the stream.
+    /// Appends received data to the buffer, and returns the number of bytes appended; 0 only at the
+    /// end of the stream.
     async fn receive(&mut self) -> io::Result<usize> {
         let Self {
             read_half,

@@ -12,8 +12,8 @@ pub const RESUMABLE_SNAPSHOTS: Level = Level(3);
 /// message.
 pub const GROUP_HEARTBEATS: Level = Level(3);
 
-/// Sent instead of the empty status request to get the replica's latency metrics. Older versions
-/// respond with a status.
+/// Body of a status request that asks for the replica's latency metrics instead of its status.
+/// Older versions respond with a status anyway.
 pub const METRICS_REQUEST: u8 = 2;
 
 /// A change to, or a query of, a group's membership.
@@ -23,8 +23,8 @@ pub enum MembersRequest {
     AddLearner { id: u64, address: SocketAddr },
     /// Makes exactly these replicas the voters. All others leave the group.
     SetVoters(BTreeSet<u64>),
-    /// Replaces the member at a replica's address with that replica, which lost its store and now
-    /// has this id.
+    /// Lets a replica that lost its store rejoin under this new id, replacing the old member at the
+    /// same address.
     Rejoin { id: u64 },
     /// Lists the members and their addresses, as known to any replica.
     List,
@@ -38,7 +38,7 @@ pub enum MembersRequest {
     /// Like `List`, with the membership's log entry, so that the newer of two lists can be chosen.
     /// Requires level 3.
     ListVersioned,
-    /// Like `ChangeVoters`, but only if the membership has not changed since log index `since`, so
+    /// Like `ChangeVoters`, but only if the membership has not changed since `membership_index`, so
     /// that a delayed or duplicate request has no effect. Requires level 3.
     ChangeVotersIfUnchanged {
         since: u64,
@@ -56,7 +56,7 @@ pub struct VersionedMembers {
     pub members: Vec<(u64, String)>,
 }
 
-/// The response to `Kind::Confirm`. Not available during a membership change.
+/// The response to `Kind::ConfirmMembers`. Not available during a membership change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
     /// Index of the membership's log entry.
@@ -80,13 +80,13 @@ pub enum ExportRequest {
     Next(u64),
     /// Cancels the rest of this export.
     End(u64),
-    /// Like `Begin`, on any replica of an index group. Requires level 3.
+    /// Like `Begin`, but on any replica of one of groups 1..n. Requires level 3.
     BeginAt(ExportOptions),
     /// Discards the change log up to this log index. Requires level 3.
     TrimChangeLog(u64),
 }
 
-/// Options for exporting an index group.
+/// Options for exporting one of metadata groups 1..n.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportOptions {
     /// The export must include at least this log index.
@@ -104,7 +104,7 @@ pub struct ExportStarted {
     pub export: u64,
     /// The last log index applied to the exported state.
     pub applied: u64,
-    /// The last fence that an index group committed, or that group 0 issued.
+    /// The last fence that the group committed or, for group 0, issued.
     pub fence: u64,
 }
 

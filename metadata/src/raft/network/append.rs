@@ -59,8 +59,8 @@ impl SizeLimit {
         bytes
     }
 
-    /// Moves the limit towards the size that could be sent within `target`. The limit grows only
-    /// after it has truncated a request, and at most doubles.
+    /// Moves the limit towards the size that could be sent within `target_latency`. The limit grows
+    /// only after it has truncated a request, and at most doubles.
     fn adapt(&self, bytes: usize, was_truncated: bool, elapsed: Duration, target: Duration) {
         let limit = self.0.load(Ordering::Relaxed);
         let target_bytes = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;

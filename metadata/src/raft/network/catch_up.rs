@@ -149,8 +149,8 @@ impl Client {
         }
     }
 
-    /// Sends the entries that the peer lacks, up to `last`. Returns `false` if some are unavailable
-    /// or the peer's log does not match.
+    /// Sends the entries that the peer lacks, up to `last_log_id`. Returns `false` if some are
+    /// unavailable or the peer's log does not match.
     async fn send_log(
         &self,
         connection: &Connection,

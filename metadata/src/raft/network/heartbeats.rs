@@ -5,7 +5,8 @@
 //! costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the
 //! leader's process sends each peer the vote and last applied index of its groups, and the peer
 //! replies with the groups that need a real `AppendEntries`. openraft's heartbeats and ticks are
-//! off while a group is quiet. The functions of an empty `AppendEntries` are replaced as follows:
+//! off while a group is quiet (its leader has applied all entries, and its membership is not
+//! changing). The functions of an empty `AppendEntries` are replaced as follows:
 //!
 //! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others.
 //!   [`GroupLiveness`] records when the leader was last heard, `election` applies openraft's
@@ -17,10 +18,10 @@
 //!   openraft resolves the difference.
 //! - *Propagating the commit index* after a lost message. A follower that has applied less than its
 //!   leader requests a real `AppendEntries`.
-//! - *Resending entries that a follower did not take.* A leader with unapplied entries, which a
+//! - *Resending entries that a follower did not receive.* A leader with unapplied entries, which a
 //!   majority may lack, is not quiet.
-//! - *Detecting a follower that lost log entries.* One that was rolled back has applied less or has
-//!   just started, and requests a real `AppendEntries`.
+//! - *Detecting a follower that lost log entries.* A follower that was rolled back has applied less
+//!   than its leader or has just started, and requests a real `AppendEntries`.
 //! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] counts responses by the send
 //!   time of their requests. A new vote that is not persisted yet does not matter, since the
 //!   follower could equally have responded just before voting.
@@ -89,7 +90,6 @@ pub(crate) struct GroupLiveness {
     network: Arc<GroupNetwork>,
     /// The index of the last entry that was applied.
     applied: watch::Receiver<u64>,
-    /// The heartbeat interval.
     heartbeat_interval: Duration,
     /// How long the leader's lease lasts after each heartbeat.
     lease: Duration,
@@ -142,7 +142,7 @@ impl GroupLiveness {
     }
 
     /// Returns the time since the leader's last combined heartbeat, or `None` if there is no leader
-    /// or it sends none.
+    /// or the leader sends no combined heartbeats.
     pub(crate) fn leader_silence(&self) -> Option<Duration> {
         let has_leader = self.network.vote.lock().is_some_and(|vote| vote.committed);
         self.last_heard
@@ -196,7 +196,7 @@ impl GroupLiveness {
         ))
     }
 
-    /// Whether `leader` is a committed vote that equals this replica's persisted vote.
+    /// Whether `leader_vote` is a committed vote that equals this replica's persisted vote.
     pub(crate) fn follows(&self, leader: Vote) -> bool {
         leader.committed && *self.network.vote.lock() == Some(leader)
     }

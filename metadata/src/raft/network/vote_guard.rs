@@ -35,7 +35,7 @@ pub(in crate::raft) struct VoteGuard(Mutex<PeerLogs>);
 struct PeerLogs {
     /// The highest commit position that a leader has sent since startup.
     committed: Option<LogId>,
-    /// The end of the most recent log that a survey has found.
+    /// The highest last log id that polling the other voters (`survey_peer_logs`) has found.
     surveyed: Option<LogId>,
     has_surveyed: bool,
 }
@@ -46,8 +46,9 @@ impl VoteGuard {
         logs.committed = logs.committed.max(committed);
     }
 
-    /// Rejects a candidate whose log is known to be too old, and any candidate during the first
-    /// survey. `None` leaves the decision to openraft. `vote` is this replica's current vote.
+    /// Rejects a candidate whose log is known to be too old, and any candidate until the other
+    /// voters have been polled once. `None` leaves the decision to openraft. `vote` is this
+    /// replica's current vote.
     pub(in crate::raft) fn rejection(
         &self,
         request: &VoteRequest<u64>,

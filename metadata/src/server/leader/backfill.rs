@@ -1,4 +1,4 @@
-//! One-time backfill of each index group's derived data, which tables from older versions lack.
+//! One-time backfill of each metadata group's derived data, which tables from older versions lack.
 //!
 //! The derived data are the stripe table's secondary index and the bucket usage counters. The
 //! group's leader commits one command per batch of rows until all are done; a new leader resumes
@@ -87,7 +87,8 @@ impl Backfill {
         }
     }
 
-    /// Checks the local table, which may lag. A redundant command is harmless.
+    /// Returns whether the backfill is complete according to the local table, which may lag; a
+    /// redundant command is harmless. Returns `None` if the table cannot be read.
     async fn is_done_in(self, group: &Group) -> Option<bool> {
         let machine = group.machine.clone();
         let read = move || machine.read(|table, _| (self.is_done)(table));

@@ -1,11 +1,11 @@
 //! The balancer, run by the leader of the cluster configuration group (group 0). It moves placement
 //! group slots to their desired disks, a few at a time.
 //!
-//! `tenfour_placement::next_moves` chooses the moves. The balancer keeps no essential state: a new
-//! leader continues from the map. Each step names the epoch that it was planned for, so two leaders
-//! or a concurrent change cannot move a slot twice. Before each step, the balancer waits until the
-//! fences of the last change are committed, and until half of the moving slots are complete. Only
-//! disks with few incoming moves are exempt from the second condition.
+//! `tenfour_placement::next_moves` chooses the moves. The balancer keeps no state that must
+//! survive: a new leader continues from the map. Each step names the epoch that it was planned for,
+//! so two leaders or a concurrent change cannot move a slot twice. Before each step, the balancer
+//! waits until the fences of the last change are committed, and until half of the moving slots are
+//! complete. Only disks with few incoming moves are exempt from the second condition.
 
 use crate::server::Core;
 use crate::server::repair_rate::RepairRate;

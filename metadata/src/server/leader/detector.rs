@@ -345,7 +345,7 @@ mod tests {
             }
         }
 
-        /// Advances the clock while all nodes except `silent` send heartbeats.
+        /// Advances the clock while all nodes except `silent_nodes` send heartbeats.
         fn advance(&mut self, seconds: u64, silent: &[u32]) {
             for _ in 0..seconds * 2 {
                 self.now += Duration::from_millis(500);

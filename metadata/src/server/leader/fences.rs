@@ -1,9 +1,9 @@
 //! The fence driver. A fence is a numbered notification of a change in the cluster configuration
 //! group (group 0), such as a new map epoch or configuration version. The driver commits fences to
-//! the index groups, in order, and reports their completion to group 0.
+//! the other metadata groups, in order, and reports their completion to group 0.
 //!
-//! Every replica runs one task per index group, but only the leader of group 0 acts. Fences are
-//! idempotent, so an old and a new leader may both send the same fence.
+//! Every replica runs one task for each of those groups, but only the leader of group 0 acts.
+//! Fences are idempotent, so an old and a new leader may both send the same fence.
 
 use crate::server::Core;
 use crate::state::pending_fences;
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of fences per batch.
 const BATCH_FENCES: usize = 64;
-/// Deadline for committing one fence, after which it is retried.
+/// Timeout for committing one fence, after which it is retried.
 const FENCE_DEADLINE: Duration = Duration::from_secs(5);
 
 pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {

@@ -1,7 +1,7 @@
 //! Cluster time, which object lock and lifecycle rules use. The leader of group 0 commits it about
-//! twice a minute, and fences propagate it to the index groups. It is maintained only while a
-//! bucket needs it or an encryption key is scheduled for deletion. A gateway that needs a later
-//! time, because a retention or a lifecycle day has just ended, requests an extra commit
+//! twice a minute, and fences propagate it to the other metadata groups. It is maintained only
+//! while a bucket needs it or an encryption key is scheduled for deletion. A gateway that needs a
+//! later time, because a retention or a lifecycle day has just ended, requests an extra commit
 //! (`ClusterQuery::RefreshTime`).
 //!
 //! Nodes report their clocks in heartbeats. Cluster time is the time that a majority of all nodes
@@ -33,7 +33,7 @@ use tokio::time::sleep_until;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum interval between commits on request: each one costs a fence in every index group.
+/// Minimum interval between commits on request: each one costs a fence in every metadata group.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum rate of cluster time relative to the replica's own clock. Above 1, so that it can catch
 /// up after clocks were behind.

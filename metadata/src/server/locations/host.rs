@@ -123,8 +123,8 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
     }
 }
 
-/// Starts an empty group whose leader has contacted this replica. A group created by a split starts
-/// from its copy instead.
+/// Starts an empty group whose leader has contacted this replica. A group created by a split is not
+/// started here, but from the split's copy of its parent.
 async fn start_group(
     core: &Core,
     factory: &GroupFactory,
@@ -144,7 +144,7 @@ async fn start_group(
 }
 
 /// Unregisters the group if its leader confirms that this replica is not a member. Returns the log
-/// index of that membership.
+/// index of the membership entry that excludes this replica.
 async fn leave_if_not_member(
     core: &Core,
     metadata: &Metadata,

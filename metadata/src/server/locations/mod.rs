@@ -1,4 +1,4 @@
-//! Placement of index groups on a subset of the replicas, and moves between replicas.
+//! Placement of metadata groups on a subset of the replicas, and moves between replicas.
 //!
 //! A group's own log determines its voters. The leader of group 0 (the cluster configuration group)
 //! moves one group at a time and records the locations ([`mover`]). A replica starts a group when

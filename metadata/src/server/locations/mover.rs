@@ -1,10 +1,10 @@
 //! Moves groups between replicas and records their locations. Runs on the leader of group 0 (the
 //! cluster configuration group).
 //!
-//! The mover has no essential state. Each step follows from the current membership as reported by
-//! the group's own leader, so a new leader of group 0 can resume after any failure. Late or
-//! duplicate requests have no effect. The mover only tracks stalled moves ([`StalledMoves`]), which
-//! it cancels as an operator would.
+//! The mover keeps no state that must survive. Each step follows from the current membership as
+//! reported by the group's own leader, so a new leader of group 0 can resume after any failure.
+//! Late or duplicate requests have no effect. The mover only tracks stalled moves
+//! ([`StalledMoves`]), which it cancels as an operator would.
 
 use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;

@@ -2,10 +2,10 @@
 //!
 //! A snapshot contains every write acknowledged before the request. The leader freezes its tables
 //! after a majority has confirmed its leadership; a follower does so once it has applied the index
-//! that the client obtained from the leader. An index group can also export only the changes since
-//! an earlier snapshot. The response includes the number of the last fence (a marker that the
-//! cluster configuration group commits to every index group), so that the client can check that its
-//! snapshots of all groups are consistent. An export ends when its connection closes, when the
+//! that the client obtained from the leader. Groups 1..n can also export only the changes since an
+//! earlier snapshot. The response includes the number of the last fence (a marker that the cluster
+//! configuration group commits to every other metadata group), so that the client can check that
+//! its snapshots of all groups are consistent. An export ends when its connection closes, when the
 //! client ends it, or after a day without requests.
 
 use crate::raft::{RequestError, Tables};
@@ -102,7 +102,7 @@ async fn begin_export(request: Request) {
     }
 }
 
-/// Like `begin_export`, but on any replica of an index group, once it has applied
+/// Like `start_export`, but on any replica of one of groups 1..n, once that replica has applied
 /// `options.min_applied`.
 async fn begin_export_at(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);

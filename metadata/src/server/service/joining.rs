@@ -23,7 +23,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request from a machine that has authenticated with one of this cluster's join tokens.
 pub struct JoinRequest {
     pub token: u64,
-    /// The request body.
     pub request: Vec<u8>,
     /// The current cluster configuration, including the tokens.
     pub config: Arc<Config>,

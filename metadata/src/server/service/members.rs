@@ -449,7 +449,7 @@ impl From<MemberError> for RequestError {
 /// new replica responds. Returns `None` if nothing is left to do.
 ///
 /// If several replicas lost their stores together and chose the same id, every group accepts only
-/// the replica that group 0 admitted. Index groups accept that replica even if its old id has
+/// the replica that group 0 admitted. Groups 1..n accept that replica even if its old id has
 /// already left them. They reject all others, since a removed replica keeps trying to rejoin for as
 /// long as it runs.
 async fn find_replacement(
@@ -513,8 +513,8 @@ async fn find_replacement(
     Ok(Some(Replacement { replica, lost }))
 }
 
-/// Returns the members at whose addresses a replica responds with `id`. Also tries the address that
-/// group 0 has for `id`.
+/// Returns the members at whose addresses a replica with this `id` responds. Also tries the address
+/// that group 0 has recorded for `id`.
 async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica, GreetedPeer)> {
     let membership = group
         .raft

@@ -1,8 +1,8 @@
 //! The listener and its connections: authentication, peer roles and request dispatch.
 //!
-//! Commands and reads for index groups go directly to their group without a task, and whichever
-//! task completes them enqueues the response. Rarer requests run in tasks of their own, so that
-//! they do not block the connection.
+//! Commands and reads for metadata groups 1..n go directly to their group without a task, and
+//! whichever task completes them enqueues the response. Rarer requests run in tasks of their own,
+//! so that they do not block the connection.
 
 mod error;
 pub(super) mod export;
@@ -54,7 +54,7 @@ const TASKS_PER_CONNECTION_MAX: usize = 1024;
 /// A watch request returns after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a command of group 0 (the cluster configuration group) waits for its fences to be
-/// committed in the index groups.
+/// committed in the other metadata groups.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);

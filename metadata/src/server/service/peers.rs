@@ -43,9 +43,9 @@ struct SpaceReservation {
 }
 
 impl SpaceReservation {
-    /// Reserves `bytes` more. Fails unless `free_disk` can hold all incoming snapshots a second
-    /// time: the installed tables are about as large, and openraft stops the group if they cannot
-    /// be written.
+    /// Reserves `bytes` more. Fails unless `free_disk_bytes` can hold all incoming snapshots a
+    /// second time: the installed tables are about as large, and openraft stops the group if they
+    /// cannot be written.
     fn add(&mut self, bytes: u64, free_disk: u64) -> io::Result<()> {
         self.bytes += bytes;
         let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;

@@ -247,7 +247,7 @@ struct ThrottledReader {
     snapshot: Box<dyn Read + Send>,
     stop: Arc<AtomicBool>,
     database: Arc<Database>,
-    /// End of the last pause. `bytes` counts what was read since then.
+    /// End of the last pause.
     busy_since: Instant,
     bytes: u64,
 }

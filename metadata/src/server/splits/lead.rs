@@ -35,8 +35,8 @@ const BATCH_ROWS: u32 = 2048;
 /// Number of commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
 /// How long the leaders of the parent group and of group 0 must have been stable before keys are
-/// divided. A power loss may destroy all reported copies, and replicas report such a loss to group
-/// 0 within this time.
+/// divided. A power loss may destroy copies that were already reported, and replicas report such a
+/// loss to group 0 within this time.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn run(core: Arc<Core>) {

@@ -1,4 +1,4 @@
-//! A replica's part in splitting an index group.
+//! A replica's part in splitting a metadata group.
 //!
 //! Every replica copies the parent group, and replays the parent's commits into the copy
 //! ([`copy`]). At the log entry (a fence) that divides the keys, the copy becomes the child group
@@ -61,8 +61,9 @@ impl SplitLogPin {
 }
 
 /// Returns the index after which a group's log must be retained for a split's copy, if any. The pin
-/// lasts until the child has started here. While the split relies on this replica's copy, the pin
-/// holds however full the disk is: the replica must first withdraw its report of the copy.
+/// lasts until the child has started on this replica. While the split relies on this replica's
+/// copy, the log stays pinned even if the disk is nearly full: the replica must first tell group 0
+/// that it no longer has a copy.
 pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64) -> Option<u64> {
     if group.id.0 == 0 {
         return None;

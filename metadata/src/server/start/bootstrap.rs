@@ -2,7 +2,7 @@
 //!
 //! One replica, configured to do so, bootstraps a new cluster after *all* its peers have confirmed
 //! that they know of no existing cluster, since an unreachable peer might know of one. This happens
-//! only once (`bootstrap_marker`). The first entry of every group includes the members'
+//! only once (see `bootstrap_marker`). The first entry of every group includes the members'
 //! incarnations, so a replica that later loses its store is never mistaken for the original member.
 //! Initial leaders are spread across the replicas.
 
@@ -50,7 +50,7 @@ pub(in crate::server) async fn run(
     if bootstrap_marker::has_marker(config) {
         let outcome = bootstrap_marker::resolve_empty_store(core, config, policy).await?;
         // If this replica is configured to bootstrap but the cluster exists without it,
-        // `gather_peers` fails below.
+        // `collect_initial_members` fails below.
         if outcome == EmptyStoreOutcome::Member || !config.bootstrap {
             return Ok(());
         }
@@ -160,7 +160,7 @@ async fn gather_peers(
     Ok(members)
 }
 
-/// Spawns the rest of the bootstrap: initializing the index groups on different replicas, and
+/// Spawns the rest of the bootstrap: initializing metadata groups 1..n on different replicas, and
 /// committing the cluster's first command.
 fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut JoinSet<()>) {
     let command = ClusterCommand::Bootstrap {

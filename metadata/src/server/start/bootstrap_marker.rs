@@ -82,7 +82,7 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !markers(config).is_empty()
 }
 
-/// Why a store that was not lost is empty, although the cluster is already bootstrapped.
+/// Why the store of an already bootstrapped cluster is empty, in the cases where it was not lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreOutcome {
     /// The cluster has just been bootstrapped with this replica as a member.

@@ -1,4 +1,4 @@
-//! Replaces an index group's corrupt tables with a copy from the other replicas.
+//! Replaces a metadata group's corrupt tables with a copy from the other replicas.
 //!
 //! A replica that detects corruption keeps running while it is needed for a quorum, since most of
 //! its data is still readable. Once the other replicas have a quorum without it, the replica stops,

@@ -31,7 +31,8 @@ pub(in crate::server) struct OpenGroup {
 }
 
 impl ReplicaDirectory {
-    /// Opens the directory, accepting damaged tables for the groups in `tolerated_damage`. Blocks.
+    /// Opens the directory, accepting damaged tables for the groups in `tolerated_damaged_groups`.
+    /// Blocks.
     pub(in crate::server) fn open(
         dir: &Path,
         expected: Identity,

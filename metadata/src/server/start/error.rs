@@ -34,7 +34,7 @@ pub enum StartError {
     /// The tables could not be opened.
     #[error("failed to open the tables of the metadata groups: {0}")]
     Table(#[from] TableError),
-    /// An index group's tables are damaged, and no other replica supplied a copy.
+    /// A metadata group's tables are damaged, and no other replica supplied a copy.
     #[error("the tables of metadata group {group} in {} are damaged: {reason}. {DAMAGED_TABLES_HELP}", dir.display())]
     DamagedTables {
         group: MetaGroupId,

@@ -97,7 +97,8 @@ async fn start_with_table_repair(
     }
 }
 
-/// Makes one start attempt. The groups in `tolerated_damage` are served despite damaged tables.
+/// Makes one start attempt. The groups in `tolerated_damaged_groups` are served despite damaged
+/// tables.
 async fn start_once(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,

@@ -69,8 +69,8 @@ pub(in crate::server) async fn reset_with_new_id(
 ///
 /// This also applies without `replace_lost`, provided that the directory records this replica's
 /// configured id, and the configuration does not assign the stored id to another peer. Any other
-/// directory is rejected later. Earlier versions did not record the configured id; it is added
-/// while `replace_lost` is set.
+/// directory is rejected later. Earlier versions did not record the configured id; it is written to
+/// the directory if `replace_lost` is set.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let stored = Identity::peek(&config.dir).filter(|stored| stored.cluster == config.cluster);
     let Some(id) = stored

@@ -29,15 +29,15 @@ pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
     })
 }
 
-/// Returns the highest backup number at the time this state was restored; higher numbers were taken
-/// since. Returns `None` if it was never restored.
+/// Returns the highest backup number at the time this state was restored; backups with higher
+/// numbers were taken after the restore. Returns `None` if the state was never restored.
 pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::BACKUPS_BEFORE))
 }
 
-/// Adds to restored tables the older, complete backups that the restored state depends on, if they
-/// are not listed yet. Abandons any backup that was in progress, and ends the series, so that no
-/// incremental backup builds on it.
+/// Records in restored tables the older, complete backups that the restored state depends on, if
+/// they are not listed yet. Abandons any backup that was in progress, and ends the backup series,
+/// so that no later incremental backup builds on it.
 pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
     let BackupSeries {
         backups: mut stored,
@@ -63,8 +63,8 @@ fn save_full(table: &mut dyn TableMut, full: &FullBackups) -> Result<(), TableEr
     rows::put(table, Space::State, keys::state(tag::FULL_BACKUPS), full)
 }
 
-/// Allocates the next backup number if `after` is the last one, so that only one of several
-/// concurrent callers succeeds.
+/// Allocates the next backup number if `last_number` is the last one allocated, so that only one of
+/// several concurrent callers succeeds.
 pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
     let mut stored = backups(cluster.table)?;
     if stored.last_started != after {
@@ -75,7 +75,7 @@ pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterR
     Ok(Ok(ClusterDone::Backup(stored.last_started)))
 }
 
-/// Like `begin`, for a full backup, which stays valid even if later backups finish first. Abandons
+/// Like `start`, for a full backup, which stays valid even if later backups finish first. Abandons
 /// any earlier unfinished full backup.
 pub(super) fn begin_full(
     cluster: &mut ClusterTxn<'_>,
@@ -100,8 +100,8 @@ pub(super) fn finish(
         backups: mut stored,
         full,
     } = backup_series(cluster.table)?;
-    // If full backups are recorded, the cluster has reached level 3 since this backup started, and
-    // incremental backups may depend on others.
+    // If any full backups are recorded, the cluster has reached feature level 3 since this backup
+    // started, and incremental backups may depend on the backups that this function would expire.
     let has_full_backups = !full.kept.is_empty();
     if has_full_backups
         || stored.highest_number() >= backup.number
@@ -190,7 +190,7 @@ pub(super) fn finish_in_series(
 }
 
 /// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or
-/// later, within the minimum and maximum counts.
+/// later. At least `FULL_KEPT_MIN` and at most `FULL_KEPT_MAX` full backups remain.
 fn count_expired(full: &[FullBackup], keep_from_ms: u64) -> usize {
     let expired_by_time = full
         .iter()

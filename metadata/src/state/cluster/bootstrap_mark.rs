@@ -1,5 +1,5 @@
-//! The mark by which nodes detect that the metadata service's state was reset or restored
-//! ([`StateMark`]).
+//! The state mark ([`StateMark`]): an id of the metadata service's current state, by which nodes
+//! detect that this state was reset or restored.
 //!
 //! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins,
 //! and all of them receive the winning mark.
@@ -14,7 +14,8 @@ pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::BOOTSTRAP_MARK))
 }
 
-/// Sets the mark if none exists or the current one is `replaces`, and returns the resulting mark.
+/// Sets the mark if none exists or the current one is `expected_mark`, and returns the resulting
+/// mark.
 pub(super) fn set_mark(
     cluster: &mut ClusterTxn<'_>,
     replaces: Option<u128>,

@@ -2,10 +2,10 @@
 //! id.
 //!
 //! Removal has two steps. First the bucket is closed, and a fence (an ordered change that every
-//! index group commits) propagates the close. The caller then queries every group for whether the
-//! bucket is empty, and finishes the close with the result. Nothing is committed to a closed
-//! bucket, so the result is valid for that round of closing; a late finish from another round is
-//! rejected.
+//! other metadata group commits) propagates the close. The caller then queries every group for
+//! whether the bucket is empty, and finishes the close with the result. Nothing is committed to a
+//! closed bucket, so the result is valid for that round of closing; a late finish from another
+//! round is rejected.
 
 use super::owners::{self, Usage};
 use super::{ClusterTxn, for_each_row, identities, settings, shares};
@@ -24,7 +24,7 @@ use tenfour_types::{BucketId, BucketName, MetaGroupId};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct BucketRow {
     pub(super) bucket: Bucket,
-    /// The current or most recent round of closing.
+    /// Number of the current or most recent attempt to close the bucket.
     round: u64,
 }
 

@@ -33,8 +33,8 @@ fn count(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 impl ClusterTxn<'_> {
-    /// Whether the config is logged, indexed and limited per entry, rather than treated as a single
-    /// message.
+    /// Whether the config is logged, indexed and limited per entry (from feature level
+    /// `CONFIG_ENTRIES` on), rather than treated as a single message.
     pub(super) fn tracks_entries(&self) -> bool {
         self.level >= CONFIG_ENTRIES
     }

@@ -1,5 +1,5 @@
 //! Pending fences. A fence is a numbered change from the cluster configuration group (group 0) that
-//! every index group must commit in order. It is kept until all groups have committed it.
+//! every other metadata group must commit in order. It is kept until all groups have committed it.
 
 use super::{ClusterTxn, Counters, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
@@ -40,7 +40,7 @@ pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u6
     Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
 }
 
-/// Sets each index group's fence position from the group's own tables. Used when all tables come
+/// Sets each metadata group's fence position from the group's own tables. Used when all tables come
 /// from one replica, whose groups may have applied different fences. Returns the first group that
 /// cannot resume, if any: a group that has a fence that group 0 lacks, or lacks fences that group 0
 /// has discarded.
@@ -108,8 +108,8 @@ pub(super) fn mark_committed(
 }
 
 impl ClusterTxn<'_> {
-    /// Makes the response wait for all fences so far. Used by commands whose change was already
-    /// made.
+    /// Makes the response wait for all fences so far. Used when an earlier command has already made
+    /// the requested change, but its fences may still be pending.
     pub(super) fn wait_for_all_fences(&mut self) {
         let Counters { fence, .. } = self.counters;
         self.awaited_fence = fence;

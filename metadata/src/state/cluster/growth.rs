@@ -43,8 +43,8 @@ pub(super) fn admit(
     publish(cluster, &old, map)
 }
 
-/// Accepts commits with shards on these nodes again, in case an unfinished removal closed their
-/// disks.
+/// Makes the metadata groups accept commits with shards on these nodes again, in case an unfinished
+/// removal closed their disks.
 pub(super) fn reopen(
     cluster: &mut ClusterTxn<'_>,
     map: &ClusterMap,
@@ -85,8 +85,8 @@ pub(super) fn drain(
     publish(cluster, &old, map)
 }
 
-/// Moves the slots of `from` to `to`, which must not have been admitted yet. This admits `to` and
-/// drains `from`.
+/// Moves the slots of `old_node` to `new_node`, which must not have been admitted yet. This admits
+/// `new_node` and drains `old_node`.
 pub(super) fn replace(
     cluster: &mut ClusterTxn<'_>,
     from: NodeId,

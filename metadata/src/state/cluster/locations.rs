@@ -1,4 +1,4 @@
-//! Tracks which replicas host each index group.
+//! Tracks which replicas host each metadata group.
 //!
 //! A group's own log is authoritative for its voters; this is a copy used to locate the group.
 //! Until the first move there is no row, and every replica hosts every group.
@@ -13,7 +13,8 @@ use tenfour_metadata_client::api::cluster::{
 };
 use tenfour_types::MetaGroupId;
 
-/// Returns the locations of the index groups. `None` means that every replica hosts every group.
+/// Returns the locations of metadata groups 1..n. `None` means that every replica hosts every
+/// group.
 pub fn locations(table: &dyn Table) -> Result<Option<Locations>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::LOCATIONS))
 }

@@ -1,11 +1,12 @@
 //! The cluster map. Every change creates a new epoch, and appends fences (ordered changes that
-//! every index group commits) with that epoch and the moved slots.
+//! every other metadata group commits) with that epoch and the moved slots.
 //!
 //! Slots move immediately when their disk is lost (poisoned, or its node marked out). Moves caused
-//! by growth, drains, weights and racks happen in steps (`metadata/src/state/cluster/growth.rs`). A
-//! node that is only down keeps its slots. A moved slot counts as repaired only when repair reports
-//! completion for the epoch of the move or a later epoch. At the first feature level, every change
-//! moves all slots at once, as older replicas do, because all replicas must compute the same map.
+//! by adding or draining nodes, or by changes of weights and racks, happen in steps
+//! (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot
+//! counts as repaired only when repair reports completion for the epoch of the move or a later
+//! epoch. At the first feature level, every change moves all slots at once, as older replicas do,
+//! because all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -93,8 +94,8 @@ pub(super) fn build_groups(
     publish(cluster, &old, map)
 }
 
-/// Stores `new` as the map under a new epoch, unless nothing changed, and notifies the index groups
-/// of the moved slots.
+/// Stores `new_map` under a new epoch, unless nothing changed, and notifies the other metadata
+/// groups of the moved slots.
 pub(super) fn publish(
     cluster: &mut ClusterTxn<'_>,
     old: &ClusterMap,

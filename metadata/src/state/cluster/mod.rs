@@ -1,8 +1,8 @@
 //! State machine of the cluster configuration group (group 0): cluster identity, map, buckets,
 //! users and leases.
 //!
-//! A change that affects the index groups appends fences: records, numbered without gaps, that
-//! every index group commits in order. The server withholds the reply until every group has
+//! A change that affects the other metadata groups appends fences: records, numbered without gaps,
+//! that each of those groups commits in order. The server withholds the reply until every group has
 //! committed the change's fences, so a caller that has the reply may rely on the change everywhere.
 
 mod backups;
@@ -55,8 +55,8 @@ const REPLIES_MAX: u64 = 4096;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterApplied {
     pub reply: ClusterReply,
-    /// The reply must be held back until every index group has committed all fences up to this
-    /// number; 0 for none.
+    /// The reply must be held back until every other metadata group has committed all fences up to
+    /// this number; 0 for none.
     pub fence: u64,
 }
 
@@ -101,10 +101,10 @@ pub struct ClusterOverview {
     pub index_groups: Vec<MetaGroupId>,
     /// Live leases and their holders.
     pub leases: Vec<(LeaseId, String)>,
-    /// Index groups that have not committed the newest fence.
+    /// Metadata groups that have not committed the newest fence.
     pub fences_pending: Vec<MetaGroupId>,
     pub last_fence: u64,
-    /// The last fence that each index group has committed.
+    /// The last fence that each of metadata groups 1..n has committed.
     pub fences_done: Vec<(MetaGroupId, u64)>,
     /// Identifies this metadata state to the nodes.
     pub state_mark: Option<StateMark>,

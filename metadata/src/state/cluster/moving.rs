@@ -1,5 +1,5 @@
-//! Moves of an index group between replicas. Only one group moves at a time, and never one that is
-//! being split.
+//! Moves of a metadata group between replicas. Only one group moves at a time, and never one that
+//! is being split.
 
 use super::locations::{locations, save};
 use super::{ClusterTxn, splitting};

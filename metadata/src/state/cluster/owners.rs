@@ -38,8 +38,8 @@ pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<Usage, TableError>
     .unwrap_or_default())
 }
 
-/// Rejects a bucket's change from `old` to `new` if it increases the owner's usage beyond the
-/// limit.
+/// Rejects a bucket's change from `old_usage` to `new_usage` if it increases the owner's usage
+/// beyond the limit.
 pub(super) fn check(
     table: &dyn Table,
     owner: &str,
@@ -64,7 +64,7 @@ pub(super) fn check(
     })
 }
 
-/// Records that one bucket of `owner` changed from `old` to `new`.
+/// Records that the usage of one bucket of `owner` changed from `old_usage` to `new_usage`.
 pub(super) fn record(
     cluster: &mut ClusterTxn<'_>,
     owner: &str,

@@ -45,7 +45,7 @@ pub(super) fn replace(
     Ok(Ok(ClusterDone::Target(next)))
 }
 
-/// Returns `(lost, replacement)` for each of `new_targets` that replaces a lost disk.
+/// Returns `(lost, replacement)` for each of `new_disks` that replaces a lost disk.
 pub(super) fn find_replacements(
     table: &dyn Table,
     new_targets: &[TargetId],

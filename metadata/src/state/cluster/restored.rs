@@ -4,8 +4,8 @@
 //! The cluster kept running between the restored state and the loss. It created leases, epochs,
 //! versions and disks that are missing from this state, but whose numbers appear in records on disk
 //! and possibly in running processes. All counters therefore skip far past any value that may have
-//! been used, and all leases end. These changes propagate as ordinary fences, so the index groups
-//! need no special handling.
+//! been used, and all leases end. These changes propagate as ordinary fences, so the other metadata
+//! groups need no special handling.
 
 use super::{
     ClusterTxn, backups, for_each_row, last_scrub, locations, map, parse_key_number, replaced,

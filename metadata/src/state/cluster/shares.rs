@@ -1,4 +1,4 @@
-//! Distributes bucket quotas to the index groups. Only the groups store their shares; group 0
+//! Distributes bucket quotas to metadata groups 1..n. Only those groups store their shares; group 0
 //! stores the revision of the last distribution, in order to reject distributions based on stale
 //! data.
 
@@ -20,9 +20,10 @@ pub(super) fn allocate(
 ) -> Result<ClusterReply, TableError> {
     let key = keys::state_number(tag::SHARES, bucket.0);
     let stored_revision: u64 = rows::get(cluster.table, Space::State, &key)?.unwrap_or(0);
-    // The groups may have a later revision than group 0 after a restore from a backup that started
-    // before that revision. A caller that is unaware of a split would leave the new group without a
-    // limit.
+    // Accept a revision later than the stored one: after a restore from a backup that started
+    // before that revision, the groups may be ahead of group 0. After a split, require a share for
+    // every group, because a caller that is unaware of the split would leave the new group without
+    // a limit.
     let (groups, was_split) = (
         splitting::group_count(cluster.table)?,
         splitting::was_split(cluster.table)?,

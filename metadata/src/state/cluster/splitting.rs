@@ -1,4 +1,4 @@
-//! The assignment of key slots to index groups, and the split in progress.
+//! The assignment of key slots to metadata groups, and the split in progress.
 //!
 //! One group is split at a time. While the replicas copy it, nothing changes and the split can be
 //! cancelled. Then a single command assigns half of its slots to the new group, through a fence
@@ -17,7 +17,7 @@ use tenfour_metadata_client::api::cluster::{
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
-/// Stored only after the first split.
+/// The assignment of key slots to groups. Stored only after the first split.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct SlotAssignment {
     slots: Vec<MetaGroupId>,
@@ -56,7 +56,7 @@ pub(super) fn slots(table: &dyn Table) -> Result<(Vec<MetaGroupId>, Grouping), T
     Ok((slots, grouping))
 }
 
-/// Returns the number of index groups. They are numbered from 1 without gaps.
+/// Returns the number of metadata groups other than group 0. They are numbered from 1 without gaps.
 pub(super) fn group_count(table: &dyn Table) -> Result<u16, TableError> {
     let initial_count = ClusterIdentity::load(table)?.map_or(0, |identity| identity.index_groups);
     Ok(initial_count + slot_assignment(table)?.grouping.parents.len() as u16)

@@ -78,8 +78,8 @@ pub(super) fn enqueue(
     outbox.save(group)
 }
 
-/// Removes a target's delivered or abandoned events with numbers below `below`. Anything beyond
-/// `REMOVE_BATCH_MAX` is left for the next call.
+/// Removes a target's delivered or abandoned events with numbers below `end_number`. Anything
+/// beyond `REMOVE_BATCH_MAX` is left for the next call.
 pub(super) fn acknowledge(
     group: &mut IndexTxn<'_>,
     target: &str,

@@ -184,9 +184,9 @@ fn prune_replies(
     Ok(true)
 }
 
-/// Ends a lease: its commits are rejected from now on, and its reads no longer hold back releases.
-/// Its replies are kept for a while, so that retries of earlier commands still get their original
-/// outcome.
+/// Ends a lease: its commits are rejected from now on, and its reads no longer keep replaced data
+/// from being released. Its replies are kept for a while, so that retries of earlier commands still
+/// get their original outcome.
 fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
     let mut leases = rows::leases(group.table)?;
     let Some(row) = leases
@@ -202,7 +202,8 @@ fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<()
         .filter_map(|(&lease, row)| Some((row.ended_by_fence?, lease)))
         .collect();
     ended.sort_unstable();
-    // Older leases were released by earlier calls.
+    // Queue only the lease that has just exceeded the limit; older ones were queued by earlier
+    // calls.
     if ended.len() > ENDED_LEASES_MAX {
         let oldest = ended.len() - ENDED_LEASES_MAX - 1;
         for &(_, lease) in ended.get(oldest..=oldest).unwrap_or_default() {

@@ -5,7 +5,7 @@ use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{IndexDone, IndexReply, LifecycleRound};
 
-/// Returns the last recorded progress of the latest round.
+/// Returns the last recorded progress of the latest lifecycle scan.
 pub(super) fn round(table: &dyn Table) -> Result<LifecycleRound, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LIFECYCLE))?.unwrap_or_default())
 }

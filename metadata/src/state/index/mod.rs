@@ -1,4 +1,4 @@
-//! State machine of the index groups.
+//! State machine of metadata groups 1..n.
 //!
 //! Every client command passes the same admission check: its lease is live, it has not been decided
 //! before, and it was authorized against the latest bucket and user configuration. The command is
@@ -10,8 +10,8 @@
 //! Otherwise a duplicate could take effect after the sender had received a failure. Permanent
 //! rejections are not recorded, since the same envelope is always rejected again: `StaleConfig`
 //! (versions only increase), `LeaseEnded` (an ended lease is never revived), `BelowWatermark` and
-//! `StaleEpoch`. The sender retries those under a new id. `Moved` is not recorded either: the same
-//! command is resent to the group that now owns the key.
+//! `StaleEpoch`. The sender retries those under a new id. `KeyMoved` is not recorded either: the
+//! same command is resent to the group that now owns the key.
 //!
 //! Internal commands need no recorded reply. Fences (changes propagated from the cluster
 //! configuration group), watermarks and lifecycle progress are monotonic. Repair clears overrides
@@ -77,8 +77,8 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
     }
 }
 
-/// Applies one command of the log entry at index `at_index`. If an entry holds several commands,
-/// call this for each of them, in order, on the same overlay.
+/// Applies one command of the log entry at `log_index`. If an entry holds several commands, call
+/// this for each of them, in order, on the same overlay.
 pub fn apply_index(
     table: &mut dyn TableMut,
     at_index: u64,
@@ -420,7 +420,7 @@ fn check_bucket_and_key(
     }
     let owns_key = |slots: slots::SlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::SlotMap::load(group.table, group.head.group)?.is_none_or(owns_key) {
-        // Older releases do not support `Moved`, but no group is split while an older release is
+        // Older releases do not support `KeyMoved`, but no group is split while an older release is
         // running.
         let was_split = slots::grouping_version(group.table)? > ConfigVersion(0);
         let error = if was_split {

@@ -91,7 +91,7 @@ pub(super) fn put_part(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Turns the upload's parts into the object. `new` holds the versioning details, if any.
+/// Turns the upload's parts into the object. `new_version` holds the versioning details, if any.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn complete(
     group: &mut IndexTxn<'_>,

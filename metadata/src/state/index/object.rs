@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, StripeRow};
 
-/// Stores `manifest` as the object. `new` holds the versioning details, if any.
+/// Stores `manifest` as the object. `new_version` holds the versioning details, if any.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn put(
     group: &mut IndexTxn<'_>,
@@ -140,8 +140,8 @@ impl CurrentObject {
         versions::check_lock(group, &self.attributes, false)
     }
 
-    /// Replaces the object with `new`, or deletes it. The old version moves to `Space::Past`, and
-    /// is released once no reader needs it.
+    /// Replaces the object with `new_manifest`, or deletes it. The old version moves to
+    /// `Space::Past`, and is released once no reader needs it.
     pub(super) fn replace(
         self,
         group: &mut IndexTxn<'_>,

@@ -6,9 +6,10 @@
 //! change.)
 //!
 //! An override is cleared by compare-and-swap: only if it is the override that repair saw, and only
-//! if the shard's home is still the disk where repair stored the shard. The map epoch establishes
-//! the second condition. A slot that has moved since that epoch has a new home, whose repair
-//! started after this group committed the move, and will therefore find the row.
+//! if the shard's home is still the disk where repair stored the shard. The second condition holds
+//! if the shard's slot has not moved since the map epoch in the command. A slot that has moved
+//! since then has a new home, whose repair started after this group committed the move, and will
+//! therefore find the row.
 
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};

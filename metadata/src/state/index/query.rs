@@ -1,4 +1,4 @@
-//! Queries of an index group. Every response is bounded in rows, and therefore in bytes.
+//! Queries of metadata groups 1..n. Every response is bounded in rows, and therefore in bytes.
 
 use super::{
     events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index,
@@ -22,7 +22,7 @@ use tenfour_types::{
 const STORAGE_CLASS: &str = "x-amz-storage-class";
 /// The header with an upload's initiator and grants.
 const ACL: &str = "x-amz-access-control-policy";
-/// Listings omit an [`ACL`] header longer than this, so that a full page fits into a message.
+/// Listings omit an [`ACL_HEADER`] longer than this, so that a full page fits into a message.
 const LISTED_ACL_BYTES_MAX: usize = 1024;
 
 /// Executes a query on a view of the tables; `applied` is the view's log index.
@@ -197,7 +197,7 @@ fn object(
     row.map(|row| view(table, row, range)).transpose()
 }
 
-/// Like `object`, for a single part.
+/// Like `query_object`, for a single part.
 fn query_object_part(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),

@@ -96,7 +96,7 @@ fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> b
     shards > SHARDS_MAX || disk_bytes > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }
 
-/// Rebinds a version to the extents `to`, provided that it still has the extents `from`.
+/// Points a version at `new_extents`, provided that it still has `old_extents`.
 pub(super) fn repack(
     group: &mut IndexTxn<'_>,
     id: CommandId,

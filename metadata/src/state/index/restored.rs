@@ -1,4 +1,4 @@
-//! Adjusts a restored index group, so that its rows point to where the shards actually are.
+//! Adjusts a restored metadata group, so that its rows point to where the shards actually are.
 //!
 //! Shards that moved between the backup and the loss are not where the restored map expects them.
 //! Stripes written since the backup have no row, and must be distinguished from those already

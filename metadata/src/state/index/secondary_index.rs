@@ -179,7 +179,7 @@ pub(super) fn ids_of(
     }))
 }
 
-/// Returns about `limit` index entries for the selectors, with ids in `(after, upto]`, sorted by
+/// Returns about `limit` index entries for the selectors, with ids in `(after, up_to]`, sorted by
 /// id.
 fn scan_range(
     table: &dyn Table,
@@ -211,8 +211,8 @@ fn scan_range(
     }
 }
 
-/// Scans at most `per_selector` entries per selector. The result is complete up to the lowest id at
-/// which a selector was cut off.
+/// Scans at most `per_selector_limit` entries per selector. The result is complete up to the lowest
+/// id at which a selector was cut off.
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],

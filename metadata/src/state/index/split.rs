@@ -165,8 +165,8 @@ pub fn is_leaving_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool,
     Ok(is_for_child && leaving::is_counted(table)?)
 }
 
-/// Whether the group has applied the split at config version `since` and removed all rows that it
-/// no longer owns.
+/// Whether the group has applied the split at config version `split_version` and removed all rows
+/// that it no longer owns.
 pub fn is_trimmed(table: &dyn Table, since: ConfigVersion) -> Result<bool, TableError> {
     Ok(slots::grouping_version(table)? >= since
         && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())

@@ -124,7 +124,8 @@ fn adjust_usage(
     )
 }
 
-/// Records that a row's usage changed from `before` to `after`, including insertion and removal.
+/// Records that a row's usage changed from `old_usage` to `new_usage`, including insertion and
+/// removal.
 pub(super) fn record_change(
     table: &mut dyn TableMut,
     bucket: BucketId,

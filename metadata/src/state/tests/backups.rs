@@ -194,7 +194,7 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
         "the incremental backup was taken later"
     );
     assert_eq!(group_zero.kept(), [2, 3, 4, 5, 6]);
-    // A full backup that was presumed dead and superseded.
+    // The first of these two full backups is presumed dead, so the second supersedes it.
     let (dead, third) = (group_zero.begin(true), group_zero.begin(true));
     assert_eq!(
         group_zero.run(finish_command(dead, 50, true, 0)),

@@ -1,5 +1,5 @@
 //! Tests of group 0, the cluster configuration group: buckets, users, leases, the map, and the
-//! delivery of fences (records of configuration changes) to index groups.
+//! delivery of fences (records of configuration changes) to the other metadata groups.
 
 use super::*;
 use crate::state::rows::GroupHead;
@@ -359,7 +359,7 @@ fn new_lease_ends_only_same_holders_leases() {
     ];
     let live = live.map(|(lease, holder)| (lease, holder.to_owned()));
     assert_eq!(query_cluster(&group_0.table).unwrap().leases, live);
-    // Index groups reject commands under the ended leases.
+    // The other metadata groups reject commands under the ended leases.
     group_0.apply_fences(GROUP, &mut replica);
     let version = cluster_config(&group_0.table).unwrap().version;
     for (index, lease) in leases.into_iter().enumerate() {
@@ -528,7 +528,7 @@ fn each_node_change_creates_epoch_with_its_moves() {
     );
 
     // A fifteenth node awaits admission, and a poisoned disk loses all its slots. Fences carry the
-    // moves to the index groups.
+    // moves to the other metadata groups.
     let mut replica = empty_replica(GROUP);
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();

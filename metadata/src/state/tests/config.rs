@@ -169,8 +169,8 @@ fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
     );
     assert_eq!(set_document(&mut group_0, buckets[2], "cors", 10), DONE);
 
-    // Root inherits the buckets and has a higher limit; a new user of the same key starts from
-    // zero.
+    // Root inherits the buckets and has a higher limit; a new user with the same access key starts
+    // with no usage.
     group_0
         .run(ClusterCommand::RemoveUser {
             access_key: "team".into(),

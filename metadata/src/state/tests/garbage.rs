@@ -1,5 +1,5 @@
-//! Tests of the stripe states reported to nodes for garbage collection, and of the mark that
-//! identifies the metadata state.
+//! Tests of the stripe states reported to nodes for garbage collection, and of the `StateMark`, by
+//! which nodes detect that the metadata was restored or recreated.
 
 use super::cluster::GroupZero;
 use super::*;

@@ -1,5 +1,5 @@
-//! Tests of index group locations: one move at a time, no move during a split, and late reports are
-//! ignored.
+//! Tests of metadata group locations: only one move runs at a time, none runs during a split, and
+//! late reports are ignored.
 
 use super::cluster::GroupZero;
 use super::*;

@@ -248,7 +248,7 @@ pub(super) fn envelope(id: CommandId, command: IndexCommand) -> Envelope<IndexCo
     }
 }
 
-/// An in-memory replica of an index group.
+/// An in-memory replica of a metadata group.
 pub(super) struct Replica {
     pub(super) table: MemoryTable,
     pub(super) index: u64,

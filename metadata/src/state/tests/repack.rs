@@ -6,7 +6,7 @@ use tenfour_types::{Attributes, Encryption, EncryptionKind, Versioning};
 
 const IMAGE_BYTES: u32 = 100 << 10;
 
-/// Returns the keys of all repack candidates, scanning `rows` rows per query.
+/// Returns the keys of all repack candidates, scanning `rows_per_query` rows at a time.
 fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
     let (mut keys, mut after) = (Vec::new(), None);
     loop {

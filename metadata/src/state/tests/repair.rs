@@ -203,8 +203,8 @@ fn repaired_slots_create_epoch_without_moves() {
     assert_eq!(fences, [Fence::Epoch(Epoch(map_after_move.epoch.0 + 1))]);
 }
 
-/// Creates an index group at epoch 5, in which slot 4 of placement group 0 moved, with stripes that
-/// have overrides for shards 3 and 4.
+/// Creates a metadata group at epoch 5, in which slot 4 of placement group 0 moved, with stripes
+/// that have overrides for shards 3 and 4.
 fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let shard_index = |index| ShardIndex::new(index).unwrap();

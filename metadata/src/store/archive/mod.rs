@@ -9,9 +9,10 @@
 //! one size limit. The oldest segment of any group is evicted first, so that all groups reach about
 //! equally far back. On a full disk, even segments being written are evicted.
 //!
-//! Invariant: a group's segments hold only committed entries (only applied entries are written) of
-//! a single log (a new replica removes any existing archive). A replica that has committed an entry
-//! does not compare it with the copy it is sent.
+//! Invariant: a group's segments hold only committed entries, because only applied entries are
+//! written, and all come from one log, because a new replica removes any existing archive. This
+//! matters because a replica that has committed an entry does not compare it with the copy it is
+//! sent.
 //!
 //! On-disk layout: `archive/<group>-<index of the first entry>.entries` in the log store directory,
 //! a sequence of records:
@@ -51,7 +52,7 @@ struct Shared {
     writer: Mutex<Writer>,
     /// Exclusive upper bound of the readable entries.
     end: AtomicU64,
-    /// Entries in `begin..end` are contiguous, unless segments were removed.
+    /// Entries in `start..end` are contiguous, unless segments were removed.
     begin: AtomicU64,
 }
 

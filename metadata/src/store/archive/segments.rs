@@ -11,7 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 const DIR: &str = "archive";
 const EXTENSION: &str = ".entries";
-/// The archive is limited to `1 / DISK_SHARE` of the disk space that would be free without it.
+/// The archive is limited to `1 / FREE_SPACE_DIVISOR` of the disk space that would be free without
+/// it.
 const FREE_SPACE_DIVISOR: u64 = 16;
 /// Interval between free space checks while the archive is not growing.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);

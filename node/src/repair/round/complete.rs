@@ -1,10 +1,11 @@
 //! Reports moved slots as complete, unless that would reduce a stripe's fault tolerance.
 //!
 //! A stripe written while a node was down has several shards on one node. In a small cluster, a
-//! slot may move to that node before those shards are home, leaving it with more of the stripe than
-//! can be lost. So the slot keeps its previous holders until the misplaced shards are home. This
-//! waits only briefly; the next round checks again. An unrecoverable stripe stays misplaced
-//! forever, so a slot blocked only by such stripes is eventually reported anyway.
+//! slot may move to that node before those shards are back on their home disks, so that the node
+//! holds more shards than the stripe can afford to lose. The slot therefore keeps its previous
+//! holders until the misplaced shards are home. A round waits only briefly for that; the next round
+//! checks again. An unrecoverable stripe stays misplaced forever, so a slot blocked only by such
+//! stripes is eventually reported anyway.
 
 use super::super::RoundError;
 use super::super::assignment::Assignment;
@@ -64,7 +65,7 @@ impl DeferredSlots {
 }
 
 impl Round<'_> {
-    /// Reports the finished slots as complete. `full` holds the disks with no free space.
+    /// Reports the finished slots as complete. `full_disks` holds the disks with no free space.
     pub(super) async fn complete_slots(
         &self,
         assignment: &Assignment<'_>,

@@ -13,8 +13,8 @@ const SEGMENTS_BEFORE_CHECKPOINT: u64 = 16;
 /// Interval at which a waiting appender requests another checkpoint, since the one in progress may
 /// not cover enough.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
-/// How long a closing target waits for a checkpoint in progress. Without a final checkpoint, the
-/// next start only has to replay more.
+/// How long a closing disk waits for a checkpoint in progress. Without a final checkpoint, the next
+/// start only has to replay more.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {

@@ -1,9 +1,9 @@
 //! Group commit: records that arrived together are written contiguously, flushed once, and only
 //! then acknowledged.
 //!
-//! Each step is a type: [`Batch`] is in memory, [`Written`] is written but can still be lost, and
-//! [`Flushed`] cannot. Only [`Flushed::confirm`] creates a [`Durable`], and a successful response
-//! requires one, so an early acknowledgement does not compile.
+//! Each step is a type: [`Batch`] is in memory, [`WrittenBatch`] is written but can still be lost,
+//! and [`FlushedBatch`] cannot. Only [`FlushedBatch::confirm`] creates a [`Durable`], and a
+//! successful response requires one, so an early acknowledgement does not compile.
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
@@ -173,11 +173,11 @@ impl<F, M: RecordMemory> Written<F, M> {
     }
 }
 
-/// A batch that is durable, provided that the directory still belongs to the target.
+/// A batch that is durable, provided that the disk's directory is still in place.
 pub(in crate::store) struct Flushed<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> Flushed<F, M> {
-    /// Checks the target's directory, which confirms that a restart will find the records.
+    /// Checks the disk's directory, which confirms that a restart will find the records.
     pub(in crate::store) fn confirm<D: Disk<File = F>>(
         self,
         shared: &Shared<D>,
@@ -237,7 +237,7 @@ impl<M> FailedBatch<M> {
     }
 }
 
-/// Writes and flushes records that the target itself produced. `operation` names the operation in
+/// Writes and flushes records that the store itself produced. `operation` names the operation in
 /// error messages.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::Engine,

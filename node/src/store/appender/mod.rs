@@ -42,7 +42,7 @@ type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError
 pub(super) enum AppendJob<M> {
     Store(Verified<M>, StoreCallback<M>),
     Delete(Vec<ShardKey>, DeleteCallback),
-    /// Records relocated by the target's compactor.
+    /// Records relocated by the disk's compactor.
     Move(MoveBatch, MoveResultSender),
     /// Records that the compactor scanned from unindexed segments. `None` only checks whether a
     /// checkpoint is due.
@@ -281,9 +281,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    /// Writes, flushes, checks the directory, updates the index and acknowledges. Depending on the
-    /// step, a crash leaves: nothing or torn records, which the scan skips; complete but
-    /// unacknowledged records; or records that are in the segment but not yet in the index.
+    /// Writes and flushes the batch, checks the directory, updates the index and acknowledges the
+    /// stores. Depending on the step, a crash leaves: nothing, or torn records that the scan skips;
+    /// complete but unacknowledged records; or records that are in the segment but not yet in the
+    /// index.
     fn commit(&mut self, batch: Batch<D::File, M>) {
         if batch.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Scans unindexed segments into the index while the target keeps serving.
+//! Scans unindexed segments into the index while the disk keeps serving.
 //!
 //! Segments are scanned in write order, so that later copies supersede earlier ones and tombstones
 //! find the copies they delete. While there are requests, the scan pauses for a multiple of its
@@ -29,8 +29,8 @@ const BATCH_SHARDS: usize = 256;
 const TIME_SLICE: Duration = Duration::from_millis(20);
 const IDLE_FACTOR: u32 = 3;
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// Attempts to scan a partly unreadable segment. With more than `UNREADABLE_MAX` such segments, the
-/// disk is considered failed.
+/// Attempts to scan a partly unreadable segment. With more than `UNREADABLE_SEGMENTS_MAX` such
+/// segments, the disk is considered failed.
 const ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_MAX: usize = 8;
 /// Delay after an error, or while too many rows await a checkpoint.
@@ -90,7 +90,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             self.shared.rebuild_progress.record_segment_scanned();
         }
         if let Some(gap) = remaining_gap {
-            // The gap's last segments do not exist.
+            // The remaining segments of the gap do not exist, so close it with an empty batch.
             let empty_batch = BackfillBatch {
                 gap,
                 generation,

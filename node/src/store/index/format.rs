@@ -5,8 +5,8 @@ use crate::store::segment::SegmentHeader;
 
 const VERSION: u8 = 1;
 /// Version of checkpoints and summaries that include segment headers. Older releases treat such an
-/// index as another target's and rebuild it, as they must: they would start segment generations
-/// that the checkpoint does not record.
+/// index as another disk's and rebuild it, as they must: they would start segment generations that
+/// the checkpoint does not record.
 const VERSION_WITH_HEADERS: u8 = 2;
 /// Version of checkpoints that include a gap. Older releases rebuild these too, since they would
 /// treat unscanned segments as dead.
@@ -26,7 +26,8 @@ pub struct IndexRow {
 /// The log position up to which all rows are in fjall.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(in crate::store) struct Position {
-    /// Order of the segment's generation.
+    /// Order of the segment's generation: its position in the sequence in which the disk's segments
+    /// were written.
     pub(in crate::store) order: u64,
     /// Offset in that segment.
     pub(in crate::store) offset: u32,
@@ -69,13 +70,13 @@ pub(in crate::store) struct LiveStats {
     pub(in crate::store) bytes: u64,
 }
 
-/// The log position that fjall's rows cover, and the target they belong to.
+/// The log position that fjall's rows cover, and the disk they belong to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
     pub(in crate::store) target_generation: u64,
     pub(in crate::store) position: Position,
     /// The summaries include the headers of all generations with a lower order. `None` while an
-    /// earlier version may still open the target.
+    /// earlier version may still open the disk.
     pub(in crate::store) generations_below: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<Gap>,

@@ -105,8 +105,8 @@ pub(super) enum RebuildReason {
 
 impl Index {
     /// Opens the index; a missing one opens as empty. The inner error is the reason why it must be
-    /// rebuilt: it is corrupt, or belongs to another target. Rebuilding is left to the caller,
-    /// which may find that the disk itself is failing.
+    /// rebuilt: it is corrupt, or belongs to another disk. Rebuilding is left to the caller, which
+    /// may find that the disk itself is failing.
     pub(super) fn open(
         dir: &Path,
         target_generation: u64,
@@ -240,7 +240,7 @@ impl Index {
             .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
     }
 
-    /// Takes over the files and rows of `rebuilt`. Keeps the damage marks of both indexes.
+    /// Takes over the files and rows of `rebuilt_index`. Keeps the damage marks of both indexes.
     pub(super) fn replace_with(&self, rebuilt: Self) {
         let mut layers = self.layers.write();
         let checkpoints = layers.checkpoints + 1;

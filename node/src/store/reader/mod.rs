@@ -7,9 +7,9 @@
 //! the header and table.
 //!
 //! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk; several of
-//! them take the target out of service ([`ReadFailures`]). A target that is out of service still
-//! serves reads, since each block has a checksum and it may hold the last good copy. But it never
-//! reports a copy as intact, since the caller might then delete other copies.
+//! them take the disk out of service ([`ReadFailures`]). A disk that is out of service still serves
+//! reads, since each block has a checksum and it may hold the last good copy. But it never reports
+//! a copy as intact, since the caller might then delete other copies.
 
 mod lanes;
 mod unreadable;
@@ -53,7 +53,7 @@ pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
 
-/// Blocks of a shard, verified unless the fetch was `unverified`.
+/// Blocks of a shard, verified unless the fetch set `skip_verification`.
 pub struct Fetched<M> {
     /// The caller's buffer.
     pub memory: M,

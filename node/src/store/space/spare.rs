@@ -7,8 +7,8 @@ use super::{Purpose, Space, State};
 
 /// A disk with this many segments reserves one spare; with twice as many, two.
 const SPARE_THRESHOLD_SEGMENTS: u64 = 8;
-/// One more spare is reserved per this many segments. That holds the tombstones for a tenth of the
-/// shards, even of the smallest size.
+/// One more spare is reserved per this many segments. Those spares can hold the tombstones for a
+/// tenth of the shards, even if all shards have the smallest size.
 const SEGMENTS_PER_SPARE: u64 = 512;
 
 impl<F> Space<F> {
@@ -62,9 +62,9 @@ impl<F> State<F> {
         recyclable.len() as u64 + files.min(self.files_left)
     }
 
-    /// Raises `free` if more segments have become free. It drops only when a segment is taken, so
-    /// the index's temporary use of space does not affect the active segment. Counting is slow with
-    /// many segments, and is skipped once all spares are free.
+    /// Raises `free_segment_count` if more segments have become free. The count drops only when a
+    /// segment is taken, so the index's temporary use of space does not affect the active segment.
+    /// Counting is slow with many segments, and is skipped once all spares are free.
     pub(in crate::store) fn update_free(&mut self, space: &Space<F>) {
         if self.free < space.spare_segments() {
             self.free = self.free.max(self.free_segments(space));

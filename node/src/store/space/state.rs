@@ -213,8 +213,8 @@ impl<F> State<F> {
         }
     }
 
-    /// Returns how many bytes to zero ahead. If a new target zeroed as much as a busy one, it would
-    /// delay its first writer and those of other targets on the same disk.
+    /// Returns how many bytes to zero ahead. If a new disk zeroed as much as a busy one, it would
+    /// delay its first writer, and the writers of other disks on the same device.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
         let Some(head) = &self.active else {
             return ZERO_AHEAD_BYTES_MIN;

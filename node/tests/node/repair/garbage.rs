@@ -58,7 +58,7 @@ impl Cluster {
         self.rows().await.into_iter().flat_map(copies_of).collect()
     }
 
-    /// Waits until at most `stripes` rows remain in the stripe table.
+    /// Waits until at most `max_stripes` rows remain in the stripe table.
     async fn wait_for_release(&self, stripes: usize) {
         let started = Instant::now();
         while self.rows().await.len() > stripes {

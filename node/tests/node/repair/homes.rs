@@ -182,7 +182,7 @@ fn poisoned_disks_are_read_as_last_resort() {
     });
 }
 
-/// Deletes two shards of a stripe from one target, and checks that both are rebuilt from a single
+/// Deletes two shards of a stripe from one disk, and checks that both are rebuilt from a single
 /// read of the sources.
 async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();

@@ -265,7 +265,7 @@ impl Cluster {
         self.put_modified(number, shard_bytes, |_| {}).await;
     }
 
-    /// Like `put`, but applies `change` to the shards before their checksums are computed.
+    /// Like `put_object`, but applies `change` to the shards before their checksums are computed.
     async fn put_modified(
         &mut self,
         number: u64,

@@ -10,8 +10,8 @@ use tenfour_placement::{
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
-/// Returns a map in which this node has `TARGET`, which holds all slots of the only group except
-/// the first, held by `first`.
+/// Returns a map in which this node has the test disk, which holds all slots of the only group
+/// except the first, held by `first_slot_disk`.
 fn map_at_epoch(epoch: u64, first: TargetId, node: NodeState) -> Arc<ClusterMap> {
     let slot = |index| Slot {
         target: if index == 0 { first } else { TARGET },

@@ -66,7 +66,7 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         ..Faults::default()
     });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
-    // The disk's next flush would succeed, but the target must not retry.
+    // The device's next flush would succeed, but the store must not retry.
     let (writes, flushes) = fixture.disk.counts();
     assert_eq!(store(&target, 3, SMALL), Err(ShardError::TargetOut));
     assert_eq!(
@@ -220,7 +220,7 @@ fn storage_thread_panic_poisons_target_and_fails_waiters() {
                 .all(|response| *response != Err(RecvTimeoutError::Timeout)),
             "{call:?}"
         );
-        // The target is poisoned first, and stops serving reads shortly afterwards.
+        // The disk is poisoned first, and stops serving reads shortly afterwards.
         for _ in 0..500 {
             if fetch(&target, 0, SMALL) == Err(ShardError::TargetOut) {
                 break;
@@ -253,7 +253,7 @@ fn recovery_rewrites_records_whose_flush_failed() {
         ..Faults::default()
     });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
-    // The process dies before reporting the poisoned target. The record is readable, but the next
+    // The process dies before reporting the poisoned disk. The record is readable, but the next
     // flush would succeed without writing it.
     fixture.disk = fixture
         .disk

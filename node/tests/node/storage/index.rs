@@ -252,7 +252,7 @@ fn a_target_without_descriptors() {
         .map(|number| start_store(&target, number, SMALL))
         .collect();
     // The last store cannot complete. The wait also gives a faulty implementation time to poison
-    // the target.
+    // the disk.
     assert!(
         responses
             .last()

@@ -1,4 +1,4 @@
-//! Tests of one disk's shard store (`Target`) under I/O faults.
+//! Tests of one disk's shard store (`DiskStore`) under I/O faults.
 
 mod backfill;
 mod damage;
@@ -18,8 +18,7 @@ use tenfour_types::shard_service::ShardError;
 const SMALL: usize = SHARD_BYTES_MIN;
 const SEGMENT: u32 = 256 << 10;
 
-/// Stores a shard, retrying while the target is full. Freed space becomes available within a
-/// second.
+/// Stores a shard, retrying while the disk is full. Freed space becomes available within a second.
 fn store_when_space_is_free(target: &TestTarget, number: u64) -> Result<(), ShardError> {
     let mut result = store(target, number, SMALL);
     for _ in 0..30 {

@@ -34,7 +34,7 @@ fn delete_one(target: &TestTarget, number: u64) {
     assert_eq!(result, Ok(()), "{number}");
 }
 
-/// Stores shards until the target is full, and returns their number.
+/// Stores shards until the disk is full, and returns their number.
 fn fill(target: &TestTarget) -> u64 {
     let stored = (0..)
         .find(|number| store(target, *number, SMALL) != Ok(()))
@@ -86,7 +86,7 @@ fn full_target_rejects_before_enospc_and_serves_reads() {
         "the status must show the target as full: {status:?}"
     );
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
-    // Deleting still works on a full target.
+    // Deleting still works on a full disk.
     assert_eq!(
         delete(
             &target,

@@ -30,13 +30,13 @@ const JOURNAL_FILE: &str = "lives";
 
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 1000);
 
-/// Creates a target and reopens it, which trims the index's journal file to its contents.
+/// Creates a disk and reopens it, which trims the index's journal file to its contents.
 fn create_at(fixture: &Fixture, level: Level) -> TestTarget {
     drop(create(fixture.disk.clone(), SETTINGS()).unwrap());
     open_at(fixture, level).0
 }
 
-/// Opens the target and sets its cluster level. Also returns the number of reads that opening took.
+/// Opens the disk and sets its feature level. Also returns the number of reads that opening took.
 fn open_at(fixture: &Fixture, level: Level) -> (TestTarget, u64) {
     let before = fixture.disk.reads();
     let target = open(fixture.disk.clone(), SETTINGS()).unwrap();

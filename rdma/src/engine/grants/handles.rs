@@ -140,7 +140,7 @@ impl fmt::Debug for ReadGrant {
 }
 
 /// Allows the peer of one connection to READ or WRITE exactly this range of device memory, until
-/// the grant is ended, dropped or expired.
+/// the grant is revoked, dropped or expired.
 pub struct DeviceGrant {
     handle: GrantHandle,
 }
@@ -166,7 +166,7 @@ impl fmt::Debug for DeviceGrant {
     }
 }
 
-/// Grants a range of device memory. `key` obtains the key from the RDMA device.
+/// Grants a range of device memory. `allocate_key` obtains the key from the RDMA device.
 pub(crate) fn grant_device(
     table: &Arc<GrantTable>,
     region: &DeviceRegion,

@@ -57,7 +57,7 @@ pub(super) struct InitiatorQueuePair {
 }
 
 impl InitiatorQueuePair {
-    /// Creates an initiator for up to `requests` outstanding requests.
+    /// Creates an initiator for up to `max_requests` outstanding requests.
     pub(super) fn create(
         context: Context,
         domain: &ProtectionDomain,

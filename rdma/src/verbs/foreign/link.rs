@@ -1,7 +1,7 @@
 //! Tracks one queue pair's outstanding operations and their completions.
 //!
 //! Every operation is signalled and looked up by id, so threads may post in any order. The first
-//! failure ends the queue pair, as it does in the device, and flushes all outstanding operations.
+//! failure closes the queue pair, as it does in the device, and flushes all outstanding operations.
 //!
 //! Invariant: an operation's memory is released only by its completion, or after the queue pair was
 //! destroyed or reset.
@@ -354,8 +354,8 @@ impl Link {
         self.arrived.notify_waiters();
     }
 
-    /// Ends the queue pair; idempotent. Operation `number` fails with `error`, and the others are
-    /// flushed. No data moves after this returns.
+    /// Closes the queue pair; idempotent. Operation `failed_id` fails with `error`, and the others
+    /// are flushed. No data moves after this returns.
     pub(super) fn fail(&self, number: Option<u64>, error: OperationError) {
         let (pending, is_idle) = {
             let mut state = self.state.lock();
@@ -381,7 +381,7 @@ impl Link {
 }
 
 /// Guards a WRITE that another thread is posting. If the caller is cancelled meanwhile, the WRITE
-/// could land at any later time, so dropping the guard ends the queue pair.
+/// could land at any later time, so dropping the guard closes the queue pair.
 struct WriteGuard<'a>(Option<&'a Link>);
 
 impl Drop for WriteGuard<'_> {

@@ -141,7 +141,7 @@ impl Mlx5 {
         })
     }
 
-    /// Creates a DC initiator in the RESET state, for up to `requests` outstanding READs and
+    /// Creates a DC initiator in the RESET state, for up to `max_requests` outstanding READs and
     /// WRITEs.
     pub(super) fn create(
         &self,

@@ -2,10 +2,10 @@
 //!
 //! A domain consists of one device, one protection domain and one pool, which is registered for
 //! local access only. Each queue pair has its own completion queue, so that none can starve
-//! another. All signal one completion channel, which a task waits on ([`link`] handles the
-//! completions). [`port`] selects a queue pair's source GID, and [`queue_pair`] brings the queue
-//! pair up. On mlx5 devices ([`mlx5`]), dynamically connected targets are reached through leased
-//! queue pairs ([`initiator_pool`]).
+//! another. All completion queues signal one completion channel, which a task waits on ([`link`]
+//! handles the completions). [`port`] selects a queue pair's source GID, and [`queue_pair`] moves
+//! the queue pair to the ready-to-send state. On mlx5 devices ([`mlx5`]), dynamically connected
+//! targets are reached through leased queue pairs ([`initiator_pool`]).
 //!
 //! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
 //! before the memory of its operations, its completion queue and its protection domain. Resources
@@ -409,7 +409,7 @@ impl ForeignPair {
         self.link().arrival().await
     }
 
-    /// Lets the peer write to exactly this buffer until the result is ended or dropped. The queue
+    /// Lets the peer write to exactly this buffer until the result is revoked or dropped. The queue
     /// pair must allow remote writes.
     pub fn expose_to_write(&self, memory: Buffer) -> Result<Exposed<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
@@ -419,8 +419,8 @@ impl ForeignPair {
         self.expose(memory, offset, bytes, Access::RemoteWrite)
     }
 
-    /// Lets the peer read exactly this buffer until the result is ended or dropped. The queue pair
-    /// must allow remote reads and writes.
+    /// Lets the peer read exactly this buffer until the result is revoked or dropped. The queue
+    /// pair must allow remote reads and writes.
     pub fn expose_to_read(&self, memory: Frozen) -> Result<Exposed<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns_frozen(&memory) {

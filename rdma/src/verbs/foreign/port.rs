@@ -189,7 +189,7 @@ fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
         }
         // SAFETY: every member is plain bytes.
         let bytes = unsafe { gid.raw };
-        // Unused entries read as zeros.
+        // Unused entries read as zeros, and are skipped below.
         let Ok(index) = u8::try_from(index) else {
             break;
         };

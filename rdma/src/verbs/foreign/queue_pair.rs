@@ -1,9 +1,9 @@
 //! A queue pair that is moved through its states (INIT, RTR, RTS, error) without the connection
 //! manager.
 //!
-//! Its parameters match those of the public clients, which allow a `max_rd_atomic` of at most 1 in
-//! each direction. As in those clients, each end uses its port's active MTU as the path MTU. Retry
-//! counts are finite: Soft-RoCE treats 7 as infinite.
+//! Its parameters match those of the publicly available S3-over-RDMA clients, which allow a
+//! `max_rd_atomic` of at most 1 in each direction. As in those clients, each end uses its port's
+//! active MTU as the path MTU. Retry counts are finite: Soft-RoCE treats 7 as infinite.
 //!
 //! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and
 //! before its completion queue and protection domain.
@@ -187,8 +187,8 @@ impl ManualQueuePair {
             // SAFETY: a live queue pair. The error state makes concurrent posts finish sooner.
             unsafe { enter_error(handle.0) };
         }
-        // Held throughout, so that a concurrent caller cannot return before the queue pair is
-        // destroyed.
+        // Hold the write lock throughout, so that a concurrent caller cannot return before the
+        // queue pair is destroyed.
         let mut guard = self.handle.write();
         let Some(handle) = guard.take() else {
             return true;

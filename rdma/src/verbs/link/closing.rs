@@ -84,8 +84,8 @@ impl Permission for WindowGrant {
         let Some(link) = link.filter(|_| key.is_some()) else {
             return drop(closing);
         };
-        // Behind in-flight data the invalidation may take longer, so leave it to the completion
-        // task in that case.
+        // An invalidation that is queued behind in-flight data may take long, so spin only if there
+        // is none. Otherwise the completion task finishes it.
         if link.post_closing(closing).is_none() && link.state.lock().posted_data == 0 {
             link.spin_until(|| is_done.load(Ordering::Acquire), link.soon());
         }

@@ -145,7 +145,7 @@ async fn run(link: Arc<VerbsLink>) {
             link.probe();
             probe_at = Instant::now() + probe_interval;
         }
-        // From here on, a new grant that expires before the alarm set below triggers another
+        // From here on, a new grant that expires before the wakeup time set below triggers another
         // iteration.
         *link.next_wakeup.lock() = probe_at;
         let expiry = link.pair.grants.expire_guards();

@@ -139,7 +139,7 @@ impl State {
     }
 
     /// Returns whether the device will still report an operation's completion. Requests after the
-    /// last signalled one get no report.
+    /// last signalled one produce no completion.
     pub(super) fn awaits_operation(&self) -> bool {
         let mut up_to_last_signalled = self
             .posted

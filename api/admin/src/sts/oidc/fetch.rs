@@ -1,7 +1,7 @@
 //! HTTP client for identity providers.
 //!
-//! The destination is controlled by any principal that may create providers, by the providers, and
-//! by their DNS. To prevent server-side request forgery, HTTPS is required, and loopback and
+//! Any principal that may create providers can choose the destination, as can the providers and
+//! their DNS servers. To prevent server-side request forgery, HTTPS is required, and loopback and
 //! link-local addresses are allowed only for local providers. The check applies to the resolved
 //! addresses, not to host names. Redirects are not followed, and nothing from a response is passed
 //! to the caller except public keys and the signing-in user's token.
@@ -83,7 +83,7 @@ pub async fn request(
     fetch_with_lookup(url, issuer, lookup, resource).await
 }
 
-/// Like `request`, with the host's addresses supplied by `resolved`.
+/// Like `request`, with the host's addresses supplied by `lookup`.
 async fn fetch_with_lookup(
     url: &str,
     issuer: Issuer<'_>,
@@ -152,7 +152,7 @@ enum HttpError {
     Body(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Sends the request with `build_client`, and returns the response body.
+/// Sends the request with `client`, and returns the response body.
 async fn send_request(
     client: &HttpClient,
     uri: &Uri,
@@ -319,8 +319,8 @@ mod tests {
             error.to_string().contains("local_identity_providers"),
             "{error}"
         );
-        // With `allows_local`, the first connection that the server accepts starts with a TLS
-        // handshake. The rejected fetch above therefore never connected.
+        // With `allows_local_addresses`, the first connection that the server accepts starts with a
+        // TLS handshake. The rejected fetch above therefore never connected.
         let read_first_byte = async {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()

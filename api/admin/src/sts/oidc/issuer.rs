@@ -87,8 +87,8 @@ pub struct Issuers {
 }
 
 impl Issuers {
-    /// If `allows_local` is set, providers' host names may resolve to loopback and link-local
-    /// addresses.
+    /// If `allows_local_addresses` is set, providers' host names may resolve to loopback and
+    /// link-local addresses.
     pub fn new(allows_local: bool, configs: &[IdentityProviderConfig]) -> Self {
         Self {
             allows_local,

@@ -56,7 +56,7 @@ pub struct AccessLogEntry<'a> {
     pub client_ip: Option<IpAddr>,
     pub requester: Option<&'a str>,
     pub request_id: &'a str,
-    /// The operation name, as returned by [`operation`].
+    /// The operation name, as returned by [`operation_name`].
     pub operation: &'a str,
     /// The key as it appears in the request path.
     pub key: Option<&'a str>,

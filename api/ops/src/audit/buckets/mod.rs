@@ -105,7 +105,7 @@ pub struct BucketLog {
 }
 
 impl BucketLogs {
-    /// Creates an empty buffer that counts dropped lines in `dropped`.
+    /// Creates an empty buffer that counts dropped lines in `dropped_lines`.
     pub fn new(dropped: Arc<AtomicU64>) -> Self {
         Self(Arc::new(Shared {
             dropped,

@@ -10,7 +10,8 @@ use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
 /// The date headers, each with a flag that is true if an invalid date is ignored (RFC 9110, section
-/// 13.1.3). A copy must not proceed on a condition that could not be parsed.
+/// 13.1.3). The flag is false where the operation, such as a copy, must not proceed on a condition
+/// that could not be parsed.
 const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),

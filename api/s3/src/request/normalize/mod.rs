@@ -113,8 +113,8 @@ struct PendingRewrites {
     has_document: bool,
 }
 
-/// The [`canonicalize_headers`] headers, before further rewriting for s3s. Headers stored with an
-/// object are taken from here.
+/// The headers after [`canonicalize_headers`], but before further rewriting for s3s. Headers stored
+/// with an object are taken from here.
 #[derive(Clone)]
 struct OriginalHeaders(HeaderMap);
 

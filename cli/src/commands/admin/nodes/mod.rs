@@ -33,7 +33,7 @@ pub enum NodeCommand {
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
         #[arg(long, value_name = "N", conflicts_with = "nodes")]
         count: Option<u32>,
-        /// Only start the nodes; they wait for a later `add` or `replace`.
+        /// Start the nodes without admitting them; they wait for a later `add` or `replace`.
         #[arg(long)]
         hold: bool,
         /// Cluster to connect to.

@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(choose_from(&bootstrapped_twice, Some(502)).unwrap(), 502);
     }
 
-    /// Builds a backup of one index group at log index `applied`. The backup is incremental if
+    /// Builds a backup of one metadata group at log index `applied`. The backup is incremental if
     /// `parent` is given.
     fn backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
         let part = GroupSnapshot {

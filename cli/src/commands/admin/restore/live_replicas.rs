@@ -126,7 +126,8 @@ mod tests {
     use super::*;
     use tenfour_types::MetaGroupId;
 
-    /// Runs `check_status` with `replicas` responding, in a group of `voters` voters.
+    /// Runs `check_status` with the replicas in `responding_ids` responding, in a group of
+    /// `voter_count` voters.
     fn check_with(
         replicas: &[u64],
         voters: u64,

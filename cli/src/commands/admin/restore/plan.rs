@@ -248,8 +248,8 @@ fn check_file_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner, user) = (file_metadata.uid(), geteuid().as_raw());
-    // If the directory does not exist yet, any user with permission may create it. Root is still
-    // rejected, because its permission does not show that it is the service's user.
+    // If the directory does not exist yet, any user with permission may create it, except root:
+    // root can write anywhere, so its permission does not prove that the service runs as root.
     if owner != user && (existing_ancestor == path || user == 0) {
         bail!(
             "{} is owned by user {owner}, who could not start the metadata service if user {user} \

@@ -31,7 +31,7 @@ fn compile(output_path: &Path, arguments: &[&str]) {
     );
 }
 
-/// Runs the tests of a module of [`card`] with a mock card of this kind.
+/// Runs the tests in the submodule `module` of [`card`], with a mock card of the given `kind`.
 fn run_with_mock_card(kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
     let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };

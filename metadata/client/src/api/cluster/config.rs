@@ -26,7 +26,7 @@ pub struct Config {
     pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
     /// IAM users, groups, roles and policies.
     pub identities: Arc<Identities>,
-    /// The split history of the index groups.
+    /// The split history of the metadata groups.
     pub grouping: Grouping,
     /// Values computed from this version.
     #[serde(skip)]
@@ -137,7 +137,7 @@ impl Config {
             // Concurrent callers wait here, and then find nothing left to update.
             let mut latest = latest.lock();
             let value = update(&latest.1, &latest.0);
-            // Keeping the lineage would be a reference cycle.
+            // Store the config without its lineage, which would otherwise form a reference cycle.
             *latest = (
                 Self {
                     lineage: Arc::default(),
@@ -164,8 +164,8 @@ impl Config {
         names.filter_map(|name| self.buckets.get(name)).collect()
     }
 
-    /// Returns the buckets that have this document. For [`BucketSettings::OBJECT_LOCK`], returns
-    /// those with object lock.
+    /// Returns the buckets whose settings include a document with this name. For
+    /// [`BucketSettings::OBJECT_LOCK`], returns the buckets with object lock.
     pub fn buckets_with_document(&self, document: &str) -> SharedMap<BucketId, ()> {
         let index = self.derive(|index: &Arc<DocumentIndex>, previous_config| {
             let mut index = DocumentIndex::clone(index);

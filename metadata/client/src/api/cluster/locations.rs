@@ -1,4 +1,4 @@
-//! Tracks which replicas host each index group, once groups no longer run on all of them.
+//! Tracks which replicas host each metadata group, once groups no longer run on all of them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,7 +11,7 @@ const DOCUMENT: &str = "quota";
 /// Limits on a bucket, or on everything that a user owns. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Quota {
-    /// Bytes, as clients sent them.
+    /// Logical bytes, as uploaded by clients (before erasure coding).
     pub bytes: Option<u64>,
     /// Objects, counting every version.
     pub objects: Option<u64>,

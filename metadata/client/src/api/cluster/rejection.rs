@@ -18,8 +18,8 @@ pub enum ClusterRejection {
     BucketOwnedByYou,
     #[error("no such bucket")]
     NoSuchBucket,
-    /// The bucket is no longer in that closing round: it was reopened, or is closing in a later
-    /// round.
+    /// The bucket is no longer in the closing round (deletion attempt) that the command names: it
+    /// was reopened, or is closing in a later round.
     #[error("the bucket is not being closed in that round")]
     NotClosing,
     #[error("the bucket is not empty")]
@@ -44,7 +44,7 @@ pub enum ClusterRejection {
     NoTargets,
     #[error("the cluster is already bootstrapped, or has not been bootstrapped yet")]
     Bootstrapped,
-    /// The number of placement groups or index groups is zero or too large.
+    /// The number of placement groups or metadata groups is zero or too large.
     #[error("the number of groups is out of range")]
     GroupCount,
     #[error("an access key must have 1 to {} bytes", ACCESS_KEY_BYTES_MAX)]

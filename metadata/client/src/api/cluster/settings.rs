@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::{RetentionMode, Versioning};
 
-/// Limit on the total size of a bucket's documents, below cluster feature level 4.
+/// Limit on the total size of a bucket's documents while the cluster feature level is below 4.
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
 /// The documents that count against the size limits of a bucket and its owner. Gateways limit each

@@ -1,10 +1,10 @@
-//! The division of the index into groups, and the state of splits.
+//! The partitioning of keys among metadata groups, and the state of splits.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
-/// Maximum number of index groups.
+/// Maximum number of metadata groups, not counting group 0.
 pub const INDEX_GROUPS_MAX: u16 = 64;
 
 /// Default object count above which a group is split automatically.
@@ -20,8 +20,8 @@ pub struct Grouping {
 }
 
 impl Grouping {
-    /// Returns `group` and all its descendants: the groups that may hold rows of stripes whose ids
-    /// name `group`.
+    /// Returns `group` and all its descendants. A stripe whose id names `group` may have its row in
+    /// any of them.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         let mut groups = vec![group];
         // One pass suffices, because a child has a higher number than its parent.
@@ -40,7 +40,7 @@ pub enum SplitPhase {
     Copying,
     /// The new group owns half of the keys, and is being bootstrapped.
     Bootstrapping,
-    /// Both groups serve requests, and each removes the rows of the other's keys.
+    /// Both groups serve requests, and each deletes the rows whose keys now belong to the other.
     Trimming,
 }
 

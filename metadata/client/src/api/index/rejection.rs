@@ -1,4 +1,4 @@
-//! Errors with which an index group rejects commands.
+//! Errors with which metadata groups 1..n reject commands.
 
 use super::Usage;
 use serde::{Deserialize, Serialize};

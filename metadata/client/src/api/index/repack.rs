@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, Extent, ObjectKey, VersionId};
 
-/// A version that is spread over too many nodes, or that pins the space of deleted objects.
+/// A small object version that is worth repacking: it is spread over too many nodes, or it keeps
+/// the space of deleted objects from being reclaimed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Repackable {
     pub bucket: BucketId,

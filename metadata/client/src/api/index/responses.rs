@@ -1,4 +1,4 @@
-//! Responses of index groups.
+//! Responses of metadata groups 1..n.
 
 use super::Part;
 use super::lifecycle::LifecycleRound;
@@ -16,16 +16,16 @@ use tenfour_types::{
 /// produced it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IndexResponseAt {
-    /// The config version that the group is fenced to. If it is newer than the caller's, the caller
-    /// must authorize again.
+    /// The last config version that the group has committed in a fence. If it is newer than the
+    /// caller's, the caller must authorize the request again.
     pub config: ConfigVersion,
-    /// Log index of the state that was read, which is the unit of a reader's floor.
+    /// Log index of the state that was read. A reader's floor (`Watermark::reads_below`) is such an
+    /// index.
     pub applied: u64,
     pub response: IndexResponse,
-    /// The config version of the last split that this group knows of
-    /// ([`Grouping::since`](crate::api::cluster::Grouping)). If the caller's version
-    /// differs, the caller has either missed a group, or queried a group that does not have its
-    /// keys yet.
+    /// The config version of the last split that this group knows of (see
+    /// [`Grouping`](crate::api::cluster::Grouping)). If the caller's version differs, the caller
+    /// has either missed a group, or queried a group that does not have its keys yet.
     pub grouping_version: ConfigVersion,
 }
 
@@ -117,7 +117,7 @@ pub struct ObjectView {
     pub parts: Option<u32>,
     /// The first `SEGMENTS_MAX` segments that overlap the requested range.
     pub segments: Vec<Segment>,
-    /// Not sent by replicas of level 2.
+    /// Not sent by replicas at feature level 2.
     pub attributes: Attributes,
 }
 
@@ -205,7 +205,7 @@ pub struct UploadView {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartView {
     pub upload: UploadView,
-    /// Its parts, by number, without their extents.
+    /// The upload's parts, ordered by number, without their extents.
     pub parts: Vec<Part>,
     pub has_more: bool,
 }

@@ -15,11 +15,13 @@ pub struct NewVersion {
     pub versioning: Versioning,
     /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
-    /// The group sets the version id and the delete-marker flag in these attributes.
+    /// Attributes of the new version. The metadata group fills in the version id and the
+    /// delete-marker flag.
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,
-    /// The retention is the bucket's default, which starts when the version is stored.
+    /// Whether the retention is the bucket's default, whose period starts when the version is
+    /// stored.
     pub is_retained_by_default: bool,
 }
 
@@ -30,9 +32,9 @@ pub struct Conditions {
     /// Required modification time, in seconds since the Unix epoch.
     pub modified_s: Option<u64>,
     pub size: Option<u64>,
-    /// The key has no other version.
+    /// Requires that the key has no other version.
     pub is_only_version: bool,
-    /// The key has a newer version.
+    /// Requires that the key has a newer version.
     pub is_noncurrent: bool,
     pub tags: Option<Vec<(String, String)>>,
 }
@@ -52,10 +54,11 @@ pub enum AttributeChange {
     Grants(Option<String>),
 }
 
-/// Marks a change as an event, and describes its origin.
+/// Requests an S3 event notification for a change, and describes the request that caused it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EventNotification {
-    /// For a deletion, the group decides whether it creates a marker.
+    /// For a deletion, the metadata group adjusts the kind according to whether a delete marker was
+    /// created.
     pub kind: EventKind,
     /// The requester's access key; empty for the cluster itself.
     pub user: String,
@@ -132,7 +135,8 @@ pub struct Backlog {
     pub dropped: u64,
     /// Events below this number are delivered.
     pub delivered_below: u64,
-    /// The error of the next event's delivery; empty if there was none.
+    /// The error from the last attempt to deliver the oldest pending event; empty if there was
+    /// none.
     pub error: String,
 }
 

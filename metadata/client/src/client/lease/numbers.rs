@@ -28,7 +28,7 @@ impl SequenceTracker {
             }
         }
     }
-    /// Returns the number below which all are decided.
+    /// Returns the lowest undecided number, or the next number if all are decided.
     pub(super) fn watermark(&self) -> u64 {
         self.ref_counts
             .first_key_value()

@@ -51,8 +51,8 @@ impl StripeTicket {
     pub fn id(&self) -> StripeId {
         self.id
     }
-    /// Returns another ticket for a further command that references the stripe, which is decided
-    /// once all its tickets are. Must be called before this one is decided.
+    /// Returns another ticket, for a further command that references the stripe. The stripe is
+    /// decided once all its tickets are. Must be called before this ticket is decided.
     pub fn share(&self) -> Self {
         let mut state = self.lease.shared.state.lock();
         state.stripes.share(self.id.counter);
@@ -64,7 +64,7 @@ impl StripeTicket {
         }
     }
     /// Call this before sending a commit that references the stripe. From then on, dropping the
-    /// ticket decides nothing.
+    /// ticket leaves the stripe undecided instead of abandoning it.
     pub fn mark_commit_sent(&mut self) {
         self.state = TicketState::CommitSent;
     }
@@ -108,7 +108,7 @@ pub struct ReadTicket {
 }
 
 impl ReadTicket {
-    /// Moves the hold to the group and log index of the response.
+    /// Moves the pin to the group and log index of the response.
     pub(super) fn move_to(&mut self, group: MetaGroupId, applied: u64) {
         let mut state = self.lease.shared.state.lock();
         state.group(group).pin(applied);

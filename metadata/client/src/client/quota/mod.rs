@@ -1,4 +1,4 @@
-//! Bucket usage over all index groups, and the distribution of quotas among them.
+//! Bucket usage over metadata groups 1..n, and the distribution of quotas among them.
 //!
 //! Each group rejects writes beyond its share, so a quota holds exactly, however many gateways
 //! write at once. To raise one group's share, the others' are lowered first.
@@ -16,10 +16,10 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
 /// Maximum number of allocation steps. Each step may lose a race with a concurrent reallocation.
 const STEPS_MAX: usize = 32;
-/// Initial delay between polls while the groups learn of a new allocation; it grows.
+/// Initial delay between polls while the groups learn of a new allocation; later delays are longer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 /// Time allowed for the groups to agree on an allocation; longer than slow disks or a leader change
-/// need. Groups that still disagree come from a restored state.
+/// need. If the groups still disagree after it, their state was restored from a backup.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a bucket's quota allows a write.
@@ -114,8 +114,8 @@ impl Metadata {
     }
 
     /// Ensures that the groups' shares do not exceed the bucket's quota in total, and that the
-    /// group in `need` has capacity for the additional usage. If the quota has changed, the new one
-    /// is used.
+    /// group in `request` has capacity for the additional usage. If the quota has changed, the new
+    /// one is used.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,

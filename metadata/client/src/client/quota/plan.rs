@@ -1,4 +1,4 @@
-//! Plans the distribution of a byte or object quota among the index groups, one step at a time.
+//! Plans the distribution of a byte or object quota among metadata groups 1..n, one step at a time.
 //!
 //! Invariant: the groups' capacities never exceed the quota in total, unless their usage already
 //! does. A group's capacity is the greater of its share and its usage. A share is therefore raised
@@ -28,8 +28,8 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }
 
-/// Returns the next step towards giving the group at `group_index` capacity for `need` more objects
-/// or bytes.
+/// Returns the next step towards giving the group at `group_index` capacity for `amount` more
+/// objects or bytes.
 pub(super) fn next_step(
     quota: Option<u64>,
     parts: &[GroupQuota],
@@ -102,7 +102,8 @@ mod tests {
         part.share.map_or(u64::MAX, |share| share.max(part.used))
     }
 
-    /// Applies steps without concurrent writes. Returns their number, and whether the need was met.
+    /// Applies steps without concurrent writes. Returns the number of steps, and whether the
+    /// request was satisfied.
     fn settle(quota: Option<u64>, parts: &mut [GroupQuota], need: (usize, u64)) -> (usize, bool) {
         for steps in 0..5 {
             match next_step(quota, parts, need) {

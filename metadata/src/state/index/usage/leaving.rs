@@ -169,7 +169,7 @@ pub(in crate::state::index) fn backfill(
 }
 
 /// Subtracts the leaving usage from the parent, and stores the child's usage and quota share for
-/// `take_over`. The two shares add up to the original one.
+/// `adopt_child_usage`. The two shares add up to the original one.
 pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, stored) in super::all_usage(table, tag::USAGE)? {
         let leaving_usage = load(table, bucket)?.used;
@@ -218,7 +218,7 @@ fn split_share(share: Option<u64>, staying: u64, leaving: u64) -> (Option<u64>, 
     (Some(parent_share), Some(share - parent_share))
 }
 
-/// In the child's tables, replaces the parent's usage with the usage that `hand_over` stored.
+/// In the child's tables, replaces the parent's usage with the usage that `split_usage` stored.
 pub(in crate::state::index) fn take_over(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, _) in super::all_usage(table, tag::USAGE)? {
         table.remove(Space::State, &keys::state_number(tag::USAGE, bucket.0));
