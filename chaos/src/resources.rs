@@ -244,7 +244,7 @@ mod tests {
                 &[wipe("node-01")]
             ),
             1,
-            "before"
+            "before the wipe"
         );
     }
 

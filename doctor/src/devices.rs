@@ -71,7 +71,7 @@ mod tests {
     fn port_is_read_from_sysfs() {
         let (_dir, root) = fake_host(HEALTHY);
         let [port] = &ports(&root)[..] else {
-            panic!("one port")
+            panic!("expected exactly one port")
         };
         assert_eq!(
             (port.name().as_str(), port.kind, port.is_software),

@@ -255,6 +255,6 @@ mod tests {
     fn too_many_losses_and_invalid_requests_are_rejected() {
         assert!(!reconstruct(&case(&[0, 1, 2, 3, 4], 3, 0)));
         assert!(!reconstruct(&case(&[3, 3], 3, 0)), "asked twice");
-        assert!(!reconstruct(&case(&[0], 0, 0)), "no length");
+        assert!(!reconstruct(&case(&[0], 0, 0)), "the shard length is zero");
     }
 }

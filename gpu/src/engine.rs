@@ -215,7 +215,7 @@ impl<D: Device> fmt::Debug for Engine<D> {
         formatter
             .debug_struct("Engine")
             .field("name", &self.name)
-            .field("lost", &self.failure())
+            .field("failure", &self.failure())
             .finish()
     }
 }

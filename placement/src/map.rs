@@ -295,14 +295,14 @@ mod tests {
         assert_eq!(
             holders(&map, &stripe(Vec::new())),
             [2, 9, 14],
-            "a lost target is tried last"
+            "a lost disk is tried last"
         );
         map.targets.get_mut(&TargetId(2)).unwrap().state = TargetState::Poisoned;
         map.groups[0].slots[2].sources.clear();
         assert_eq!(
             holders(&map, &stripe(Vec::new())),
             [2],
-            "a lost target that still has the slot is returned"
+            "a lost disk that still has the slot is returned"
         );
     }
 
@@ -347,7 +347,7 @@ mod tests {
         assert_eq!(map.groups_at_full_width(), 0);
         assert!(
             !map.is_usable(TargetId(99)),
-            "an unknown target is unusable"
+            "an unknown disk is unusable"
         );
     }
 

@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(
             spread(&map, &|target| target.0 > 11),
             (0, Some(0)),
-            "no other target has space"
+            "no other disk has space"
         );
         assert_eq!(
             spread(&map, &|_| true),

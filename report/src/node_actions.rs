@@ -94,7 +94,7 @@ pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, Node
     commit_cluster_command(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
     let map = metadata.refresh_map().await?;
     Ok(format!(
-        "{node_list} let in: {} of {} slots will move; `tenfour status` shows the progress",
+        "{node_list} admitted: {} of {} slots will move; `tenfour status` shows the progress",
         pending_slots(&map),
         slots(&map)
     ))

@@ -539,7 +539,7 @@ fn resources_match_as_documented() {
             true,
         ),
         (
-            "a value's wildcard is no wildcard",
+            "a wildcard in a variable's value is a literal",
             current_version,
             "arn:aws:s3:::b/${s3:prefix}",
             "arn:aws:s3:::b/x",
@@ -627,7 +627,7 @@ fn principal_keys_come_only_from_the_principal() {
     ));
     assert!(
         !holds(&session(), r#"{"aws:username": "mallory"}"#),
-        "not present"
+        "a role session has no aws:username"
     );
     assert!(
         holds(

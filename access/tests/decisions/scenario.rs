@@ -108,7 +108,7 @@ impl Scenario<'_> {
             session: &session,
             resource: bucket.as_deref(),
             is_owner: self.is_owner,
-            acl_grant: self.has_acl_grant.then_some("the list of grants"),
+            acl_grant: self.has_acl_grant.then_some("the ACL"),
             restricts_public: self.restricts_public,
         };
         decide(

@@ -143,7 +143,7 @@ pub fn check_feature_level(headers: &Headers, level: Level) -> Result<(), LevelT
 /// The cluster feature level is too low for attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "Tags, locks, storage classes and encryption need level {needed}, but the cluster is at level \
+    "Tags, locks, storage classes and encryption need feature level {needed}, but the cluster is at level \
      {level} during an upgrade. Send the request without them, or retry after the upgrade."
 )]
 pub struct LevelTooLow {

@@ -36,7 +36,7 @@ pub(super) enum LoginError {
     Malformed(#[from] DecodeError),
     #[error("expected a login message")]
     UnexpectedMessage,
-    #[error("refused")]
+    #[error("the login was rejected")]
     Rejected,
     /// Both ends support encryption and the gateway requested it, but the connection is not
     /// encrypted.

@@ -54,16 +54,16 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
     group.apply(&(0..disks).map(register_node_command).collect::<Vec<_>>())?;
     run.check_interrupted()?;
     let build_time = group.apply(&[ClusterCommand::BuildGroups { count: None }])?;
-    let mut metrics = vec![time_measurement("placement groups are laid", build_time)];
+    let mut metrics = vec![time_measurement("creating the placement groups", build_time)];
 
     let (map, bytes) = map_since(&group, Epoch(0))?;
     metrics.push(Measurement::new(
-        "the map: kB",
+        "cluster map size: kB",
         GrowthLimit::Counted,
         bytes as f64 / 1e3,
     ));
     let restart_time = median_time(REPEATS, || Ok(group.apply(&[register_node_command(0)])?))?;
-    metrics.push(time_measurement("a node starts again", restart_time));
+    metrics.push(time_measurement("node restart", restart_time));
 
     metrics.extend(measure_heartbeats(&group, disks)?);
     run.check_interrupted()?;
@@ -161,7 +161,7 @@ fn measure_heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measuremen
     let bytes_per_second = bytes * 1000.0 / NODE_HEARTBEAT_MS as f64;
     Ok(vec![
         Measurement::new(
-            "a heartbeat: bytes",
+            "heartbeat size: bytes",
             GrowthLimit::Fixed,
             bytes / f64::from(disks),
         ),
@@ -172,7 +172,7 @@ fn measure_heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measuremen
         ),
         time_measurement("a look of the failure detector", detector_time),
         Measurement::new(
-            "what `status` asks for: kB",
+            "`status` response: kB",
             GrowthLimit::Counted,
             status.bytes as f64 / 1e3,
         ),
@@ -232,7 +232,7 @@ fn measure_disk_loss(
             changes.bytes as f64 * f64::from(disks) / 1e6,
         ),
         time_measurement(
-            "a disk has rebuilt its part",
+            "recording one disk's completed repair",
             Duration::from_secs_f64(median(&mut elapsed)),
         ),
     ])
@@ -252,7 +252,7 @@ fn measure_node_addition(group: &mut ClusterGroup, disks: u32) -> Result<Measure
     let elapsed = started.elapsed();
     ensure!(!moves.next.is_empty(), "no slots move to the new node");
     Ok(time_measurement(
-        "a node comes: the balancer's next step",
+        "node addition: one balancer step",
         elapsed,
     ))
 }

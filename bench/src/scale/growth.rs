@@ -241,11 +241,11 @@ mod tests {
         assert!(!row(GrowthLimit::Counted, [1.0, 10.0, 130.0]).is_within_limit());
         assert!(
             row(GrowthLimit::Proportional, [1.0, 25.0, 300.0]).is_within_limit(),
-            "caches"
+            "growth from cache effects is allowed"
         );
         assert!(
             row(GrowthLimit::Constant, [1.0, 2.5, 3.0]).is_within_limit(),
-            "caches"
+            "growth from cache effects is allowed"
         );
         assert!(!row(GrowthLimit::Fixed, [1000.0, 1001.0, 2000.0]).is_within_limit());
         assert!(

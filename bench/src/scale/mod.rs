@@ -202,10 +202,10 @@ fn measure_storage(
         )])
     })?;
     Ok(vec![
-        ScalingTable::new("objects in an index group", objects, index_metrics),
+        ScalingTable::new("objects in a metadata group", objects, index_metrics),
         ScalingTable::new("disks, each in its own node", disks, cluster_metrics),
         ScalingTable::new(
-            "nodes with 12 disks, by the model",
+            "nodes with 12 disks, modelled",
             MODEL_NODES,
             model_metrics,
         ),

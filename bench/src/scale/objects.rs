@@ -114,7 +114,7 @@ pub(super) fn measure(
             elapsed.as_secs_f64() * 1e6 / stored,
         ),
         Measurement::new(
-            "PUT: CPU µs, with all that follows",
+            "PUT: CPU µs, including compaction",
             GrowthLimit::Constant,
             cpu * 1e6 / stored,
         ),

@@ -140,7 +140,7 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
         );
     }
     metrics.extend(
-        measure_list_pages(&group, None, Some("/"))?.per_query_metrics("LIST, a page of folders"),
+        measure_list_pages(&group, None, Some("/"))?.per_query_metrics("LIST, a page of common prefixes"),
     );
     metrics.extend(measure_lifecycle_scan(&group)?);
     metrics.extend(stripes(&group, objects)?);
@@ -239,7 +239,7 @@ fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
     }
     ensure!(versions > 0, "no versions were listed");
     Ok(totals.metrics(
-        "lifecycle, a version",
+        "lifecycle scan, per version",
         versions as f64,
         [GrowthLimit::Constant, GrowthLimit::Fixed],
     ))
@@ -283,7 +283,7 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
     );
     let growth_limits = [GrowthLimit::Constant, GrowthLimit::Fixed];
     let [time, rows, bytes] = totals.metrics(
-        "repair, a stripe of a placement group",
+        "repair scan of a placement group, per stripe",
         stripes as f64,
         growth_limits,
     );

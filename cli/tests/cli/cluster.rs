@@ -496,7 +496,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         );
         Ok(())
     });
-    block_on(check).expect("no failure");
+    block_on(check).expect("verification failed");
 }
 
 #[test]

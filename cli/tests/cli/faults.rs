@@ -65,8 +65,8 @@ impl CrashingGateway {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        self.child.kill().expect("killed");
-        self.child.wait().expect("ended");
+        self.child.kill().expect("failed to kill the gateway");
+        self.child.wait().expect("failed to wait for the gateway");
         false
     }
 }
@@ -230,7 +230,7 @@ async fn read_is_new_version(
     match (matches(new), old.is_some_and(matches)) {
         (true, _) => Ok(true),
         (false, true) => Ok(false),
-        (false, false) => Err(format!("{} bytes that nobody stored", bytes.len())),
+        (false, false) => Err(format!("{} bytes that match neither version", bytes.len())),
     }
 }
 

@@ -92,7 +92,7 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     // Rebuilt shards are reported with the next heartbeat.
-    let after = wait_until(&up, "healed", |status| {
+    let after = wait_until(&up, "repair has finished", |status| {
         is_full_width(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     assert!(after["epoch"].as_u64() > before["epoch"].as_u64());
@@ -130,7 +130,7 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
         client.put("before", body).await.expect("put");
     });
     up.stop();
-    std::fs::write(node.join("target/superblock"), [0; 8192]).expect("damaged");
+    std::fs::write(node.join("target/superblock"), [0; 8192]).expect("failed to overwrite the superblock");
     let launcher = temp_dir.path().join("launcher");
     let script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
     std::fs::write(&launcher, script).expect("a script");
@@ -143,7 +143,7 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
         log_text.contains("without one of its nodes: node-06"),
         "{log_text}"
     );
-    wait_until(&up, "node-05 serves, and what was left is kept", |status| {
+    wait_until(&up, "node-05 is up, and its damaged directory was moved aside", |status| {
         status["nodes"][4]["state"] == "up" && node.join("target.lost/superblock").exists()
     });
     block_on(async {
@@ -203,7 +203,7 @@ fn out_node_idles_until_returned_to_service() {
         .arg(&up.dir);
     assert!(readmit.status().expect("the command").success());
     wait_for_log("was returned to service");
-    wait_until(&up, "whole again", |status| {
+    wait_until(&up, "full width again", |status| {
         is_full_width(status) && status["nodes"][6]["state"] == "up"
     });
     assert_eq!(up.node_pids(&[7]), pid, "the process was not restarted");
@@ -249,10 +249,10 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     );
     stop(node);
 
-    std::fs::rename(&mounted, &moved_dir).expect("not mounted");
+    std::fs::rename(&mounted, &moved_dir).expect("failed to move the disk directory away");
     stop(start(&file, "none of the node's disks was found").0);
     let (node, _) = start(&file, "none of the node's disks was found");
-    std::fs::rename(&moved_dir, &mounted).expect("mounted");
+    std::fs::rename(&moved_dir, &mounted).expect("failed to move the disk directory back");
     wait_for_log_text(&log, READY_LINE);
     stop(node);
 
@@ -420,7 +420,7 @@ fn wiped_replica_rejoins_and_another_can_fail() {
 /// number of flips.
 fn corrupt(dir: &Path) -> usize {
     let mut flipped = 0;
-    for entry in std::fs::read_dir(dir).expect("the target").flatten() {
+    for entry in std::fs::read_dir(dir).expect("the disk directory").flatten() {
         if !entry.file_name().to_string_lossy().starts_with("segment-") {
             continue;
         }
@@ -436,7 +436,7 @@ fn corrupt(dir: &Path) -> usize {
                 &[block[offset] ^ (1 << bit)],
                 (number * 4096 + offset) as u64,
             )
-            .expect("changed");
+            .expect("failed to flip a bit");
             flipped += 1;
         }
     }
@@ -458,7 +458,7 @@ fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
             assert!(corrupt(&up.dir.join(format!("node-{node:02}/target"))) > 20);
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
-        wait_until(&up, "mended", |status| {
+        wait_until(&up, "repaired", |status| {
             let is_detected = (2..=5).any(|node| {
                 up.log(&format!("node-{node:02}"))
                     .contains("found a bad shard")

@@ -205,7 +205,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     command.stderr(std::fs::File::create(&log).expect("its log"));
     let extra_gateway = Process(command.spawn().expect("failed to start"));
     let metrics_address = format!("127.0.0.1:{}", first_port + 1);
-    wait_until("it shows metrics", || {
+    wait_until("the gateway serves metrics", || {
         std::net::TcpStream::connect(&metrics_address).is_ok()
     });
 
@@ -219,7 +219,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         &keys.secret_key,
     );
     let client = client.expect("a client");
-    wait_until("it serves", || block_on(client.create_bucket()).is_ok());
+    wait_until("the gateway serves requests", || block_on(client.create_bucket()).is_ok());
     block_on(async {
         client
             .put("large", Pattern::new(1, 3 << 20))
@@ -265,7 +265,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     // This metric exists only if an event target is configured.
     let mut missing = referenced_metrics();
     assert!(missing.remove("tenfour_event_target_failing"));
-    wait_until("all metrics are there", || {
+    wait_until("all metrics are exported", || {
         let pages = [
             http_get(&exporter_address, "/metrics"),
             http_get(&metrics_address, "/metrics"),
@@ -310,7 +310,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     file.log_level = Some("info,tenfour_gateway::access=debug".to_owned());
     config::write_private(&path, &file).expect("its file");
     signal(&[extra_gateway.0.id()], "-HUP");
-    wait_until("it logs requests", || {
+    wait_until("the gateway logs requests", || {
         block_on(client.get_bytes("large", Some((0, 1)))).expect("get");
         has_debug_lines()
     });

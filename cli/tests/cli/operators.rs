@@ -159,7 +159,7 @@ fn console_listens_as_configured_and_s3_is_independent() {
         serves(base_port + 1, "/-/ready")
     });
     let log = || std::fs::read_to_string(&log).expect("its log");
-    wait_until("it says so", || {
+    wait_until("the gateway logs the console failure", || {
         log().contains("failed to serve the console")
     });
     drop(child);
@@ -208,7 +208,7 @@ fn gateways_drain_gracefully_and_release_leases() {
     wait_until("it is ready", || has_status("HTTP/1.1 200", "/-/ready"));
     assert_eq!(names(), ["gateway-1", "another"]);
     signal(&[child.0.id()], "-TERM");
-    wait_until("it is not", || has_status("HTTP/1.1 503", "/-/ready"));
+    wait_until("the gateway reports that it is not ready", || has_status("HTTP/1.1 503", "/-/ready"));
     assert!(
         has_status("HTTP/1.1 200", "/-/health") && has_status("HTTP/1.1 403", "/"),
         "the gateway should keep serving while draining"
@@ -292,7 +292,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             .objects
             .is_empty()
         {
-            assert!(started.elapsed() < TIMEOUT, "they expire");
+            assert!(started.elapsed() < TIMEOUT, "the objects did not expire");
             command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -584,7 +584,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         (file.master_key_file, file.counters) = (Some(other_key_path.clone()), Some(counters));
     });
     let _child = Process(child);
-    wait_until("it is told of", || {
+    wait_until("the status reports the wrong master key", || {
         status().contains("gateways with the wrong master key: 1")
     });
     let log = std::fs::read_to_string(log).expect("its log");

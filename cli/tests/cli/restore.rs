@@ -348,7 +348,7 @@ fn bootstrap_requires_empty_nodes() {
     let markers = ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
     let has_markers = || markers.iter().all(|marker| marker.exists());
     let node_knows_metadata = || dir.join("node-01/target/metadata").exists();
-    wait_until("a cluster, and a node that knows it", &|| {
+    wait_until("the cluster is bootstrapped, and a node has recorded it", &|| {
         has_markers() && node_knows_metadata()
     });
     let remove_metadata = || {
@@ -372,7 +372,7 @@ fn bootstrap_requires_empty_nodes() {
     )
     .expect("written");
     signal(&replicas, "-KILL");
-    wait_until("the node leaves", &|| {
+    wait_until("the node detects the new metadata", &|| {
         cluster
             .log("node-01")
             .contains("the metadata was reinitialised")

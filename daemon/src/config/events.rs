@@ -104,7 +104,7 @@ mod tests {
             .events
             .into_iter()
             .next()
-            .context("there is one")?
+            .context("no [[events]] section was parsed")?
             .target()?
             .1)
     }

@@ -60,7 +60,7 @@ pub async fn try_update(
     {
         Ok(_) => Ok(true),
         Err(ClusterRejection::IdentitiesChanged) => Ok(false),
-        Err(error) => bail!("rejected: {error}"),
+        Err(error) => bail!("the metadata service rejected the update: {error}"),
     }
 }
 

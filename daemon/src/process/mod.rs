@@ -192,7 +192,7 @@ mod tests {
                 .split("```")
                 .nth(1)
                 .and_then(|text| text.strip_prefix("toml"));
-            toml::from_str(text.expect("an example")).expect(process)
+            toml::from_str(text.expect("the section has a TOML example")).expect(process)
         }
         let (meta, node, gateway): (MetaFile, NodeFile, GatewayFile) =
             (example("meta"), example("node"), example("gateway"));

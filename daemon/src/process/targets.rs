@@ -245,7 +245,7 @@ mod tests {
         fs::create_dir(&dir).unwrap();
         fs::write(
             dir.join(SUPERBLOCK),
-            "it was made before the capacity was changed",
+            "created before the capacity was changed",
         )
         .unwrap();
         assert!(check_capacity(&dir, capacity).is_ok());
@@ -261,7 +261,7 @@ mod tests {
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join(SUPERBLOCK), generation).unwrap();
             move_aside(&dir).unwrap();
-            assert!(dir.exists(), "a partly created new target is not moved");
+            assert!(dir.exists(), "a partly created new disk is not moved");
             fs::create_dir(dir.join("lost+found")).unwrap();
             move_aside(&dir).unwrap();
             assert!(dir.exists(), "an empty file system is not moved");

@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(
             reported,
             [(TargetId(1), false)],
-            "it is reported unhealthy immediately"
+            "the unconfigured disk is reported unhealthy immediately"
         );
         assert_eq!(
             UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_ids),
@@ -166,7 +166,7 @@ mod tests {
                 unconfigured.statuses().count()
             ),
             (vec![], 0),
-            "it is configured again"
+            "the disk is listed in the configuration again"
         );
     }
 

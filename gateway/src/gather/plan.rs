@@ -383,7 +383,7 @@ mod tests {
             let is_degraded = needs.iter().any(|need| lost.contains(&need.index.get()));
             prop_assert_eq!(asked.len(), if is_degraded { DATA_SHARDS } else { needs.len() });
             for (index, range) in asked {
-                prop_assert!(shards[index].received.is_empty(), "asked twice");
+                prop_assert!(shards[index].received.is_empty(), "a shard was requested twice");
                 shards[index].received.push(range);
             }
             prop_assert!(has_enough_shards(&needs, &shards));

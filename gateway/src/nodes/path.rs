@@ -435,7 +435,7 @@ mod tests {
                 vec![unreachable, reachable, other]
             )
         );
-        paths.deprioritize(reachable, "broke".to_owned());
+        paths.deprioritize(reachable, "disconnected".to_owned());
         assert_eq!(
             connection_plan(&paths),
             (

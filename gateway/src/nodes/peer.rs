@@ -508,7 +508,7 @@ mod tests {
         reachable.abandon(&shared.credits).unwrap();
         assert!(
             shared.credits.acquire_all(&[NodeId(1)]).await.is_err(),
-            "an abandoned node must grant no slots"
+            "a peer that was shut down must grant no slots"
         );
     }
 

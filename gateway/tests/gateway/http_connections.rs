@@ -56,7 +56,7 @@ async fn assert_served(connection: &mut TcpStream) {
         connection.read_exact(&mut response),
     )
     .await
-    .expect("served")
+    .expect("the request should be served")
     .unwrap();
     assert_eq!(&response, b"HTTP/1.1 200 OK");
 }
@@ -140,7 +140,7 @@ async fn burst_of_clients_is_served_while_others_are_busy() {
     let requests = futures::future::join_all((0..50).map(|_| send(server.address, health())));
     for response in timeout(Duration::from_secs(60), requests)
         .await
-        .expect("served")
+        .expect("the requests should be served")
     {
         assert_eq!(response.text(), "ok\n");
     }

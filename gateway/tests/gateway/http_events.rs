@@ -169,7 +169,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
     assert!(stored.contains("<Name>Prefix</Name>"), "{stored}");
 
     send_ok(
-        with_body("PUT", "/photos/out", b"not told".to_vec()),
+        with_body("PUT", "/photos/out", b"no event".to_vec()),
         address,
     )
     .await;

@@ -56,7 +56,7 @@ fn percent_decode(text: &str) -> String {
 fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
     let check = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
-        other => Err(format!("XML 1.0 has no {other:?}")),
+        other => Err(format!("the character {other:?} is not allowed in XML 1.0")),
     };
     let (mut keys, mut reader, mut text) = (Vec::new(), Reader::from_str(xml), String::new());
     loop {
@@ -134,11 +134,11 @@ async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     let deleted_keys = keys(&deleted, false)?;
     if !deleted.contains("<Deleted>") || deleted_keys.iter().any(|deleted_keys| deleted_keys != key)
     {
-        return Err(format!("{deleted} answers the deletion"));
+        return Err(format!("unexpected response to the deletion: {deleted}"));
     }
     match server.model.counts() {
         (0, 0) => Ok(()),
-        remaining => Err(format!("{remaining:?} are left")),
+        remaining => Err(format!("objects and uploads remain after the deletion: {remaining:?}")),
     }
 }
 

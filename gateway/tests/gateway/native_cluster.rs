@@ -1046,7 +1046,7 @@ mod verbs {
                     "{key} over HTTP"
                 );
                 println!(
-                    "{key}: the same over verbs and HTTP, {:?}",
+                    "{key}: identical over verbs and HTTP, took {:?}",
                     started.elapsed()
                 );
             }

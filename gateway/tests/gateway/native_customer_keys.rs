@@ -282,7 +282,7 @@ async fn customer_key_requires_encrypted_connection() {
             result: Err(error), ..
         }) = raw.receive().await
         else {
-            panic!("taken")
+            panic!("the gateway accepted a customer key over an unencrypted connection")
         };
         assert!(
             error.code == "InvalidRequest" && error.message.contains("encrypted connection"),

@@ -243,7 +243,7 @@ async fn silent_or_malformed_client_is_disconnected() {
             .unwrap();
     }
     drop(raw);
-    eventually("there is room again", || {
+    eventually("all connection permits are released", || {
         listener.status.connection_permits() == 0
     })
     .await;
@@ -373,7 +373,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             ..
         }) = raw.receive().await
         else {
-            panic!("stored")
+            panic!("expected a Stored reply with a new slot")
         };
         assert_ne!(
             next.remote.key, slot.remote.key,
@@ -571,7 +571,7 @@ async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
             granted, 0,
             "{provider}: some of {attempts} random keys granted access"
         );
-        println!("{provider}: {attempts} random keys, {granted} opened anything");
+        println!("{provider}: {attempts} random keys, {granted} granted access");
     }
     listener.wait_until_empty().await;
     listener.stop().await;
@@ -618,7 +618,7 @@ async fn time_to_termination(change: Change) -> Duration {
     for raw in &mut clients {
         raw.assert_disconnected().await;
     }
-    assert!(bob.connection.is_connected(), "others stay");
+    assert!(bob.connection.is_connected(), "other users should stay connected");
     assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_err());
     listener.stop().await;
     elapsed

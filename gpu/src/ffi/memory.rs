@@ -85,7 +85,7 @@ impl Drop for Pinned {
 
 impl fmt::Debug for Pinned {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Pinned({} bytes)", self.bytes)
+        write!(formatter, "PinnedMemory({} bytes)", self.bytes)
     }
 }
 

@@ -473,7 +473,7 @@ fn stopped_with_a_stripe_under_way() {
 fn suspended_process_keeps_its_device() {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let process_output = command
-        .args(["--ignored", "stopped_with_a_stripe_under_way"])
+        .args(["--ignored", "stripe_in_flight_survives_sigstop"])
         .output()
         .unwrap();
     let output = String::from_utf8_lossy(&process_output.stdout);

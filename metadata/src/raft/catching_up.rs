@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(min_matched(10, 5_000), None);
         replicas.begin(3, 5_000);
         assert_eq!(min_matched(10, 5_000), Some(5_000), "snapshot in transfer");
-        assert_eq!(min_matched(5_000, 90_000), Some(5_000), "arrived");
+        assert_eq!(min_matched(5_000, 90_000), Some(5_000), "the snapshot has arrived");
         assert_eq!(min_matched(70_000, 90_000), Some(70_000));
         assert_eq!(min_matched(90_000, 90_001), None);
         assert_eq!(
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(
             replicas.min_matched(&BTreeMap::new(), 300_000, 0, Instant::now()),
             None,
-            "another leads"
+            "another replica is the leader"
         );
         assert_eq!(min_matched(90_000, 300_000), None);
     }
@@ -234,7 +234,7 @@ mod tests {
         assert_eq!(
             retention.retained_from(12_500, 0),
             1_000,
-            "a replica that has the last checkpoint needs no other"
+            "a replica that has the last checkpoint needs no older entries"
         );
         retention.record(1_100, 12_500 + RETAINED_BYTES_MAX);
         retention.record(1_200, 12_501 + RETAINED_BYTES_MAX);

@@ -344,5 +344,5 @@ fn publish_fails_if_staging_directory_is_missing() {
     fs::rename(&hidden, staging_dir(&dir)).unwrap();
     restored().publish().unwrap();
     assert!(dir.join("restored").exists());
-    restored().publish().expect("publishing again must succeed");
+    restored().publish().expect("installing again must succeed");
 }

@@ -205,7 +205,7 @@ mod tests {
         );
         let mut bytes = postcard::to_stdvec(&config(505)).unwrap();
         for step in steps {
-            bytes = step.apply(&bytes).expect("the value should fit");
+            bytes = step.apply(&bytes).expect("the delta must apply to the previous version");
         }
         assert_eq!(postcard::from_bytes::<Config>(&bytes), Ok(config(510)));
     }

@@ -79,7 +79,7 @@ mod tests {
         rate.sample(at(10), rebuilt(&[5_000_000, 7_000_000]));
         assert_eq!(rate.bytes_per_second(), None, "nothing moved yet");
         rate.sample(at(12), rebuilt(&[5_002_000, 7_000_000]));
-        assert_eq!(rate.bytes_per_second(), None, "too short");
+        assert_eq!(rate.bytes_per_second(), None, "the window is too short");
         rate.sample(at(14), rebuilt(&[5_002_000, 7_002_000]));
         assert_eq!(
             rate.bytes_per_second(),

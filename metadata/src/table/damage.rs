@@ -50,7 +50,7 @@ impl DamageTracker {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) if !is_damage(&error) => return Err(store_error(error)),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "panicked while reading them".to_owned(),
+            Err(_) => "fjall panicked during a read".to_owned(),
         };
         self.found(&reason);
         Err(TableError::Damaged(reason))

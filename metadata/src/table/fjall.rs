@@ -291,7 +291,7 @@ impl Generation {
     fn open(dir: &Path, number: u64) -> Result<Self, TableError> {
         catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir, number))).unwrap_or_else(|_| {
             Err(TableError::Damaged(
-                "panicked while opening them".to_owned(),
+                "fjall panicked while opening the database".to_owned(),
             ))
         })
     }

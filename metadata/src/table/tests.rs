@@ -686,6 +686,6 @@ fn table_shrinks_after_half_is_deleted() {
         .sum();
     assert!(
         bytes < 30_000_000,
-        "{bytes} bytes for 15 MB of rows, and 9 MB of another"
+        "{bytes} bytes for 15 MB of rows, plus one row of 9 MB"
     );
 }

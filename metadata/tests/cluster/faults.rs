@@ -83,7 +83,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         if fast_failovers == 2 {
             break;
         }
-        assert!(round < 20, "a write took {elapsed_ms} ms, again");
+        assert!(round < 20, "failover is repeatedly slow: a write took {elapsed_ms} ms");
         cluster.start_one(lost).await.unwrap();
     }
     stop.store(true, Ordering::Relaxed);

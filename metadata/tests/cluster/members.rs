@@ -526,7 +526,7 @@ pub async fn wait_until_caught_up(metadata: &Metadata, id: u64) {
         }
         assert!(
             Instant::now() < deadline,
-            "replica {id} does not catch up: {status:?}"
+            "replica {id} did not catch up: {status:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

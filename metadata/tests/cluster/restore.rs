@@ -248,7 +248,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     );
     let staged = resume(&in_place)
         .unwrap()
-        .expect("the restored replicas are staged next to them");
+        .expect("the restored replicas should be staged next to the occupied directories");
     assert_eq!(staged.occupied_dirs().unwrap().len(), 3);
     drop(staged);
     for id in 1..=3 {

@@ -339,7 +339,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     for _ in 0..20 {
         heartbeat().await;
     }
-    assert_eq!(time(groups[0]).await, 0, "no bucket needs it");
+    assert_eq!(time(groups[0]).await, 0, "no bucket needs the cluster time yet");
     let name = BucketName::new("vault").unwrap();
     let object_lock = Some(ObjectLock::default());
     let settings = BucketSettings {

@@ -142,7 +142,7 @@ mod tests {
         );
         assert_eq!(
             first_disk_only.missing, 1,
-            "findings on a lost target still count"
+            "findings on a lost disk still count"
         );
     }
 }

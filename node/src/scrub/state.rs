@@ -223,7 +223,7 @@ mod tests {
             .min();
         assert!(
             min_spread > Some(3600),
-            "50 targets start within {min_spread:?} s"
+            "50 disks start within {min_spread:?} s"
         );
     }
 }

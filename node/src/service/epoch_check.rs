@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(
             epoch_check.admit(LOCAL_TARGET, Epoch(5)),
             Ok(()),
-            "others' troubles"
+            "failures of other nodes and disks do not make a sender stale"
         );
         // Doubling the cluster takes slots from every node; a single new node might take only the
         // poisoned disk's slots.

@@ -264,7 +264,7 @@ mod tests {
             damaged.damage(FILE, |bytes| bytes[copy * RING_BYTES + offset] ^= 1);
             assert_eq!(segments_since(&damaged, 6), Some(vec![5, 6]), "copy {copy}");
             damaged.damage(FILE, |bytes| bytes[(1 - copy) * RING_BYTES + offset] ^= 1);
-            assert_eq!(segments_since(&damaged, 6), None, "both");
+            assert_eq!(segments_since(&damaged, 6), None, "both copies are damaged");
         }
         disk.set_faults(Faults {
             unreadable_at: Some(0),
@@ -285,7 +285,7 @@ mod tests {
             GenerationJournal::read(&disk, GENERATION + 1)
                 .unwrap()
                 .is_none(),
-            "another target's"
+            "the journal belongs to another disk"
         );
     }
 

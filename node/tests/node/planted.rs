@@ -34,7 +34,7 @@ fn a_power_cut_with_the_bug_of_this_process() {
 fn count_lost(bug: Option<Bug>) -> usize {
     let env_var = ("TENFOUR_PLANTED_BUG", bug.map_or("", Bug::name));
     let output = run_in_subprocess(
-        "planted::a_power_cut_with_the_bug_of_this_process",
+        "planted::power_cut_subprocess",
         &[env_var],
     );
     let lost = output.lines().find_map(|line| line.strip_prefix(LOST));

@@ -48,7 +48,7 @@ fn min_tolerance(map: &ClusterMap) -> Option<usize> {
 fn loads(map: &ClusterMap) -> BTreeMap<TargetId, usize> {
     let mut loads: BTreeMap<TargetId, usize> = map.targets.keys().map(|id| (*id, 0)).collect();
     for slot in map.groups.iter().flat_map(|row| &row.slots) {
-        *loads.get_mut(&slot.target).expect("known") += 1;
+        *loads.get_mut(&slot.target).expect("the disk should be in the map") += 1;
     }
     loads
 }

@@ -119,7 +119,7 @@ fn groups_are_maximally_spread_for_any_node_count() {
                 assert_eq!(
                     shape,
                     even_distribution(TOTAL, nodes),
-                    "{nodes} nodes of {targets_per_node} targets"
+                    "{nodes} nodes of {targets_per_node} disks"
                 );
             }
         }
@@ -144,7 +144,7 @@ fn racks_share_a_row_evenly_when_their_nodes_allow_it() {
     for racks in 1..=20 {
         let map = cluster(&[1; 60], racks);
         for row in plan(&map, 64) {
-            let rack = |target| map.nodes[&map.node_of(target).expect("known")].rack.clone();
+            let rack = |target| map.nodes[&map.node_of(target).expect("the disk should be in the map")].rack.clone();
             assert_eq!(
                 shards_per_domain(targets(&row), |target| map.node_of(target)),
                 [1; TOTAL],
@@ -171,7 +171,7 @@ fn small_rack_is_limited_by_its_nodes() {
         );
         assert_eq!(
             shards_per_domain(targets(&row), |target| map.nodes
-                [&map.node_of(target).expect("known")]
+                [&map.node_of(target).expect("the disk should be in the map")]
                 .rack
                 .clone()),
             [12, 2]
@@ -236,7 +236,7 @@ fn every_target_shares_rows_with_nearly_every_other() {
                 partners.entry(target).or_default().extend(targets(&row));
             }
         }
-        partners.values().map(BTreeSet::len).min().expect("rows")
+        partners.values().map(BTreeSet::len).min().expect("the plan should not be empty")
     };
     assert!(least(&map) > 90, "equal weights: {}", least(&map));
     for (id, target) in &mut map.targets {
@@ -259,7 +259,7 @@ fn rebalance_and_check(
             shards_per_domain(targets(&fresh), |t| map.node_of(t)),
         );
         assert_eq!(nodes, fresh_nodes, "{label}: nodes");
-        let rack = |target| map.nodes[&map.node_of(target).expect("known")].rack.clone();
+        let rack = |target| map.nodes[&map.node_of(target).expect("the disk should be in the map")].rack.clone();
         assert_eq!(
             shards_per_domain(targets(row), rack),
             shards_per_domain(targets(&fresh), rack),
@@ -275,11 +275,11 @@ fn rebalance_and_check(
         assert_eq!(
             slot.sources.contains(&step.from),
             is_known,
-            "{label}: the old target must be a source"
+            "{label}: the old disk must be a source"
         );
         assert!(
             !slot.sources.contains(&slot.target),
-            "{label}: no target is its own source"
+            "{label}: no disk is its own source"
         );
     }
     let count = moves.len();
@@ -434,7 +434,7 @@ fn repeated_moves_list_each_source_once() {
     assert_eq!(
         rows[0].slots[0].sources,
         [],
-        "neither removed targets nor the slot's own target are sources"
+        "neither removed disks nor the slot's own disk are sources"
     );
 }
 
@@ -486,7 +486,7 @@ fn default_group_count_is_a_bounded_power_of_two() {
         (1000, 8192),
         (usize::MAX, 8192),
     ] {
-        assert_eq!(default_group_count(targets), groups, "{targets} targets");
+        assert_eq!(default_group_count(targets), groups, "{targets} disks");
     }
     let recommended = |level| {
         [14, 1000, 1200, 2400, usize::MAX].map(|targets| recommended_group_count(targets, level))
@@ -573,7 +573,7 @@ fn plan_matches_first_release() {
 fn rebuild_parallelism_holds_in_large_clusters() {
     for targets in (14..18_000).step_by(7) {
         let slots = recommended_group_count(targets, Level::NEWEST) * TOTAL / targets;
-        assert!(slots >= 100, "{slots} slots on each of {targets} targets");
+        assert!(slots >= 100, "{slots} slots on each of {targets} disks");
     }
 }
 
@@ -587,7 +587,7 @@ fn healthy_groups_are_chosen_uniformly() {
         .state = NodeState::Down;
     let mut chosen = BTreeMap::new();
     for seed in 0..6400 {
-        let group = map.choose_group(seed).expect("groups");
+        let group = map.choose_group(seed).expect("the map should have placement groups");
         assert!(
             map.groups[group.0 as usize]
                 .slots
@@ -625,7 +625,7 @@ fn degraded_group_is_chosen_if_none_is_healthy() {
 fn indexes(positions: &[usize]) -> Vec<ShardIndex> {
     positions
         .iter()
-        .map(|&position| ShardIndex::new(position).expect("below 14"))
+        .map(|&position| ShardIndex::new(position).expect("the shard index should be below 14"))
         .collect()
 }
 
@@ -716,7 +716,7 @@ fn substitute_avoids_node_of_failed_target() {
         assert_eq!(
             chosen[0].1,
             TargetId(16),
-            "the substitute must not be on the failed target's node"
+            "the substitute must not be on the failed disk's node"
         );
     }
 }
@@ -820,7 +820,7 @@ proptest! {
         map.targets.values_mut().for_each(|target| target.weight = 1);
         let old = plan(&map, 128);
         let which = which.index(map.nodes.len());
-        let (_, node) = map.nodes.iter_mut().nth(which).expect("a node");
+        let (_, node) = map.nodes.iter_mut().nth(which).expect("the node index should be in range");
         node.state = NodeState::Out;
         let gone = |target: TargetId| map.nodes[&map.targets[&target].node].state == NodeState::Out;
         let minimum = old.iter().flat_map(targets).filter(|&target| gone(target)).count();

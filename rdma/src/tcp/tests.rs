@@ -223,7 +223,7 @@ async fn seal_aborts_slow_write() {
         code: OperationError::RemoteAccess.code(),
     };
     assert_eq!(peer.receive().await, rejected);
-    assert!(peer.connection.recv().await.is_err(), "no immediate");
+    assert!(peer.connection.recv().await.is_err(), "an aborted WRITE must not deliver its immediate data");
     assert_eq!(&sealed[2048..], &[0; 2048]);
 }
 

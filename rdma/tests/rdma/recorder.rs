@@ -40,7 +40,7 @@ impl Recorder {
         let captured = self.captured.lock().unwrap();
         assert!(
             captured.len() > text.len(),
-            "the text should have passed through this recorder"
+            "the payload should have passed through this recorder"
         );
         let chunks: HashSet<&[u8]> = text.chunks_exact(8).collect();
         // Filter by a 3-byte prefix, so that most windows need no hashing.

@@ -365,7 +365,7 @@ fn opener_accepts_each_frame_once() {
             found: 0,
             expected: 1
         }),
-        "a replay"
+        "a replayed frame must be rejected"
     );
     assert_eq!(
         opener.open(&frames[2]),
@@ -373,7 +373,7 @@ fn opener_accepts_each_frame_once() {
             found: 2,
             expected: 1
         }),
-        "a reordering"
+        "a reordered frame must be rejected"
     );
     assert!(opener.open(&frames[1]).is_ok());
     assert!(
@@ -457,7 +457,7 @@ fn proofs_match_only_for_identical_inputs() {
     );
     assert!(
         !gateway_side.verify_client_proof(gateway_side.gateway_proof()),
-        "a reflection"
+        "a reflected proof must be rejected"
     );
     for other in [
         derive("Secret", &client, &gateway, 1, credential_scope),

@@ -63,8 +63,8 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
         && let Some(policy) = find_unbound_deny(ctx.config, &arn)
     {
         let message = format!(
-            "Renaming {arn} would end a Deny in the {policy}, which matches it by name. Store \
-             that policy again, with the cluster at level 4 or later, and retry."
+            "Renaming {arn} would bypass a Deny in the {policy}, which matches it by name. Store \
+             that policy again, with the cluster at feature level 4 or later, and retry."
         );
         return Err(ApiError::new("InvalidInput", 400, message));
     }

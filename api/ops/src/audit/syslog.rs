@@ -191,7 +191,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut syslog = Syslog::new(SyslogAddress::Unix(path.clone()));
-        assert!(syslog.send("{}").await.is_err(), "nobody listens");
+        assert!(syslog.send("{}").await.is_err(), "no server is listening yet");
         let unix_socket = UnixDatagram::bind(&path).unwrap();
         let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mut buffer = [0; 1000];

@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(
             midnight_after(u64::MAX, u32::MAX, DAY) / DAY_MS,
             u64::MAX / DAY_MS,
-            "never"
+            "an overflow saturates, so the object never expires"
         );
         assert_eq!(
             (midnight_before(NOON, DAY), midnight_before(DAY_MS, DAY)),
@@ -376,7 +376,7 @@ mod tests {
         assert_eq!(
             marker_rule_only.object_expiry(&subject("k", 0, &[]), DAY),
             None,
-            "objects stay"
+            "a rule for delete markers must not expire objects"
         );
     }
 

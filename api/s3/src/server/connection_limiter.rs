@@ -227,7 +227,7 @@ mod tests {
         drop(second.start_request());
         assert!(
             !is_evicted(&second).await && !is_evicted(&third).await,
-            "nobody came"
+            "nothing is evicted while no client is waiting"
         );
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&third).await && !is_evicted(&second).await);

@@ -145,7 +145,7 @@ fn print_groups(status: &MetadataStatus, locations: Option<&Locations>) {
     match locations.is_some_and(|locations| locations.is_spread) {
         true => {
             println!(
-                "groups move automatically to replicas that host fewer; disable this with \
+                "groups move automatically to replicas that host fewer groups; disable this with \
                  --spread off"
             );
         }

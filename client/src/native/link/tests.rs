@@ -114,7 +114,7 @@ impl Fixture {
     /// Receives the next request at the mock gateway.
     async fn next_request(&self, opener: &mut Opener) -> (u32, Operation) {
         let Ok(Received::Message(frame)) = self.gateway.recv().await else {
-            panic!("a message")
+            panic!("expected a message from the client")
         };
         match request::decode(opener.open(&frame).unwrap().0).unwrap() {
             ToGateway::Request {
@@ -365,7 +365,7 @@ async fn timeout_grows_only_with_transfer_size() {
     let mut get = Box::pin(fixture.client.get_object("bucket", "key", large, &options));
     assert!(
         timeout(Duration::from_millis(500), &mut get).await.is_err(),
-        "it waits"
+        "the large GET should still be waiting"
     );
     assert!(fixture.link.is_usable());
     let (_, result) = timeout(

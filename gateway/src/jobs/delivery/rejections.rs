@@ -144,7 +144,7 @@ mod tests {
         }
         let now = started + Duration::from_secs(3600 * 30);
         assert!(rejections.is_overdue(7, now), "later events are tried");
-        assert_eq!(rejections.record(&[7], true, now), [7], "and taken");
+        assert_eq!(rejections.record(&[7], true, now), [7], "the event is dropped once a later one is accepted");
     }
 
     #[test]

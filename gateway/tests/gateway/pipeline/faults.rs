@@ -505,7 +505,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     assert_reads_back(&gateway, "object", &body).await;
     let bad_shards = gateway.counters().bad_shards.load(Ordering::Relaxed);
     assert!(bad_shards > 0);
-    eventually("every one is noticed", &|| {
+    eventually("all damaged shards are reported", &|| {
         damaged_count() as u64 == bad_shards
     })
     .await;
@@ -515,7 +515,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
         .values()
         .map(|node| node.repair(gateway.metadata().clone()))
         .collect();
-    eventually("all are rebuilt", &|| damaged_count() == 0).await;
+    eventually("all damaged shards are rebuilt", &|| damaged_count() == 0).await;
     // A rebuilt shard is counted when it is stored.
     let rebuilt = || -> u64 {
         repairs
@@ -523,7 +523,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
             .map(|repair| repair.progress().shards_rebuilt)
             .sum()
     };
-    eventually("each is counted", &|| rebuilt() >= bad_shards).await;
+    eventually("all rebuilt shards are counted", &|| rebuilt() >= bad_shards).await;
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_reads_back(&gateway, "object", &body).await;
     assert_eq!(
@@ -751,7 +751,7 @@ struct FaultyCodec {
 
 impl Codec for FaultyCodec {
     fn name(&self) -> &'static str {
-        "erring"
+        "faulty"
     }
 
     fn encode(

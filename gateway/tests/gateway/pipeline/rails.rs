@@ -138,7 +138,7 @@ async fn assert_failover(failure: LinkState) {
         };
         wait_for_requests(2).await;
         rails[0].state.send_replace(failure);
-        eventually("the other link has all", || connections()[1] >= 14).await;
+        eventually("the other link carries all connections", || connections()[1] >= 14).await;
         wait_for_requests(4).await;
         rails[0].state.send_replace(LinkState::Up);
         eventually("both links are used again", || connections() == [7, 7]).await;

@@ -59,7 +59,7 @@ async fn stale_map_is_refreshed_transparently() {
             break;
         }
     }
-    println!("PUT and GET of 3 MiB that were refused first took {latencies:?}");
+    println!("latencies of 3 MiB round trips after a stale-map rejection: {latencies:?}");
     assert!(
         !latencies.is_empty(),
         "no write was rejected for a stale map"

@@ -472,7 +472,7 @@ impl BodyStream for ModelBody {
         let chunk = self.bytes.split_to(self.bytes.len().min(100_000));
         if self.fails_midway && self.bytes.is_empty() {
             return Some(Err(ReadError::Unavailable(
-                "the model breaks off here".into(),
+                "injected read failure".into(),
             )));
         }
         Some(Ok(chunk))
@@ -510,7 +510,7 @@ impl Backend for Model {
         self.refreshes.fetch_add(1, Ordering::Relaxed);
         if self.metadata_down.load(Ordering::Relaxed) {
             tokio::time::sleep(SHORT_TIMEOUT).await;
-            return Err(OpError::Metadata("the model has none".into()));
+            return Err(OpError::Metadata("injected metadata outage".into()));
         }
         let config = self.state.lock().config.clone();
         *self.cached_config.lock() = config.clone();
@@ -533,7 +533,7 @@ impl Backend for Model {
                     if key.as_str().ends_with(WRITE_TIMES_OUT_SUFFIX) =>
                 {
                     let read = tokio::time::timeout(SHORT_TIMEOUT, read_future).await;
-                    read.map_err(|_| WriteError::Unavailable("the model gives up here".into()))?
+                    read.map_err(|_| WriteError::Unavailable("injected write timeout".into()))?
                 }
                 _ => read_future.await,
             };
@@ -677,7 +677,7 @@ impl Backend for Model {
                 Ok(IndexResponse::IsEmpty(!objects && !uploads))
             }
             other => Err(OpError::Invalid(format!(
-                "the front does not ask {other:?}"
+                "the model does not support the query {other:?}"
             ))),
         }
     }

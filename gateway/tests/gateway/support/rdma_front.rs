@@ -94,7 +94,7 @@ impl RdmaFront {
 
     /// Waits until all clients have disconnected and their memory is freed.
     pub async fn wait_until_empty(&self) {
-        eventually("the door is empty again", || {
+        eventually("all connections and memory are released", || {
             self.status.used_bytes() == 0 && self.status.connection_permits() == 0
         })
         .await;

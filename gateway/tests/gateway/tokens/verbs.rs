@@ -207,7 +207,7 @@ async fn round_trip_objects(
         assert_eq!(read.headers["x-amz-rdma-reply"], "206");
         assert_eq!(read.headers["x-amz-meta-of"], "me");
         assert_eq!(read.headers["content-range"], format!("bytes 0-0/{size}"));
-        println!("{size} bytes went both ways in both shapes");
+        println!("{size} bytes were written and read with both protocols");
     }
     connection.disconnect().await.unwrap();
 }
@@ -528,7 +528,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             outcome(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
-        assert!(exposed.end().unwrap()[..] == bytes, "untouched");
+        assert!(exposed.end().unwrap()[..] == bytes, "the read-only buffer was modified");
         failures += 1;
         assert_eq!(counters.failed.load(Ordering::SeqCst), failures);
         assert_eq!(

@@ -145,7 +145,7 @@ mod tests {
             encoded_len(&delta)
         );
         assert_eq!(delta.apply(&old), Some(changed.clone()));
-        assert_eq!(delta.apply(&changed), None, "other bytes");
+        assert_eq!(delta.apply(&changed), None, "a delta must not apply to a different base");
         assert_eq!(delta.apply(&[]), None);
         let part = DeltaOp::Copy {
             first: 0,

@@ -143,7 +143,7 @@ mod tests {
         (1..=peers).for_each(|peer| transfers.suspend(1, peer, copy(peer)));
         assert!(
             transfers.take(1, 1, Vote::new(1, 1)).is_none(),
-            "the oldest"
+            "the oldest copy must be evicted"
         );
         assert!(
             transfers.take(1, 2, Vote::new(2, 1)).is_none(),

@@ -362,7 +362,7 @@ mod tests {
         assert_eq!(
             restarted.next_commit_time(NOON_MS - DAY_MS, at(40)),
             None,
-            "never back"
+            "cluster time must never decrease"
         );
     }
 

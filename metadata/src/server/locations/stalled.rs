@@ -138,7 +138,7 @@ mod tests {
         assert!(!stalled.should_abort(&move_to(4), &rejected(), start + 4001 * MINUTE));
         assert!(
             !stalled.should_abort(&move_to(5), &rejected(), start + 4020 * MINUTE),
-            "another move"
+            "another move restarts the timeout"
         );
     }
 }

@@ -27,7 +27,7 @@ pub(in crate::server) enum GroupFactoryError {
     Log(#[from] Box<StorageError<u64>>),
     #[error(transparent)]
     Task(#[from] JoinError),
-    #[error("its tables have no applied log entry")]
+    #[error("the group's tables have no applied log entry")]
     NothingApplied,
 }
 

@@ -408,7 +408,7 @@ impl SegmentCollector<'_> {
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &id.to_bytes())?;
         row.map(Arc::new)
-            .ok_or_else(|| TableError::Corrupt(format!("{id:?} is missing")))
+            .ok_or_else(|| TableError::Corrupt(format!("the row of stripe {id:?} is missing")))
     }
 }
 

@@ -45,7 +45,7 @@ fn repeated_command_returns_original_reply() {
     assert_eq!(
         replica.run(id(1, 2), rejected),
         Err(IndexRejection::PreconditionFailed),
-        "recorded"
+        "the rejection should have been recorded"
     );
     assert_eq!(replica.object("k"), None);
     assert_eq!(
@@ -140,7 +140,7 @@ fn watermark_prunes_replies_and_rejects_older_ids() {
     assert_eq!(
         replica.apply(&put_envelope(id(1, 8), "k", 5, etag(1))),
         Ok(IndexDone::Done),
-        "still known"
+        "the reply at the watermark should still be recorded"
     );
     let mut late = put_envelope(id(1, 11), "k", 5, etag(1));
     if let IndexCommand::PutObject {
@@ -248,7 +248,7 @@ fn inconsistent_commands_are_rejected() {
         ("an extent beyond its stripe", |_, stripes| {
             stripes[0].data_bytes -= 1;
         }),
-        ("parts of nothing", |manifest, _| {
+        ("an empty list of parts", |manifest, _| {
             manifest.body = Body::Parts {
                 upload: UploadId(id(1, 1)),
                 parts: Vec::new(),
@@ -455,7 +455,7 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     assert_eq!(
         replica.apply(&first),
         Ok(IndexDone::Done),
-        "delivered again"
+        "a duplicate should get the original reply"
     );
     assert_eq!(replica.live_bytes(), [(row.id, 40)]);
     for (sequence, name) in [(4, "a"), (5, "c")] {

@@ -219,7 +219,7 @@ fn access_key_length_is_limited() {
     assert_eq!(
         (config.version, config.users.len()),
         (version, 2),
-        "nothing happened"
+        "rejected commands should change nothing"
     );
     assert!(
         ClusterRejection::AccessKeyLength
@@ -487,7 +487,7 @@ fn each_node_change_creates_epoch_with_its_moves() {
     assert_eq!(
         group_0.register(3, &[3]),
         Ok(ClusterDone::Epoch(Epoch(14))),
-        "nothing new"
+        "an unchanged registration should not create an epoch"
     );
     assert_eq!(
         group_0.register(3, &[4]),

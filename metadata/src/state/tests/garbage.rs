@@ -142,7 +142,7 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_garbage() {
     assert_eq!(
         stripe_states(&replica, &[other_group_stripe]),
         [StripeState::Unknown],
-        "another group's"
+        "the stripe belongs to another group"
     );
     // Even after the first leases have been pruned, their stripes are still garbage.
     for lease in 3..200 {

@@ -403,7 +403,7 @@ impl Replica {
                 self.fence(Fence::Epoch(Epoch(1)));
             }
         }
-        panic!("never settled");
+        panic!("the release queue did not drain");
     }
 }
 

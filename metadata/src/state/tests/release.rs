@@ -77,7 +77,7 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
         "a partly released version should be unreadable"
     );
     let stripes_left = replica.rows(Space::Stripes);
-    assert_eq!(stripes_left, 4000 - 256, "one round");
+    assert_eq!(stripes_left, 4000 - 256, "one command should release 256 stripes");
     replica.watermark(1, 0, index).unwrap();
     assert_eq!(replica.rows(Space::Stripes), stripes_left - 256);
     replica.release_all();

@@ -331,7 +331,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     assert_eq!(
         send(clear_overrides_command(5, &[(1, 3, 77)])),
         Ok(IndexDone::Done),
-        "sent twice"
+        "the command should be idempotent"
     );
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),

@@ -69,7 +69,7 @@ fn bucket_usage(replica: &Replica) -> BucketUsage {
     let IndexResponse::Usage(Some(usage)) = replica.query(&IndexQuery::Usage {
         buckets: vec![BUCKET],
     }) else {
-        panic!("not counted")
+        panic!("the usage has not been counted yet")
     };
     usage[0]
 }
@@ -129,7 +129,7 @@ fn trim(replica: &mut Replica) {
             .unwrap();
         assert_consistent(replica);
     }
-    panic!("never trimmed");
+    panic!("trimming did not finish");
 }
 
 #[test]

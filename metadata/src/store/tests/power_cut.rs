@@ -155,7 +155,7 @@ fn acknowledged_entries_survive_power_cut() {
         .flatten()
     else {
         let skip_reason =
-            "the power-cut test needs root, mkfs.ext4 and loop devices; run it where they are";
+            "the power-cut test needs root, mkfs.ext4 and loop devices; run it on a host that has them";
         assert!(
             std::env::var_os("TENFOUR_MUST_RUN").is_none(),
             "{skip_reason}"

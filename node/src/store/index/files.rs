@@ -52,7 +52,7 @@ impl OpenDatabase {
 /// Runs a fjall operation, converting a panic into an error.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
     let result = catch_unwind(AssertUnwindSafe(work));
-    result.unwrap_or_else(|_| Err(io::Error::other("panicked while reading it").into()))
+    result.unwrap_or_else(|_| Err(io::Error::other("panicked while accessing the index").into()))
 }
 
 impl Drop for IndexFiles {

@@ -88,7 +88,7 @@ fn concurrent_stores_share_flushes() {
             assert_eq!(slots, (0..16).collect::<Vec<_>>());
         }
         let [status] = &cluster.node().targets()[..] else {
-            panic!("one target")
+            panic!("expected exactly one disk")
         };
         assert_eq!((status.shards, status.healthy), (64, true));
         assert!(

@@ -78,7 +78,7 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     assert_eq!(
         verify(&target, 1, SMALL),
         Err(ShardError::TargetOut),
-        "a copy on a poisoned target must not count as verified"
+        "a copy on a poisoned disk must not count as verified"
     );
     assert_eq!(
         delete(&target, vec![key(1, SMALL)]),

@@ -65,7 +65,7 @@ fn index_directory_can_be_deleted_safely() {
                 for entry in std::fs::read_dir(&index).unwrap() {
                     let path = entry.unwrap().path();
                     if path.is_file() {
-                        std::fs::write(path, b"not what it was").unwrap();
+                        std::fs::write(path, b"garbage").unwrap();
                     }
                 }
             }
@@ -216,7 +216,7 @@ fn a_target_whose_index_has_no_room() {
 
 #[test]
 fn index_out_of_space_does_not_poison_target() {
-    let output = run_in_subprocess("storage::index::a_target_whose_index_has_no_room", &[]);
+    let output = run_in_subprocess("storage::index::index_out_of_space_subprocess", &[]);
     assert!(
         output.contains("poisoned: None") && output.contains("1 passed"),
         "{output}"
@@ -268,7 +268,7 @@ fn a_target_without_descriptors() {
 
 #[test]
 fn descriptor_exhaustion_does_not_poison_target() {
-    let output = run_in_subprocess("storage::index::a_target_without_descriptors", &[]);
+    let output = run_in_subprocess("storage::index::descriptor_exhaustion_subprocess", &[]);
     assert!(
         output.contains("poisoned: None") && output.contains("1 passed"),
         "{output}"
@@ -331,7 +331,7 @@ fn a_target_whose_index_is_closed_for_a_while() {
 #[test]
 fn closed_index_returns_retryable_error() {
     let output = run_in_subprocess(
-        "storage::index::a_target_whose_index_is_closed_for_a_while",
+        "storage::index::closed_index_subprocess",
         &[],
     );
     assert!(

@@ -137,7 +137,7 @@ fn index_damaged_at_runtime_recovers_automatically() {
     );
     drop(target);
     let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
-    assert_contents(&target, &present, &deleted, "and opened again");
+    assert_contents(&target, &present, &deleted, "after reopening");
 }
 
 #[test]

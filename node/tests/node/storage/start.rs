@@ -433,7 +433,7 @@ fn measure_start_time() {
     lose_index();
     make_segments(dir.path(), count);
     println!(
-        "| start with {count} segments | served after | index whole after | closed in \
+        "| start with {count} segments | served after | index complete after | closed in \
          |\n|---|---:|---:|---:|"
     );
     let start = |what: &str, level: Level, read_first: usize| {

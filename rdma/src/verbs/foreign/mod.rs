@@ -523,7 +523,7 @@ impl<M> Drop for Exposed<M> {
 
 impl<M> fmt::Debug for Exposed<M> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Exposed({:?})", self.place)
+        write!(out, "ExposedMemory({:?})", self.place)
     }
 }
 

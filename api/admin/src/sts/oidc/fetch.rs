@@ -334,7 +334,7 @@ mod tests {
                 Resource::Keys
             )
         );
-        assert_eq!(first_byte, 22, "a handshake");
+        assert_eq!(first_byte, 22, "expected the first byte of a TLS handshake");
         assert!(matches!(result, Err(FetchError::Failed(..))), "{result:?}");
     }
 

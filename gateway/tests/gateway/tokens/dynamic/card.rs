@@ -58,7 +58,7 @@ async fn wait_until_empty(server: &ModelServer) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{} bytes are held", server.tokens.used_bytes());
+    panic!("{} bytes were not released", server.tokens.used_bytes());
 }
 
 /// A client process with registered memory, and the descriptor for it.
@@ -201,7 +201,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
         );
         assert!(
             read_over_http(server, &path).await.unwrap() == bytes,
-            "{size} in"
+            "PUT of {size} bytes"
         );
         assert_served(
             &send_ok(get(&path, &receiver.token), server).await,
@@ -211,7 +211,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
         let memory = receiver.memory();
         assert!(
             memory[..size] == bytes && memory[size..] == [0; 5],
-            "{size} out"
+            "GET of {size} bytes"
         );
         source.stop();
         receiver.stop();
